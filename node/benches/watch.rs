@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use kuorum::bench::{Member, BenchWatchers, encode_event, encode_response, put_payload};
+use kuorum::bench::{BenchWatchers, Member, encode_event, encode_response, put_payload};
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_proto::mvccpb::KeyValue;
 use load::VALUE_BYTES;

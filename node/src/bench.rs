@@ -20,7 +20,7 @@ use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::key_index::{self, KeyIndexBuilder, KeyState};
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{self, LastApplied, CommittedBatch, ReadBudget, MvccOptions, Store};
+use kuorum_store::mvcc::{self, CommittedBatch, LastApplied, MvccOptions, ReadBudget, Store};
 use kuorum_store::storage::Storage;
 use kuorum_wal::{EntryKind, LogEntry, Term};
 
@@ -52,8 +52,13 @@ impl Member {
         let mut options = MvccOptions::new(dir.join("index"), COMPACTION_RECORDS_MAX);
         options.value_cache_bytes = value_cache_bytes.unwrap_or(options.value_cache_bytes);
         let (store, writer, applied) = mvcc::open(storage, floor, options).expect("a new store is intact");
-        let applier =
-            Applier::new(writer, Leases::new(1), Alarms::default(), Members::new(Vec::new()), PluginRegistry::default());
+        let applier = Applier::new(
+            writer,
+            Leases::new(1),
+            Alarms::default(),
+            Members::new(Vec::new()),
+            PluginRegistry::default(),
+        );
         Member { store, applier, applied }
     }
 

@@ -8,27 +8,27 @@
 //! - `background`, `backups` and `plugins` start the background jobs.
 //! - `api` starts the listeners and the I/O workers. `signals` handles OS signals and systemd.
 
+mod api;
+mod background;
 mod backups;
-mod handles;
-mod current;
 mod corruption;
+mod current;
 mod data_dir;
 mod discovery;
-mod api;
+mod handles;
 mod hashes;
 mod join;
 mod logins;
 mod move_in;
 mod plugins;
-mod takeover;
 mod raft;
 mod rebuild;
 pub(crate) mod recovery;
 mod restore;
 mod signals;
 mod store;
+mod takeover;
 mod trusted_keys;
-mod background;
 
 use std::fs::File;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ use kuorum_config::{self as config, Config, MetricsDetail};
 use kuorum_net::tls::MemberTls;
 use tokio::sync::Notify;
 
-use handles::SharedHandles;
 use data_dir::DataDir;
+use handles::SharedHandles;
 pub(crate) use rebuild::rebuild;
 pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, make_new_dir, open_snapshot};
 
@@ -155,7 +155,12 @@ struct RunningMember {
 }
 
 impl RunningMember {
-    fn start(config: &Config, handles: &SharedHandles, data: DataDir, rules: plugins::PluginSettings) -> anyhow::Result<RunningMember> {
+    fn start(
+        config: &Config,
+        handles: &SharedHandles,
+        data: DataDir,
+        rules: plugins::PluginSettings,
+    ) -> anyhow::Result<RunningMember> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, durability_wanted) = crossbeam_channel::bounded(1);
         let (members_changed, removed) = raft::members_changed(handles);

@@ -16,6 +16,7 @@
 
 mod checker;
 mod client;
+mod environment;
 mod faults;
 mod history;
 mod member;
@@ -25,9 +26,8 @@ mod plan;
 mod policies;
 mod process;
 mod random;
-mod snapshots;
 mod replies;
-mod environment;
+mod snapshots;
 mod watching;
 mod world;
 

@@ -117,14 +117,20 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
             // The member takes all of standard error for the reason of a failure.
             kuorum_base::progress::show(None);
             let text = io::read_to_string(io::stdin())?;
-            let keys =
-                if text.is_empty() { DecryptionKeys::default() } else { DecryptionKeys::parse(&text).map_err(anyhow::Error::msg)? };
+            let keys = if text.is_empty() {
+                DecryptionKeys::default()
+            } else {
+                DecryptionKeys::parse(&text).map_err(anyhow::Error::msg)?
+            };
             // The member has already had the earlier backups of the chain verified.
             verify_one(&dir, (&id, keys), &verify.work_dir(), output.format)?;
         }
-        BackupCommand::Verify { dir: component, verify, output, plugin, .. } if local_target::is_component(&component) => {
+        BackupCommand::Verify { dir: component, verify, output, plugin, .. }
+            if local_target::is_component(&component) =>
+        {
             let copies = ScratchDir::within(&verify.work_dir())?;
-            LocalTarget::open(&component, &plugin)?.fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, &copies.0)?;
+            LocalTarget::open(&component, &plugin)?
+                .fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, &copies.0)?;
             verify_all(&copies.0, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
@@ -142,7 +148,8 @@ fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> anyhow::
     let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     let chain = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
-    let verified = chain.and_then(|chain| verify_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
+    let verified =
+        chain.and_then(|chain| verify_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
     if faults.is_empty() {
         return verified;
     }
@@ -154,7 +161,12 @@ fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> anyhow::
 }
 
 /// Verifies a backup by restoring it into a temporary directory.
-fn verify_one(dir: &Path, (id, keys): (&str, DecryptionKeys), work_dir: &Path, format: BackupFormat) -> anyhow::Result<()> {
+fn verify_one(
+    dir: &Path,
+    (id, keys): (&str, DecryptionKeys),
+    work_dir: &Path,
+    format: BackupFormat,
+) -> anyhow::Result<()> {
     let open = || {
         let incoming = backup::open_one(dir, id, keys).with_context(|| dir.display().to_string())?;
         Ok(RestoreInput { incoming, name: dir, bump_revision: 0 })

@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_maintenance::backup::RestoreRequest;
-use kuorum_maintenance::snapshot::{SnapshotStatus, RestoreSummary};
+use kuorum_maintenance::snapshot::{RestoreSummary, SnapshotStatus};
 
 use super::UsageError;
 use super::access::MemberFlags;
@@ -232,7 +232,8 @@ fn restore_from_plugin(
         bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
     }
     let copies = ScratchDir::within(&work_dir)?;
-    LocalTarget::open(&from.file, setup)?.fetch(RestoreRequest { point: from.moment.into(), cluster: from.cluster }, &copies.0)?;
+    LocalTarget::open(&from.file, setup)?
+        .fetch(RestoreRequest { point: from.moment.into(), cluster: from.cluster }, &copies.0)?;
     server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_api::audit::AuditLog;
-use kuorum_api::rpc::{self, BoundListeners, ClientOpener, ApiServer};
+use kuorum_api::rpc::{self, ApiServer, BoundListeners, ClientOpener};
 use kuorum_api::service::users::Users;
 use kuorum_api::service::{self, Node};
 use kuorum_base::{fatal, info};
@@ -82,9 +82,15 @@ pub(super) struct ApiParts {
 }
 
 /// Serves other members at once, and clients once this member has caught up with its cluster.
-pub(super) fn start(config: &Config, handles: &SharedHandles, node: &Arc<Node>, parts: ApiParts) -> std::io::Result<ApiServer> {
+pub(super) fn start(
+    config: &Config,
+    handles: &SharedHandles,
+    node: &Arc<Node>,
+    parts: ApiParts,
+) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, parts.audit);
-    let (serving, opener) = rpc::serve(Arc::clone(node), parts.listeners, handles.links.reply_router.clone(), &options)?;
+    let (serving, opener) =
+        rpc::serve(Arc::clone(node), parts.listeners, handles.links.reply_router.clone(), &options)?;
     publish_attributes(config, parts.data_dir, node, opener);
     Ok(serving)
 }

@@ -22,7 +22,12 @@ pub(super) struct BackgroundThreads {
 }
 
 /// Starts both threads. The clock thread ends once `stop` is closed.
-pub(super) fn start(config: &Config, handles: &SharedHandles, node: &Arc<Node>, stop: &Receiver<()>) -> std::io::Result<BackgroundThreads> {
+pub(super) fn start(
+    config: &Config,
+    handles: &SharedHandles,
+    node: &Arc<Node>,
+    stop: &Receiver<()>,
+) -> std::io::Result<BackgroundThreads> {
     let (state, space) = (&handles.state, &handles.space);
     let clock = clock::start(clock::ClockParts {
         store: state.store.clone(),

@@ -34,7 +34,12 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
         started: handles.started,
         stop: stop.clone(),
     };
-    backup::start(parts, handles.member_dir.join(DIR), (handles.tap.clone(), handles.wal.clone()), handles.space.admitter.clone())
+    backup::start(
+        parts,
+        handles.member_dir.join(DIR),
+        (handles.tap.clone(), handles.wal.clone()),
+        handles.space.admitter.clone(),
+    )
 }
 
 fn milliseconds(duration: Duration) -> u64 {

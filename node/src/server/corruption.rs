@@ -21,12 +21,12 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
 use parking_lot::Mutex;
 
-use super::data_dir::DataDir;
 use super::api::timeout;
+use super::data_dir::DataDir;
 use super::hashes;
-use super::takeover::{self, DataLocation};
 use super::raft::transfer_leadership;
 use super::rebuild::{self, CORRUPTION_MARKER};
+use super::takeover::{self, DataLocation};
 
 /// How often a corrupt member checks whether the others have a quorum without it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -118,7 +118,8 @@ fn marker_path(data_dir: &Path) -> PathBuf {
 
 /// Whether the data differs from what was written. Other errors may be fixed by a retry or by other flags.
 fn is_corruption(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| cause.is::<CorruptionError>()) || has_cause(error, LogError::is_damage, StorageError::is_corruption)
+    error.chain().any(|cause| cause.is::<CorruptionError>())
+        || has_cause(error, LogError::is_damage, StorageError::is_corruption)
 }
 
 /// Whether the disk returned a read error, which may be transient.
@@ -127,7 +128,9 @@ fn is_unreadable(error: &anyhow::Error) -> bool {
 }
 
 fn has_cause(error: &anyhow::Error, wal_test: fn(&LogError) -> bool, store_test: fn(&StorageError) -> bool) -> bool {
-    error.chain().any(|cause| cause.downcast_ref().is_some_and(wal_test) || cause.downcast_ref().is_some_and(store_test))
+    error
+        .chain()
+        .any(|cause| cause.downcast_ref().is_some_and(wal_test) || cause.downcast_ref().is_some_and(store_test))
 }
 
 /// Records corruption that was found after [`open`], so that the next start detects it there.

@@ -81,7 +81,9 @@ pub(super) fn find(member_dir: &Path) -> anyhow::Result<StoreInUse> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_intact = member_dir.join(FIRST).exists() || !has_stores(member_dir)?;
             if !is_intact {
-                return Err(CorruptionError(format!("{}: lost, and with it which store is in use", path.display())).into());
+                return Err(
+                    CorruptionError(format!("{}: lost, and with it which store is in use", path.display())).into()
+                );
             }
             StoreInUse { store: FIRST.to_owned(), mark: None }
         }

@@ -27,7 +27,9 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
 use kuorum_raft::snapshot_transfer;
-use kuorum_state::cluster::{self, ClusterId, BOOTSTRAP_TERM, MemberIdentity, Member, MemberId, Members, bootstrap_entries};
+use kuorum_state::cluster::{
+    self, BOOTSTRAP_TERM, ClusterId, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
+};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{self, Storage};
@@ -36,7 +38,7 @@ use kuorum_wal::{
 };
 
 use super::current::{self, StoreInUse};
-use super::{backups, corruption, discovery, join, move_in, takeover, rebuild, recovery, restore};
+use super::{backups, corruption, discovery, join, move_in, rebuild, recovery, restore, takeover};
 
 /// The directory of self-signed certificates.
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -216,7 +218,10 @@ pub(super) fn identity_from_flags(config: &Config) -> MemberIdentity {
         .map(|urls| MemberId::at_bootstrap(&texts(urls), &config.cluster.token))
         .collect();
     let own = texts(&config.cluster.initial[&config.member.name]);
-    MemberIdentity { cluster_id: ClusterId::of(&member_ids), member_id: MemberId::at_bootstrap(&own, &config.cluster.token) }
+    MemberIdentity {
+        cluster_id: ClusterId::of(&member_ids),
+        member_id: MemberId::at_bootstrap(&own, &config.cluster.token),
+    }
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {
@@ -248,7 +253,12 @@ fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied
 
 /// Makes this member the only one of its cluster (--force-new-cluster). Its whole Raft log counts as committed from now on:
 /// any entry may have been committed, and no other member is left to ask.
-fn force_new_cluster(own: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> anyhow::Result<()> {
+fn force_new_cluster(
+    own: MemberId,
+    members: &Members,
+    writer: &mut StoreWriter,
+    applied: LastApplied,
+) -> anyhow::Result<()> {
     if members.get(own).is_none() {
         bail!(
             "--force-new-cluster: the store does not know member {own} as one of its cluster; give it a member's directory"
@@ -298,7 +308,8 @@ fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir
 }
 
 fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> anyhow::Result<()> {
-    let stored: MemberIdentity = serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
+    let stored: MemberIdentity =
+        serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
     if stored != wal_identity {
         bail!(
             "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}: \
@@ -390,7 +401,8 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     if is_new && recovered.metadata.node_id == identity_from_flags(config).member_id.0 && !config.cluster.joins_existing
     {
         let founders = members_from_flags(config);
-        (recovered.entries, recovered.hard_state) = recovery::bootstrap_wal(&mut log, &founders).with_context(context)?;
+        (recovered.entries, recovered.hard_state) =
+            recovery::bootstrap_wal(&mut log, &founders).with_context(context)?;
     }
     if let Some(torn) = &recovered.torn_tail {
         warn!(
@@ -433,13 +445,18 @@ struct CheckpointReader {
 impl CheckpointReader {
     fn start(path: PathBuf) -> anyhow::Result<CheckpointReader> {
         let read_path = path.clone();
-        let thread =
-            std::thread::Builder::new().name("index-read".into()).spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
+        let thread = std::thread::Builder::new()
+            .name("index-read".into())
+            .spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
         Ok(CheckpointReader { path, thread: thread.context("starting a thread")? })
     }
 }
 
-fn open_store(config: &Config, store_dir: &Path, checkpoint: CheckpointReader) -> anyhow::Result<(Store, StoreWriter, LastApplied)> {
+fn open_store(
+    config: &Config,
+    store_dir: &Path,
+    checkpoint: CheckpointReader,
+) -> anyhow::Result<(Store, StoreWriter, LastApplied)> {
     let floor = CompactionFloor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
     let options = MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max);

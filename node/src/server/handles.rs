@@ -20,7 +20,7 @@ use kuorum_state::lease::{self, Leases};
 use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
-use kuorum_wal::{RefusedOptions, Reader};
+use kuorum_wal::{Reader, RefusedOptions};
 
 use super::backups;
 use super::data_dir::DataDir;

@@ -8,7 +8,9 @@ use axum::http::{Request, StatusCode};
 use kuorum_api::http::{CLUSTER_ID, HASH_KV};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Url};
-use kuorum_maintenance::background::corruption::{HashComparison, PeerHashes, HashReply, compare_hashes, reply_of_error};
+use kuorum_maintenance::background::corruption::{
+    HashComparison, HashReply, PeerHashes, compare_hashes, reply_of_error,
+};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{ClusterId, Member, MemberId, Members};
 use kuorum_store::mvcc::revision::Revision;
@@ -35,7 +37,12 @@ pub(super) struct PeerHashClient {
 }
 
 impl PeerHashClient {
-    pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> PeerHashClient {
+    pub(super) fn new(
+        members: Members,
+        own: MemberId,
+        cluster: ClusterId,
+        credentials: TlsCredentials,
+    ) -> PeerHashClient {
         PeerHashClient { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
     }
 }
@@ -83,7 +90,12 @@ struct HashResponse {
     compact_revision: i64,
 }
 
-async fn request_at(url: &Url, credentials: &TlsCredentials, cluster: ClusterId, revision: Revision) -> anyhow::Result<HashReply> {
+async fn request_at(
+    url: &Url,
+    credentials: &TlsCredentials,
+    cluster: ClusterId,
+    revision: Revision,
+) -> anyhow::Result<HashReply> {
     tokio::time::timeout(PROBE_TIMEOUT, join::page(url, credentials, Request::get("/version").body(Body::empty())?))
         .await
         .context("it does not serve")??;
@@ -128,7 +140,9 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
     // etcd's wording.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);
     match compare_hashes(&all) {
-        HashComparison::Wrong(members) if members.contains(&own) => return Err(corruption::CorruptionError(found()).into()),
+        HashComparison::Wrong(members) if members.contains(&own) => {
+            return Err(corruption::CorruptionError(found()).into());
+        }
         // This member's data may be the right one.
         HashComparison::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
             bail!("{}, and no quorum has the same data: start the other members first", found())

@@ -17,7 +17,7 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Scheme, Url};
 use kuorum_net::tls::{self, TlsCredentials};
-use kuorum_state::cluster::{ClusterId, MemberIdentity, MemberId};
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -177,7 +177,11 @@ fn find<'a>(others: &'a RemoteCluster, urls: &[Url]) -> Option<&'a RemoteMember>
     find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_address))
 }
 
-fn find_by<'a>(others: &'a RemoteCluster, urls: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> Option<&'a RemoteMember> {
+fn find_by<'a>(
+    others: &'a RemoteCluster,
+    urls: &[Url],
+    is_same: impl Fn(&Url, &Url) -> bool,
+) -> Option<&'a RemoteMember> {
     others.members.iter().find(|other| {
         let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
         are_same(&known, urls, &is_same)
@@ -224,7 +228,11 @@ fn addresses(url: &Url) -> Vec<IpAddr> {
 }
 
 /// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
-fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>) -> anyhow::Result<T> {
+fn query_any<T>(
+    config: &Config,
+    timeout: Duration,
+    read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
@@ -259,7 +267,8 @@ async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> anyhow::Resul
     let response = page(url, credentials, Request::get("/members").body(Body::empty())?).await?;
     let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
     let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
-    let members: Vec<RemoteMember> = serde_json::from_slice(response.body()).context("the list of members can't be read")?;
+    let members: Vec<RemoteMember> =
+        serde_json::from_slice(response.body()).context("the list of members can't be read")?;
     if members.is_empty() {
         bail!("the list of members is empty");
     }
@@ -319,7 +328,10 @@ where
 ///
 /// # Errors
 /// If no member agrees.
-pub(super) fn request_replacement(config: &Config, attempt_marker: &mut AttemptMarker<'_>) -> anyhow::Result<Option<MemberIdentity>> {
+pub(super) fn request_replacement(
+    config: &Config,
+    attempt_marker: &mut AttemptMarker<'_>,
+) -> anyhow::Result<Option<MemberIdentity>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let name = &config.member.name;
@@ -398,8 +410,12 @@ mod tests {
         assert_eq!(found(&["http://b:1"]), None);
         let url = |text| Url::parse(text).unwrap();
         let named = url("http://localhost:1");
-        assert!(shares_address(&named, &url("http://127.0.0.1:1")) && shares_address(&url("http://127.0.0.1:1"), &named));
-        assert!(!shares_address(&named, &url("http://127.0.0.1:2")) && !shares_address(&named, &url("http://127.0.0.9:1")));
+        assert!(
+            shares_address(&named, &url("http://127.0.0.1:1")) && shares_address(&url("http://127.0.0.1:1"), &named)
+        );
+        assert!(
+            !shares_address(&named, &url("http://127.0.0.1:2")) && !shares_address(&named, &url("http://127.0.0.9:1"))
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
 
-use super::{current, data_dir, takeover, rebuild, restore};
+use super::{current, data_dir, rebuild, restore, takeover};
 
 /// The name of the directories that keep etcd's files.
 pub(super) const ETCD_FILES_DIR: &str = "before-takeover";
@@ -82,12 +82,18 @@ impl DirMove {
         data_dir::make_dir(&self.to)?;
         let begin = || {
             // A member whose store was removed by hand may have left these. They would be attributed to the new store.
-            restore::remove_stores(&self.to, &[restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS])?;
-            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().filter(|dir| dir.join(ETCD_FILES_DIR).exists())
+            restore::remove_stores(
+                &self.to,
+                &[restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS],
+            )?;
+            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)]
+                .into_iter()
+                .filter(|dir| dir.join(ETCD_FILES_DIR).exists())
             {
                 // The files of a previous takeover are kept, under the first free number.
-                let free =
-                    (1..=u32::MAX).map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}"))).find(|path| !path.exists());
+                let free = (1..=u32::MAX)
+                    .map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}")))
+                    .find(|path| !path.exists());
                 rename(&dir.join(ETCD_FILES_DIR), &free.ok_or(ErrorKind::AlreadyExists)?)?;
             }
             sync_parent(&self.to)?;

@@ -58,7 +58,12 @@ impl PluginChanges {
 
 /// Starts the prepare thread, which ends once `stop` is closed. Shutdown does not wait for it: a preparation may take long, and
 /// a missing acknowledgement is sent after the next start.
-pub(super) fn start(handles: &SharedHandles, changes: PluginChanges, settings: PluginSettings, stop: Receiver<()>) -> std::io::Result<()> {
+pub(super) fn start(
+    handles: &SharedHandles,
+    changes: PluginChanges,
+    settings: PluginSettings,
+    stop: Receiver<()>,
+) -> std::io::Result<()> {
     let PluginChanges { requests, woken, .. } = changes;
     let parts = preparation::PreparerParts {
         store: handles.state.store.clone(),

@@ -13,20 +13,20 @@ use kuorum_base::{fatal, info, warn};
 use kuorum_config::Config;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::apply_thread;
-use kuorum_raft::snapshot_transfer;
-use kuorum_raft::consensus::pending::{ResultBatch, Mailboxes};
 use kuorum_raft::consensus::driver::{self, RaftDriver};
 use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_raft::consensus::handle::SharedStatus;
 use kuorum_raft::consensus::peer_handler::RaftPeerHandler;
+use kuorum_raft::consensus::pending::{Mailboxes, ResultBatch};
 use kuorum_raft::consensus::{RaftHandle, runner};
+use kuorum_raft::snapshot_transfer;
 use kuorum_raft::transport::{LocalMember, Peers};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;
 
-use super::handles::SharedHandles;
 use super::data_dir::DataDir;
+use super::handles::SharedHandles;
 use super::recovery;
 
 /// How long a stopping leader waits for its leadership transfer.
@@ -60,7 +60,8 @@ impl RaftLinks {
         let peer_rpcs = PeerRpcs::new();
         let (members, own) = (data.members.clone(), data.identity.member_id);
         let is_removed = Box::new(move || members.was_removed(own));
-        let inlet = RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
+        let inlet =
+            RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
         let urls = config.cluster.advertise_peer_urls.iter().map(|url| url.text().to_owned()).collect();
         let own = LocalMember { data_dir: data.id, urls, credentials };
         let peers = Peers::new(data.identity, own, data.members.clone(), Arc::new(inlet));
@@ -124,7 +125,12 @@ impl RunningRaft {
 }
 
 /// Builds the Raft driver from the recovered WAL.
-fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applied: Index) -> anyhow::Result<RaftDriver> {
+fn driver(
+    config: &Config,
+    handles: &SharedHandles,
+    recovered: Recovered,
+    applied: Index,
+) -> anyhow::Result<RaftDriver> {
     let mark = (recovered.snapshot.term, recovered.snapshot.index);
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
     // After quorum loss, operators use this line to find the most up-to-date member.

@@ -23,11 +23,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_state::cluster::{MemberIdentity, MemberId};
+use kuorum_state::cluster::{MemberId, MemberIdentity};
 use kuorum_wal::{FileDisk, Log, LogOptions, Metadata};
 use rustix::process::geteuid;
 
-use super::{corruption, data_dir, discovery, join, takeover, restore};
+use super::{corruption, data_dir, discovery, join, restore, takeover};
 
 pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
@@ -125,7 +125,9 @@ fn read_progress(member_dir: &Path) -> anyhow::Result<Option<RebuildProgress>> {
     let path = member_dir.join(PROGRESS_FILE);
     match fs::read(&path) {
         // An unparsable file is incomplete, or as corrupt as the other data.
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).map_or(RebuildProgress::AttemptMarker, RebuildProgress::Added))),
+        Ok(bytes) => {
+            Ok(Some(serde_json::from_slice(&bytes).map_or(RebuildProgress::AttemptMarker, RebuildProgress::Added)))
+        }
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => Ok(None),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
     }
@@ -215,9 +217,11 @@ mod tests {
         let identity = MemberIdentity { cluster_id: ClusterId(7), member_id: MemberId(8) };
         let wal_dir = config.member.wal_dir();
         let node_id = || Log::read(&FileDisk::open(&wal_dir).unwrap()).unwrap().metadata.node_id;
-        for (left, log) in
-            [(&["store", "index", "current", CORRUPTION_MARKER, restore::MARKER][..], true), (&["store"][..], true), (&[][..], false)]
-        {
+        for (left, log) in [
+            (&["store", "index", "current", CORRUPTION_MARKER, restore::MARKER][..], true),
+            (&["store"][..], true),
+            (&[][..], false),
+        ] {
             fs::create_dir_all(&wal_dir).unwrap();
             for name in left {
                 fs::write(member_dir.join(name), "").unwrap();

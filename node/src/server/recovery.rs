@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use kuorum_raft::consensus::driver::{RaftDriver, DriverOptions};
+use kuorum_raft::consensus::driver::{DriverOptions, RaftDriver};
 use kuorum_raft::consensus::tail::LogTail;
-use kuorum_state::cluster::{self, BOOTSTRAP_TERM, MemberIdentity, Member, Members, bootstrap_entries};
+use kuorum_state::cluster::{self, BOOTSTRAP_TERM, Member, MemberIdentity, Members, bootstrap_entries};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};

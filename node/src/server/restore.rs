@@ -23,7 +23,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_maintenance::backup::{self, RestorePoint, RestoreRequest};
 use kuorum_maintenance::encryption::DecryptionKeys;
-use kuorum_maintenance::snapshot::{RestoreSource, RestoreTarget, RestoreSummary};
+use kuorum_maintenance::snapshot::{RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_state::lease;
 use kuorum_store::mvcc::{LastApplied, MvccOptions};

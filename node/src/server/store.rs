@@ -10,16 +10,16 @@ use kuorum_base::{fatal, info};
 use kuorum_config::Config;
 use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
-use kuorum_raft::snapshot_transfer;
 use kuorum_raft::consensus::pending::ResultBatch;
+use kuorum_raft::snapshot_transfer;
 use kuorum_state::apply::{Applier, CompactionQueue};
 use kuorum_state::watch::{self, WatchHub};
-use kuorum_store::mvcc::{LastApplied, CurrentStore, Store, StoreWriter};
+use kuorum_store::mvcc::{CurrentStore, LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::handles::SharedHandles;
-use super::{current, corruption, join};
+use super::{corruption, current, join};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
@@ -65,7 +65,8 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
     let (state, links) = (&handles.state, &handles.links);
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
-    let (hub, feed, watch) = watch::start(store, handles.facts.clone(), watch_options(config, handles), handles.started)?;
+    let (hub, feed, watch) =
+        watch::start(store, handles.facts.clone(), watch_options(config, handles), handles.started)?;
     let applier = Applier::new(
         parts.writer,
         state.leases.clone(),

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
-use kuorum_maintenance::snapshot::{self, DATABASE_FILE, RestoreSource, RestoreSummary, EtcdDataDir, RestoreError};
-use kuorum_state::cluster::{ClusterId, MemberIdentity, MemberId};
+use kuorum_maintenance::snapshot::{self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary};
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{HardState, Recovered};
 
@@ -306,7 +306,16 @@ fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), Restore
     let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
     Ok((
         database,
-        InitialRaftState { identity, is_new_cluster: false, others: None, members, applied, before, entries, hard_state },
+        InitialRaftState {
+            identity,
+            is_new_cluster: false,
+            others: None,
+            members,
+            applied,
+            before,
+            entries,
+            hard_state,
+        },
     ))
 }
 
@@ -381,7 +390,8 @@ fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
 fn is_new(database: &Path, member_dir: &Path) -> io::Result<bool> {
     let (database, fingerprint_file) = (fs::metadata(database)?, fs::metadata(member_dir.join(FINGERPRINT_FILE))?);
     let recorded = fingerprint_file.modified()?;
-    let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(recorded).max(recorded);
+    let started =
+        fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(recorded).max(recorded);
     // A copy may keep the mtime. Its birth time then reveals it, unless the fingerprint file is such a copy too.
     let is_original = fingerprint_file.created().is_ok_and(|born| born <= recorded);
     Ok(database.modified()? > started || (is_original && database.created().is_ok_and(|born| born > started)))

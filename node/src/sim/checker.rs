@@ -11,7 +11,7 @@ use kuorum_state::apply::Reply;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, LogEntry, Term};
 
-use crate::sim::history::{History, CommandOutcome};
+use crate::sim::history::{CommandOutcome, History};
 use crate::sim::replies;
 
 /// A violated invariant, as a sentence.
@@ -305,7 +305,10 @@ mod tests {
         let mut checker = checker();
         checker.committed(2, &put(1, "first"), 0).unwrap();
         assert_violation(checker.committed(2, &put(2, "another"), 0), "another entry 2");
-        assert_violation(checker.committed(2, &LogEntry { term: Term::new(9), ..put(2, "second") }, 0), "another entry 2");
+        assert_violation(
+            checker.committed(2, &LogEntry { term: Term::new(9), ..put(2, "second") }, 0),
+            "another entry 2",
+        );
         assert_violation(checker.committed(2, &put(4, "too far"), 0), "commits entry 4 while entry 2 is the last");
     }
 
@@ -373,7 +376,10 @@ mod tests {
         }
         checker.history.promise(8, 3 * SECOND_US);
         checker.committed(1, &entry(4, 0, revoke(7)), 5 * SECOND_US).unwrap();
-        assert_violation(checker.committed(1, &entry(5, 0, revoke(8)), 7 * SECOND_US), "lease 8 ran out 1000 ms before its time");
+        assert_violation(
+            checker.committed(1, &entry(5, 0, revoke(8)), 7 * SECOND_US),
+            "lease 8 ran out 1000 ms before its time",
+        );
         // A client may revoke its lease at any time.
         checker.committed(1, &entry(6, 6, revoke(9)), SECOND_US).unwrap();
     }

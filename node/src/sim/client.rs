@@ -166,11 +166,23 @@ impl SimClient {
         Ok(shown)
     }
 
-    fn wait(&mut self, peer: &TargetMember<'_>, asked: ClientRequest, answer: Receiver<ProposalResult>, deadline_us: u64) {
+    fn wait(
+        &mut self,
+        peer: &TargetMember<'_>,
+        asked: ClientRequest,
+        answer: Receiver<ProposalResult>,
+        deadline_us: u64,
+    ) {
         self.waiting = Some(PendingRequest { member: peer.member, boot: peer.boot, asked, answer, deadline_us });
     }
 
-    fn write(&mut self, admitter: &Admitter, checker: &Checker, plan: &RunParams, random: &mut Random) -> Result<Admitted, Refusal> {
+    fn write(
+        &mut self,
+        admitter: &Admitter,
+        checker: &Checker,
+        plan: &RunParams,
+        random: &mut Random,
+    ) -> Result<Admitted, Refusal> {
         match random.below(100) {
             0..50 => {
                 let put = self.put(plan, random);
@@ -200,7 +212,10 @@ impl SimClient {
                     self.leases.remove(0);
                 }
                 let ttl = i64::try_from(random.between(2, 8)).expect("small");
-                admitter.admit_without_plugins(WriteRequest::LeaseGrant { grant: LeaseGrantRequest { id, ttl }, requested_id: id })
+                admitter.admit_without_plugins(WriteRequest::LeaseGrant {
+                    grant: LeaseGrantRequest { id, ttl },
+                    requested_id: id,
+                })
             }
             _ => {
                 let id = self.leases.pop().unwrap_or(1);
@@ -290,7 +305,9 @@ impl SimClient {
         };
         match asked {
             ClientRequest::Write { number } => checker.answered(number, &answer)?,
-            ClientRequest::Read { key, end, began } if answer.is_ok() => read(peer, checker, (&key, &end), 0, Some(began))?,
+            ClientRequest::Read { key, end, began } if answer.is_ok() => {
+                read(peer, checker, (&key, &end), 0, Some(began))?
+            }
             ClientRequest::Renewal { lease, term, existed, sent_us }
                 if answer.is_ok() && peer.process.leader_term() == Some(term) =>
             {
@@ -330,7 +347,12 @@ impl SimClient {
 }
 
 /// A serializable read, sometimes at an older revision.
-fn read_serializable(peer: &TargetMember<'_>, checker: &mut Checker, plan: &RunParams, random: &mut Random) -> Result<(), Violation> {
+fn read_serializable(
+    peer: &TargetMember<'_>,
+    checker: &mut Checker,
+    plan: &RunParams,
+    random: &mut Random,
+) -> Result<(), Violation> {
     let (key, end) = range(plan, random);
     let back = i64::try_from(random.below(BACK_MAX)).expect("a small number");
     let at = if random.permille(500) { (peer.process.store().revision().0 - back).max(1) } else { 0 };
@@ -353,7 +375,8 @@ pub(super) fn read(
     };
     match peer.process.store().range(&query) {
         Ok(answer) => {
-            let read = ObservedRead { member: peer.member, key, end, at, revision: answer.revision.0, kvs: &answer.kvs };
+            let read =
+                ObservedRead { member: peer.member, key, end, at, revision: answer.revision.0, kvs: &answer.kvs };
             match began {
                 Some(began) => checker.linearizable(&read, began),
                 None => checker.read(&read),

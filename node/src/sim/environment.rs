@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kuorum_base::inbox::Inbox;
-use kuorum_raft::consensus::effects::{WalAppend, CommittedEntry, Message, SendSnapshot};
+use kuorum_raft::consensus::effects::{CommittedEntry, Message, SendSnapshot, WalAppend};
 use kuorum_raft::consensus::event::RaftEvent;
-use kuorum_raft::consensus::wal_writer::{self, WalJob, WalWriter};
 use kuorum_raft::consensus::evicted::WalReadRequest;
 use kuorum_raft::consensus::promise::Promise;
 use kuorum_raft::consensus::round::{FrameRoute, RaftIo};
+use kuorum_raft::consensus::wal_writer::{self, WalJob, WalWriter};
 use kuorum_state::cluster::{MemberId, Members};
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_wal::{LogEntry, MemDisk, Reader};

@@ -67,7 +67,12 @@ impl World {
         let fault_us = self.random.between(FAULT_MS.0, FAULT_MS.1) * 1_000;
         match self.random.below(12) {
             0..4 => {
-                let how = self.random.pick(&[ProcessEnd::PowerLost, ProcessEnd::PowerLost, ProcessEnd::Killed, ProcessEnd::Stopped]);
+                let how = self.random.pick(&[
+                    ProcessEnd::PowerLost,
+                    ProcessEnd::PowerLost,
+                    ProcessEnd::Killed,
+                    ProcessEnd::Stopped,
+                ]);
                 self.end(id, how);
                 self.schedule(fault_us / 2, SimEvent::Fault(FaultEnd::Start(id)));
             }

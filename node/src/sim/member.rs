@@ -9,7 +9,7 @@ use kuorum_raft::consensus::driver::DriverOptions;
 use kuorum_raft::consensus::promise::Promise;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
-use kuorum_state::cluster::{ClusterId, BOOTSTRAP_TERM, MemberIdentity, Member as Listed, MemberId, Members};
+use kuorum_state::cluster::{BOOTSTRAP_TERM, ClusterId, Member as Listed, MemberId, MemberIdentity, Members};
 use kuorum_state::lease::{self, Leases};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{LastApplied, Store};
@@ -18,7 +18,7 @@ use kuorum_wal::{Disk, HardState, Index, Log, LogOptions, MemDisk, Metadata, Rec
 
 use crate::server::recovery;
 use crate::sim::plan::{ELECTION_TICKS, RunParams, TICK_MS};
-use crate::sim::process::{RecoveredParts, Process};
+use crate::sim::process::{Process, RecoveredParts};
 use crate::sim::random::Random;
 use crate::sim::snapshots::{self, StoreSlot};
 
@@ -159,7 +159,8 @@ impl SimMember {
         let mut contents = damaged.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
         damaged.replace(name, contents);
-        let expected = Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
+        let expected =
+            Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
         match Log::read(&damaged) {
             Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));

@@ -8,7 +8,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::ProposalResult;
-use kuorum_state::cluster::{MemberChange, Member, MemberId};
+use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
 use crate::sim::checker::{Checker, Violation};
 use crate::sim::client::TargetMember;

@@ -13,17 +13,17 @@ use kuorum_base::budget::Budget;
 use kuorum_base::inbox::Inbox;
 use kuorum_maintenance::background::clock;
 use kuorum_raft::apply_thread;
-use kuorum_raft::snapshot_transfer;
 use kuorum_raft::consensus::RaftHandle;
-use kuorum_raft::consensus::pending::{ResultBatch, Mailboxes, Waiter};
-use kuorum_raft::consensus::driver::{RaftDriver, DriverStatus};
+use kuorum_raft::consensus::driver::{DriverStatus, RaftDriver};
 use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_raft::consensus::handle::SharedStatus;
-use kuorum_raft::consensus::peer_handler::{RaftPeerHandler, PeerRpcHandler};
-use kuorum_raft::consensus::wal_writer::WalWriter;
-use kuorum_raft::consensus::proposals::{ProposalPayload, Proposal};
+use kuorum_raft::consensus::peer_handler::{PeerRpcHandler, RaftPeerHandler};
+use kuorum_raft::consensus::pending::{Mailboxes, ResultBatch, Waiter};
+use kuorum_raft::consensus::proposals::{Proposal, ProposalPayload};
 use kuorum_raft::consensus::round::{self, RaftRound};
-use kuorum_raft::transport::{PeerHandler as _, FrameKind};
+use kuorum_raft::consensus::wal_writer::WalWriter;
+use kuorum_raft::snapshot_transfer;
+use kuorum_raft::transport::{FrameKind, PeerHandler as _};
 use kuorum_state::admission::{Admitted, Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::ProposalResult;
@@ -33,14 +33,14 @@ use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::policy::timeline::MarkScheduler;
 use kuorum_state::watch::{self, WatchHub, WatchLoop};
-use kuorum_store::mvcc::{LastApplied, CurrentStore, Store, StoreWriter};
+use kuorum_store::mvcc::{CurrentStore, LastApplied, Store, StoreWriter};
 use kuorum_wal::{Index, Log, MemDisk, Term};
 
+use crate::sim::environment::{RoundEffects, SimEnvironment};
 use crate::sim::member::{CLUSTER, identity};
 use crate::sim::plan::{RunParams, TICK_MS};
 use crate::sim::random::Random;
-use crate::sim::snapshots::{self, SimInbound, StoreSlot, SimSnapshot};
-use crate::sim::environment::{RoundEffects, SimEnvironment};
+use crate::sim::snapshots::{self, SimInbound, SimSnapshot, StoreSlot};
 
 /// Requests are small here. What matters is that the server's own checks apply the limits.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -125,14 +125,23 @@ fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<
 }
 
 impl Process {
-    pub(super) fn new(core: RecoveredParts, writer: StoreWriter, driver: RaftDriver, plan: &RunParams, now_ms: u64) -> Process {
+    pub(super) fn new(
+        core: RecoveredParts,
+        writer: StoreWriter,
+        driver: RaftDriver,
+        plan: &RunParams,
+        now_ms: u64,
+    ) -> Process {
         let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, applied } = core;
         let current = CurrentStore::new(store.clone());
         let arrivals = SimInbound::default();
         let shared = Arc::new(SharedStatus::new(applied.index, 0));
         let inbox = Arc::new(Inbox::new());
-        let limits =
-            RequestLimits { request_bytes_max: REQUEST_BYTES_MAX, txn_operations_max: TXN_OPERATIONS_MAX, quota_bytes: None };
+        let limits = RequestLimits {
+            request_bytes_max: REQUEST_BYTES_MAX,
+            txn_operations_max: TXN_OPERATIONS_MAX,
+            quota_bytes: None,
+        };
         let sizes = space::DiskUsage::default();
         let facts = Arc::new(HeaderFields::new(CLUSTER, MemberId(id)));
         let (hub, feed, watch) = watch::without_thread(store.clone(), facts, watch_options(plan));
@@ -156,8 +165,13 @@ impl Process {
             slow_after: Duration::MAX,
         });
         // Raft snapshots take another path here.
-        let receiver =
-            snapshot_transfer::SnapshotReceiver::new(PathBuf::new(), identity(id), 0, Arc::clone(&shared), Arc::clone(&inbox));
+        let receiver = snapshot_transfer::SnapshotReceiver::new(
+            PathBuf::new(),
+            identity(id),
+            0,
+            Arc::clone(&shared),
+            Arc::clone(&inbox),
+        );
         let room = space::FreeSpace::default();
         let (sync_requests, durability_wanted) = bounded(1);
         let writer = WalWriter::new(log, room.clone());

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use kuorum_raft::apply_thread::InstalledStore;
 use kuorum_state::cluster::{self, Members};
 use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::{self, LastApplied, CurrentStore, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, CurrentStore, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::memory::MemoryEngine;
-use kuorum_store::storage::{Record, Keyspace, Storage, StorageError};
+use kuorum_store::storage::{Keyspace, Record, Storage, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
 
@@ -98,7 +98,8 @@ pub(super) fn install(
 ) -> Box<dyn FnMut(Index) -> InstalledStore + Send> {
     Box::new(move |index| {
         let arrived = arrivals.lock().extract_if(.., |arrival| arrival.mark.index == index).next();
-        let SimReceivedSnapshot { mark, records, store, writer, applied } = arrived.expect("the snapshot that Raft accepted is kept");
+        let SimReceivedSnapshot { mark, records, store, writer, applied } =
+            arrived.expect("the snapshot that Raft accepted is kept");
         *directory.0.lock() = (records, Some(mark));
         let (current, shown) = (current.clone(), store.clone());
         let switch_readers = Box::new(move || drop(current.replace(shown)));

@@ -8,7 +8,7 @@ use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use crate::sim::checker::Violation;
 use crate::sim::client::{TargetMember, range};
-use crate::sim::history::{KeyChange, History, is_in};
+use crate::sim::history::{History, KeyChange, is_in};
 use crate::sim::plan::RunParams;
 use crate::sim::random::Random;
 
@@ -305,7 +305,10 @@ mod tests {
     #[test]
     fn progress_before_an_event_is_seen() {
         let history = history();
-        assert_violation(watch(&history).take(&response(2, &[]), &history), "progress to revision 2 before the change of a at 2");
+        assert_violation(
+            watch(&history).take(&response(2, &[]), &history),
+            "progress to revision 2 before the change of a at 2",
+        );
         watch(&history).take(&response(1, &[]), &history).unwrap();
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kuorum_raft::consensus::effects::SendSnapshot;
-use kuorum_raft::consensus::wal_writer::DISK_FULL_RETRY;
 use kuorum_raft::consensus::round::FrameRoute;
+use kuorum_raft::consensus::wal_writer::DISK_FULL_RETRY;
 use kuorum_raft::transport::FrameKind;
 use kuorum_state::cluster::{self, MemberChange, MemberId, bootstrap_entries};
 use kuorum_state::command::Command;
@@ -18,6 +18,7 @@ use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
 use crate::sim::checker::{AppliedState, Checker, Violation};
 use crate::sim::client::{self, SimClient, TargetMember};
+use crate::sim::environment::RoundEffects;
 use crate::sim::faults::FaultEnd;
 use crate::sim::member::{ProcessEnd, SimMember, listed};
 use crate::sim::network::Network;
@@ -26,7 +27,6 @@ use crate::sim::plan::{CALM_MIN_MS, CALM_MS, ELECTION_TICKS, RunParams, TICK_MS}
 use crate::sim::process::Process;
 use crate::sim::random::Random;
 use crate::sim::snapshots::SimSnapshot;
-use crate::sim::environment::RoundEffects;
 use crate::sim::watching::WatchClient;
 
 /// The wakeup latency of a thread with work, in microseconds.
@@ -602,7 +602,8 @@ impl World {
     fn with_peer<T>(&mut self, id: u64, act: impl FnOnce(Option<&TargetMember<'_>>, ClientContext<'_>) -> T) -> T {
         let (now_us, now_ms) = (self.now_us, self.now_ms());
         let member = &self.members[&id];
-        let peer = member.process.as_ref().map(|process| TargetMember { member: id, boot: member.boots, process, now_ms });
+        let peer =
+            member.process.as_ref().map(|process| TargetMember { member: id, boot: member.boots, process, now_ms });
         let side = ClientContext {
             clients: &mut self.clients,
             watchers: &mut self.watchers,

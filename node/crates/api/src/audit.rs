@@ -16,12 +16,12 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::method::Method;
-use kuorum_base::{metrics, logging};
+use kuorum_base::{logging, metrics};
 use kuorum_config::{AuditConfig, AuditRule};
 use serde::Serialize;
 
 use request::RequestSummary;
-use writer::{WriterMessage, AuditOutput, AuditWriter};
+use writer::{AuditOutput, AuditWriter, WriterMessage};
 
 /// Bytes of lines that may be queued: tens of thousands of calls.
 const QUEUED_BYTES_MAX: usize = 16 << 20;

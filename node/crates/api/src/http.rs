@@ -3,10 +3,10 @@
 //! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] has the
 //! JSON mapping of gRPC calls.
 
-mod peer;
 pub mod gateway;
 pub mod health;
 mod origin;
+mod peer;
 mod profile;
 mod scrape;
 mod variables;
@@ -31,8 +31,8 @@ use serde::Serialize;
 use self::origin::Origins;
 use crate::service::Node;
 
-pub use self::peer::{HASH_KV, REPLACE, ReplaceRequest};
 pub use self::origin::ForeignOrigin;
+pub use self::peer::{HASH_KV, REPLACE, ReplaceRequest};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -52,7 +52,11 @@ pub struct HttpAccess {
 
 impl From<&HttpConfig> for HttpAccess {
     fn from(config: &HttpConfig) -> HttpAccess {
-        HttpAccess { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
+        HttpAccess {
+            origins: Origins::new(&config.cors),
+            hosts: config.host_whitelist.clone(),
+            profiles: config.profiles,
+        }
     }
 }
 

@@ -11,23 +11,23 @@
 //! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound bytes per
 //! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`partial`]).
 
+mod audited;
 mod authority;
 mod call;
 mod client;
 mod connection;
-mod establish;
+mod connection_slots;
 mod error;
+mod establish;
 mod frame;
 mod gateway;
 mod grpc;
 mod inbound;
+mod io_workers;
 mod listen;
 mod listener;
-mod audited;
-mod connection_slots;
-mod reply;
-mod io_workers;
 mod partial;
+mod reply;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use inbound::fuzz;
@@ -38,8 +38,8 @@ use kuorum_config::Config;
 use crate::audit::AuditLog;
 use crate::http;
 
+pub use self::io_workers::{ApiServer, ClientOpener, serve, workers};
 pub use self::listen::{BoundListeners, bind};
-pub use self::io_workers::{ClientOpener, ApiServer, serve, workers};
 
 /// A gRPC message may exceed --max-request-bytes by this much, as in etcd.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;

@@ -20,20 +20,17 @@ pub(crate) mod caller;
 pub mod cluster;
 pub mod election;
 pub(crate) mod encoded;
-mod member_space;
 pub(crate) mod full_disk;
 pub mod health;
-mod writes;
 pub mod jwt;
 pub mod kv;
-pub mod thread_pool;
+mod large_range;
 mod large_writes;
-pub mod peer_rpc;
 pub mod lease;
 pub mod lock;
-mod large_range;
 pub mod maintenance;
-mod stream_slots;
+mod member_space;
+pub mod peer_rpc;
 pub mod plugin;
 pub mod quota;
 pub mod range_encoding;
@@ -42,9 +39,12 @@ mod reads;
 pub mod snapshot;
 pub mod status;
 pub(crate) mod stream_rights;
-mod wait_queue;
+mod stream_slots;
+pub mod thread_pool;
 pub mod users;
+mod wait_queue;
 pub mod watch;
+mod writes;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,13 +67,13 @@ use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
 pub use self::cluster::{MembershipRules, others_are_quorum};
 pub(crate) use self::cluster::{ReplaceError, replace_member};
-use self::writes::AdmissionPool;
-pub use self::thread_pool::ThreadPools;
-pub use self::large_writes::LargeWrites;
 pub use self::large_range::RangeLengths;
-use self::stream_slots::StreamSlots;
+pub use self::large_writes::LargeWrites;
 pub use self::snapshot::Snapshots;
+use self::stream_slots::StreamSlots;
+pub use self::thread_pool::ThreadPools;
 pub(crate) use self::wait_queue::wait_for_cleanups;
+use self::writes::AdmissionPool;
 
 /// The state that handlers share. There is one per process.
 pub struct Node {
@@ -145,7 +145,9 @@ impl Node {
         if !self.budget.is_full(of) {
             return Ok(());
         }
-        tokio::time::timeout(self.request_timeout, self.budget.wait_for_capacity(of)).await.map_err(|_| Refusal::BudgetExhausted)
+        tokio::time::timeout(self.request_timeout, self.budget.wait_for_capacity(of))
+            .await
+            .map_err(|_| Refusal::BudgetExhausted)
     }
 
     /// A header at the current revision.

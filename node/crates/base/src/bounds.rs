@@ -4,7 +4,7 @@
 /// escaped key and a revision, and escaping doubles each zero byte.
 pub const KEY_BYTES_MAX: usize = 30 << 10;
 /// The most servers, and the most directories, that one plugin revision may be granted.
-pub const GRANTS_MAX: usize = 16;
+pub const EXTERNAL_GRANTS_MAX: usize = 16;
 /// The most prefixes that may have a limit.
 pub(crate) const PREFIX_LIMITS_MAX: usize = 256;
 /// The longest prefix that may have a limit, in bytes.

@@ -48,7 +48,16 @@ impl Budget {
         let [reserved_bytes, waiting, shortages] = [const { AtomicUsize::new(0) }; 3];
         let [large, others, reserver] = [const { Notify::const_new() }; 3];
         let reserver_queue = Semaphore::new(1);
-        Budget(Arc::new(BudgetState { bytes_max, reserved_bytes, waiting, large, others, reserver, reserver_queue, shortages }))
+        Budget(Arc::new(BudgetState {
+            bytes_max,
+            reserved_bytes,
+            waiting,
+            large,
+            others,
+            reserver,
+            reserver_queue,
+            shortages,
+        }))
     }
 
     pub fn bytes_max(&self) -> usize {
@@ -141,7 +150,8 @@ impl Budget {
             return;
         }
         self.0.reserver.notify_one();
-        for (purpose, freed) in [(BudgetUse::LargeResponse, &self.0.large), (BudgetUse::SmallResponse, &self.0.others)] {
+        for (purpose, freed) in [(BudgetUse::LargeResponse, &self.0.large), (BudgetUse::SmallResponse, &self.0.others)]
+        {
             if !self.is_full(purpose) {
                 freed.notify_one();
             }
@@ -269,9 +279,10 @@ mod tests {
     fn waiters_are_woken_in_order() {
         let budget = Budget::new(100);
         let (held, mut small) = (budget.reserve(80), budget.reserve(500));
-        let mut waiting: Vec<_> = [BudgetUse::LargeResponse, BudgetUse::SmallResponse, BudgetUse::LargeResponse, BudgetUse::LargeResponse]
-            .map(|purpose| Some(Box::pin(budget.wait_for_capacity(purpose))))
-            .into();
+        let mut waiting: Vec<_> =
+            [BudgetUse::LargeResponse, BudgetUse::SmallResponse, BudgetUse::LargeResponse, BudgetUse::LargeResponse]
+                .map(|purpose| Some(Box::pin(budget.wait_for_capacity(purpose))))
+                .into();
         let mut poll_ready = || -> Vec<usize> {
             let mut done = Vec::new();
             for (number, waiter) in waiting.iter_mut().enumerate() {

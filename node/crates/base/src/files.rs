@@ -5,11 +5,11 @@
 //! disk I/O. [`disk_reserve`] reserves free space for client writes. [`memory`] reads the memory limit from /proc and cgroups.
 //! [`text`] decodes text files, and [`json`] parses hand-written JSON.
 
+pub mod disk_reserve;
 pub mod json;
 pub mod memory;
 pub mod named;
 pub mod removal;
-pub mod disk_reserve;
 pub mod text;
 pub mod unsynced;
 

@@ -12,11 +12,11 @@
 pub mod bounds;
 pub mod budget;
 pub mod clock;
+pub mod failpoint;
 pub mod files;
 pub mod inbox;
+pub mod logging;
 pub mod method;
 pub mod metrics;
 pub mod position;
 pub mod progress;
-pub mod failpoint;
-pub mod logging;

@@ -12,8 +12,8 @@ mod bridge;
 mod escape;
 mod journal;
 mod line;
-mod writer;
 mod rotation;
+mod writer;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -28,9 +28,9 @@ use anyhow::Context as _;
 pub use escape::{escaped, escaped_lines};
 pub use line::time;
 pub use line::{Field, FieldValue, Shown};
-use writer::LogLineWriter;
 use rotation::Rotated;
 pub use rotation::Rotation;
+use writer::LogLineWriter;
 
 /// The level of a line, in zap's order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -98,8 +98,8 @@ pub enum MethodAccess {
 
 /// One entry for each method, in the order of the enum.
 const TABLE: [(Method, &str, StreamingType); 65] = {
-    use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
     use Method::*;
+    use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
     [
         (Range, "/etcdserverpb.KV/Range", Unary),
         (Put, "/etcdserverpb.KV/Put", Unary),

@@ -24,15 +24,20 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use ::metrics::Counter;
 pub use backup::BackupMetrics;
-pub use group::{ClientMetrics, ClientBufferMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, ServerMetrics, WatchMetrics};
+pub use group::{
+    ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, ServerMetrics,
+    WatchMetrics,
+};
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-pub use peer::{PeerMetrics, TransferMetrics, TransferDirection};
-pub use plugin::{CallMetrics, PlanMetrics, PluginMetrics, PolicyMetrics, CustomMetricKind, CustomSeries, VerdictCounters};
+pub use peer::{PeerMetrics, TransferDirection, TransferMetrics};
+pub use plugin::{
+    CallMetrics, CustomMetricKind, CustomSeries, PlanMetrics, PluginMetrics, PolicyMetrics, VerdictCounters,
+};
 pub use process::threads::ThreadSample;
-pub use window::{SLICE, LatencyWindow};
+pub use window::{LatencyWindow, SLICE};
 
 use self::registrar::Registrar;
 
@@ -171,7 +176,11 @@ impl Metrics {
     fn set_identity(&self, identity: &ServerIdentity<'_>) {
         let ServerIdentity { server_version, cluster_version, server_id, quota_bytes } = *identity;
         let r = &self.registrar;
-        r.info_gauge("etcd_server_version", "The version this member runs; always 1.", ["server_version", server_version]);
+        r.info_gauge(
+            "etcd_server_version",
+            "The version this member runs; always 1.",
+            ["server_version", server_version],
+        );
         r.info_gauge("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", cluster_version]);
         r.info_gauge("etcd_server_id", "The id of this member in hexadecimal; always 1.", ["server_id", server_id]);
         r.labelled_gauge(peer::KNOWN.0, peer::KNOWN.1, [("Local", server_id), ("Remote", server_id)]).set(1.0);
@@ -270,7 +279,12 @@ impl Metrics {
 
     /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound the
     /// number of series per plugin.
-    pub fn plugin_user(&self, kind: CustomMetricKind, name: &str, labels: Vec<(String, String)>) -> Option<CustomSeries> {
+    pub fn plugin_user(
+        &self,
+        kind: CustomMetricKind,
+        name: &str,
+        labels: Vec<(String, String)>,
+    ) -> Option<CustomSeries> {
         self.user_names.series(&self.registrar, kind, name, labels)
     }
 
@@ -278,7 +292,8 @@ impl Metrics {
     /// would look like a failed check.
     pub fn count_health_check(&self, endpoint: &str, check: &str, passed: bool) {
         let help = "1 if the check passed when it last ran, else 0.";
-        let latest = self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", endpoint), ("name", check)]);
+        let latest =
+            self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", endpoint), ("name", check)]);
         latest.set(if passed { 1.0 } else { 0.0 });
         let labels = [("type", endpoint), ("name", check), ("status", if passed { "success" } else { "error" })];
         self.registrar.labelled_counter("etcd_server_healthchecks_total", labels).increment(1);

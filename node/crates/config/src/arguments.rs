@@ -7,9 +7,9 @@
 use std::ffi::OsString;
 
 use super::ConfigError;
-use super::legacy::{self, Successor};
 use super::flags::{self, Flag, FlagKind};
-use super::settings::{self, Settings, FlagValue};
+use super::legacy::{self, Successor};
+use super::settings::{self, FlagValue, Settings};
 
 /// The result of parsing the command line.
 pub(super) enum ParsedArguments {

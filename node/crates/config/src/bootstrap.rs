@@ -30,7 +30,8 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
     };
     let unfit = match cluster.contains_key(name) {
         false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
-        true => has_duplicate_url(&cluster).then(|| format!("initial cluster {} has duplicate url", format_cluster(&cluster))),
+        true => has_duplicate_url(&cluster)
+            .then(|| format!("initial cluster {} has duplicate url", format_cluster(&cluster))),
     };
     cluster.entry(name.to_owned()).or_insert_with(|| advertised.to_vec());
     Ok(InitialCluster { members: cluster, elsewhere, unfit })

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::ConfigError;
-use super::legacy;
 use super::flags;
+use super::legacy;
 use super::settings::{self, Settings};
 
 /// Variables that set no flag but are ignored without a warning. etcd's builds and tests use most of them.
@@ -26,8 +26,9 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
                     vec![("environment-variable", variable.clone())],
                 );
             } else {
-                let value = settings::read(flag, text)
-                    .map_err(|reason| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}")))?;
+                let value = settings::read(flag, text).map_err(|reason| {
+                    ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}"))
+                })?;
                 settings.put(flag, value);
             }
         }

@@ -10,10 +10,10 @@ use std::path::Path;
 use kuorum_base::{clock, files};
 
 use super::ConfigError;
-use super::legacy::{self, EXPERIMENTAL, Successor};
 use super::flags::{self, Flag, FlagKind};
-use super::settings::{self, Settings, FlagValue};
-use super::yaml::{self, DroppedKey, YamlNode, Yaml};
+use super::legacy::{self, EXPERIMENTAL, Successor};
+use super::settings::{self, FlagValue, Settings};
+use super::yaml::{self, DroppedKey, Yaml, YamlNode};
 
 /// The sections, with the flag that each key sets. A nested section has a dotted name. The TLS sections come first.
 pub(super) const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
@@ -94,7 +94,10 @@ const ETCD_DURATION_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     let text = files::named::read_text(Path::new(path)).map_err(|error| {
-        ConfigError::Refused(format!("config file {path} cannot be read: {}; name a readable YAML file", os_message(&error)))
+        ConfigError::Refused(format!(
+            "config file {path} cannot be read: {}; name a readable YAML file",
+            os_message(&error)
+        ))
     })?;
     let mut reader = ConfigFileReader { path, settings: Settings::for_file(), gates: Vec::new(), unknown: Vec::new() };
     let document =
@@ -124,7 +127,8 @@ impl ConfigFileReader<'_> {
             let cause = format!("the file holds {root} instead of keys; write one `flag-name: value` a line");
             return Err(self.refuse(root.line, &cause));
         };
-        let entries: Vec<(String, &YamlNode)> = entries.iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
+        let entries: Vec<(String, &YamlNode)> =
+            entries.iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
         let gates = entries.iter().rfind(|(key, _)| key == "feature-gates").and_then(|(_, gates)| gates.text());
         let gates = gates.unwrap_or_default().split(',').filter_map(|gate| gate.split('=').next());
         self.gates = gates.map(|name| name.trim().to_owned()).collect();
@@ -193,12 +197,17 @@ impl ConfigFileReader<'_> {
             return Ok(());
         }
         let type_error = |wanted: &str| self.type_error(key, value, wanted);
-        let whole =
-            || value.integer().ok_or_else(|| type_error(if value.text().is_some() { "a number" } else { "a whole number" }));
+        let whole = || {
+            value
+                .integer()
+                .ok_or_else(|| type_error(if value.text().is_some() { "a number" } else { "a whole number" }))
+        };
         let read = match flag.kind {
             FlagKind::Bool => FlagValue::Bool(value.boolean().ok_or_else(|| type_error("true or false"))?),
             FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(whole()?) {
-                Ok(number) if flag.kind == FlagKind::Unsigned || u32::try_from(number).is_ok() => FlagValue::Unsigned(number),
+                Ok(number) if flag.kind == FlagKind::Unsigned || u32::try_from(number).is_ok() => {
+                    FlagValue::Unsigned(number)
+                }
                 Ok(_) => return Err(type_error("4294967295 at most")),
                 Err(_) => return Err(type_error("a whole number that is not negative")),
             },
@@ -255,7 +264,8 @@ impl ConfigFileReader<'_> {
         let Yaml::List(items) = &*value.value else {
             return Err(self.type_error(key, value, "a YAML list of strings, for example [stderr]"));
         };
-        let type_error = |item: &YamlNode| self.type_error(&format!("an item of {key}"), item, "a string; put it in quotes");
+        let type_error =
+            |item: &YamlNode| self.type_error(&format!("an item of {key}"), item, "a string; put it in quotes");
         items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| type_error(item))).collect()
     }
 
@@ -336,7 +346,10 @@ fn tls_flag(name: &str) -> Option<&'static str> {
 fn tls_keys(section: &YamlNode) -> impl Iterator<Item = String> {
     let own = section.mapping().into_iter().flatten();
     let below = own.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
-    own.chain(below).filter(|(_, value)| is_on(value)).map(|(key, _)| normalize_key(key)).filter(|key| tls_flag(key).is_some())
+    own.chain(below)
+        .filter(|(_, value)| is_on(value))
+        .map(|(key, _)| normalize_key(key))
+        .filter(|key| tls_flag(key).is_some())
 }
 
 fn is_on(value: &YamlNode) -> bool {

@@ -93,7 +93,13 @@ const fn works(name: &'static str, kind: FlagKind, default: &'static str, about:
 }
 
 /// A flag of etcd that is accepted without effect. `about` says what it does in etcd.
-const fn no_effect(name: &'static str, kind: FlagKind, default: &'static str, about: &'static str, why: &'static str) -> Flag {
+const fn no_effect(
+    name: &'static str,
+    kind: FlagKind,
+    default: &'static str,
+    about: &'static str,
+    why: &'static str,
+) -> Flag {
     Flag { name, kind, default, effect: FlagEffect::NoEffect(why), about }
 }
 

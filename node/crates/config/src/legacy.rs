@@ -2,7 +2,7 @@
 
 use super::ConfigError;
 use super::flags::{self, Flag};
-use super::settings::{self, Settings, FlagValue};
+use super::settings::{self, FlagValue, Settings};
 
 /// The prefix of the legacy flags. For most of them, the rest is the current name.
 pub(super) const EXPERIMENTAL: &str = "experimental-";

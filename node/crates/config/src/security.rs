@@ -362,8 +362,9 @@ fn warn_of_plain_urls<'a>(
             settings.warn(message, vec![("url", url.text().to_owned())]);
         }
         if has_cert_auth {
-            let message =
-                format!("scheme is http or unix while --{cert_auth_flag} is enabled; ignoring client cert auth for this URL");
+            let message = format!(
+                "scheme is http or unix while --{cert_auth_flag} is enabled; ignoring client cert auth for this URL"
+            );
             settings.warn(message, vec![("url", url.text().to_owned())]);
         }
     }

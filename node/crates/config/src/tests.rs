@@ -451,7 +451,10 @@ fn a_wrong_file_is_refused_with_its_key() {
     }
     let (code, expected) = refused(&["--config-file=/nonexistent"], &[]);
     assert_eq!(code, 1);
-    assert_eq!(expected, "config file /nonexistent cannot be read: no such file or directory; name a readable YAML file");
+    assert_eq!(
+        expected,
+        "config file /nonexistent cannot be read: no such file or directory; name a readable YAML file"
+    );
 }
 
 #[test]

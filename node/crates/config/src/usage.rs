@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::flags::{self, Flag, FlagKind, FlagEffect};
+use super::flags::{self, Flag, FlagEffect, FlagKind};
 use super::gates;
 
 /// The text that follows a syntax error on the command line.

@@ -268,7 +268,8 @@ fn advertised(settings: &Settings, flag: &str, listen_flag: &str) -> Vec<Url> {
     let first = settings.urls(listen_flag).into_iter().next();
     match (&urls[..], first) {
         ([url], Some(listen_url)) if DEFAULT_URLS.contains(&url.text()) && listen_url.host() == "0.0.0.0" => {
-            let own = default_route_address().and_then(|ip| Url::parse(&format!("http://{ip}:{}", listen_url.port())).ok());
+            let own =
+                default_route_address().and_then(|ip| Url::parse(&format!("http://{ip}:{}", listen_url.port())).ok());
             own.map_or(urls, |own| vec![own])
         }
         _ => urls,

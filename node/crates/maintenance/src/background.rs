@@ -8,12 +8,12 @@
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 
-mod periodic_plugins;
+mod checkpoint;
 pub mod clock;
+pub mod compaction_plan;
 pub mod corruption;
 pub mod disk;
-mod checkpoint;
-pub mod compaction_plan;
+mod periodic_plugins;
 pub mod preparation;
 pub mod quota;
 pub mod scheduler;

@@ -23,25 +23,25 @@
 mod block;
 mod collector;
 mod directory;
+mod encrypted;
 mod gap;
-mod restore;
-mod runner;
+mod id;
 mod increment;
 mod inventory;
-mod id;
-mod state;
 mod origin;
-mod selection;
 mod planning;
 mod plugin_target;
-mod verification;
-mod encrypted;
+mod restore;
+mod runner;
+mod selection;
 mod spool;
+mod state;
 mod status;
 mod stream;
-mod writer;
 mod target;
 mod turn;
+mod verification;
+mod writer;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use increment::fuzz;
@@ -53,7 +53,7 @@ use kuorum_base::warn;
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::tap::BackupTap;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_wal::{RefusedOptions, Reader, RefusedEntries};
+use kuorum_wal::{Reader, RefusedEntries, RefusedOptions};
 use parking_lot::Mutex;
 
 use self::collector::Collector;
@@ -61,15 +61,15 @@ use self::runner::BackupRunner;
 use self::spool::Spool;
 
 pub use gap::BackupGap;
+pub use id::BackupId;
+pub use inventory::{Inventory, InventoryItem};
+pub use plugin_target::PluginTarget;
 pub use restore::{RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
 pub use runner::BackupDeps;
-pub use inventory::{Inventory, InventoryItem};
-pub use id::BackupId;
 pub use selection::BackupTargets;
-pub use plugin_target::PluginTarget;
-pub use verification::{CHILD_FLAG, prepare_child};
 pub use status::{BackupHandle, BackupRequest, TakenBackup};
 pub use target::Target;
+pub use verification::{CHILD_FLAG, prepare_child};
 
 /// The spool's directory, below this member's backup state directory.
 const SPOOL_DIR: &str = "spool";
@@ -89,7 +89,12 @@ pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision
 ///
 /// # Errors
 /// When the OS cannot spawn a thread.
-pub fn start(deps: BackupDeps, dir: PathBuf, (tap, wal): (BackupTap, Reader), admitter: Admitter) -> io::Result<BackupThreads> {
+pub fn start(
+    deps: BackupDeps,
+    dir: PathBuf,
+    (tap, wal): (BackupTap, Reader),
+    admitter: Admitter,
+) -> io::Result<BackupThreads> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));
     let collector = Collector { tap, wal, admitter, spool };
     let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());

@@ -5,8 +5,8 @@
 //!
 //! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
 
+pub mod background;
 pub mod backup;
 pub mod encryption;
-pub mod background;
 pub mod loaded_plugins;
 pub mod snapshot;

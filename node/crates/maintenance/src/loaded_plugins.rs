@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::{self, Stopwatch};
-use kuorum_plugin_host::{Ctx, PolicyKind, Op, PreparedPlugin, PluginScope};
+use kuorum_plugin_host::{Ctx, Op, PluginScope, PolicyKind, PreparedPlugin};
 use kuorum_proto::kuorum::v1::PluginMode;
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;
@@ -212,7 +212,12 @@ impl LoadedPlugins {
     }
 
     /// Records that a revision is ready, or why it failed.
-    pub(crate) fn set_outcome(&self, registry: &PluginRegistry, identity: &Bytes, outcome: Result<PreparedPlugin, String>) {
+    pub(crate) fn set_outcome(
+        &self,
+        registry: &PluginRegistry,
+        identity: &Bytes,
+        outcome: Result<PreparedPlugin, String>,
+    ) {
         let mut state = self.0.state.lock();
         let entry = state.entry(identity.clone()).or_default();
         (entry.outcome, entry.local_failure) = (Some(outcome), None);

@@ -13,26 +13,26 @@
 //! Raft entries can be replayed on the new store, see [`Replay`]. A snapshot omits plugins, because etcd has no bucket for them.
 
 mod bolt;
-mod status;
+mod error;
 mod etcd;
+mod etcd_dir;
+mod replay;
 mod restore;
 mod save;
-mod replay;
-mod etcd_dir;
+mod status;
 #[cfg(test)]
 mod tests;
-mod error;
 mod v2;
 
 pub use bolt::HashingWriter;
 #[cfg(any(test, feature = "fuzz"))]
 pub use bolt::fuzz;
-pub use status::SnapshotStatus;
-pub use restore::{RestoreSource, RestoreTarget, RestoreSummary};
-pub use save::{SnapshotError, PreparedSnapshot};
-pub use replay::Replay;
-pub use etcd_dir::{DATABASE_FILE, EtcdDataDir};
 pub use error::RestoreError;
+pub use etcd_dir::{DATABASE_FILE, EtcdDataDir};
+pub use replay::Replay;
+pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
+pub use save::{PreparedSnapshot, SnapshotError};
+pub use status::SnapshotStatus;
 
 use std::path::Path;
 
@@ -49,7 +49,8 @@ pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
 /// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.
 fn sum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
     let (root, mut sum) = (reader.root()?, 0);
-    let mut add = |record: &bolt::BoltRecord| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &record.key), &record.value);
+    let mut add =
+        |record: &bolt::BoltRecord| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &record.key), &record.value);
     for name in root.buckets() {
         let name = name?;
         let Some(bucket) = root.bucket(&name)? else { continue };

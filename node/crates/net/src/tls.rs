@@ -21,6 +21,7 @@ pub mod address;
 mod asn1;
 mod certificate;
 mod chain;
+mod crl;
 mod extensions;
 mod files;
 mod keys;
@@ -28,7 +29,6 @@ mod names;
 mod pem;
 mod policies;
 mod refusal;
-mod crl;
 mod self_signed;
 mod signature;
 mod trust;
@@ -44,7 +44,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::{Scheme, SecurityConfig, TlsConfig, Url};
 use parking_lot::RwLock;
 use refusal::TlsRefusal;
-pub use refusal::{explain, alert_message};
+pub use refusal::{alert_message, explain};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
@@ -53,7 +53,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
 use self_signed::GeneratedCertificate;
-use trust::{ServerVerifier, ClientVerifier, TrustPolicy};
+use trust::{ClientVerifier, ServerVerifier, TrustPolicy};
 
 /// The interval at which the files are polled for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -194,7 +194,11 @@ impl TlsCredentials {
     /// The TLS configuration for one outgoing connection.
     pub fn for_outgoing(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        self.client_config(&loaded, ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: false }, protocols)
+        self.client_config(
+            &loaded,
+            ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: false },
+            protocols,
+        )
     }
 
     /// Like [`Self::for_outgoing`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
@@ -291,7 +295,11 @@ impl ReloadError {
 
 impl LoadedTls {
     /// Parses the files. If they can be used, it logs each part of them that is skipped.
-    fn new(contents: TlsFiles, settings: &SecurityConfig, generated: Option<&GeneratedCertificate>) -> Result<LoadedTls, String> {
+    fn new(
+        contents: TlsFiles,
+        settings: &SecurityConfig,
+        generated: Option<&GeneratedCertificate>,
+    ) -> Result<LoadedTls, String> {
         let mut warnings = TlsWarnings::new();
         let own = match (&settings.own, generated) {
             (Some(files), _) => Some(contents.identity(files, &mut warnings)?),

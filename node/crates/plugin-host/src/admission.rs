@@ -16,10 +16,10 @@ use wasmtime::Store;
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
 use super::engine;
-use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance, HostState, InstanceTemplate};
+use super::instance::{self, CallCost, CallKind, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::manifest::InlineValue;
-use super::{PreparedInner, PolicyKind, PreparedPlugin};
+use super::{PolicyKind, PreparedInner, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
@@ -187,7 +187,10 @@ impl InstancePool {
 }
 
 /// Looks up the admission functions of an instance.
-pub(super) fn guest_of(template: &InstanceTemplate, LiveInstance { store, instance, .. }: &mut LiveInstance) -> Result<Guest, PluginFailure> {
+pub(super) fn guest_of(
+    template: &InstanceTemplate,
+    LiveInstance { store, instance, .. }: &mut LiveInstance,
+) -> Result<Guest, PluginFailure> {
     let indices = template.admission.as_ref().ok_or(PluginFailure::NotImplemented)?;
     indices
         .load(store, instance)
@@ -263,9 +266,11 @@ impl PreparedPlugin {
         }
         match &outcome {
             // Any client can send a request that is too large for a plugin. That must not open the circuit breaker.
-            Err(failure @ (PluginFailure::OutOfFuel { .. } | PluginFailure::OutOfTime { .. } | PluginFailure::Trapped { .. }))
-                if is_large(input.ops) =>
-            {
+            Err(
+                failure @ (PluginFailure::OutOfFuel { .. }
+                | PluginFailure::OutOfTime { .. }
+                | PluginFailure::Trapped { .. }),
+            ) if is_large(input.ops) => {
                 breaker.withdraw();
                 failure.count(&inner.template.plugin.counts);
             }

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use wasmparser::Parser;
 
-use super::admission::{AdmissionResult, AdmissionInput, guest_of, is_exhausted};
+use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
 use super::backup_schedule;
-use super::compaction::{Input, CompactionResult};
-use super::instance::{PluginFailure, CallCost, LiveInstance};
-use super::kv::{KvError, KvReader, KvPair};
+use super::compaction::{CompactionResult, Input};
+use super::instance::{CallCost, LiveInstance, PluginFailure};
+use super::kv::{KvError, KvPair, KvReader};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use crate::Verdict;
     use crate::tests::guest::{self, TestPlugin};
-    use crate::tests::{TestHost, put, admission_input};
+    use crate::tests::{TestHost, admission_input, put};
 
     /// The module of a guest as a compiler leaves it, without a manifest.
     fn module() -> Vec<u8> {
@@ -226,7 +226,8 @@ mod tests {
         let prepared = test.prepare(&TestPlugin::new("remembers").check(&answer)).unwrap();
         let value = Bytes::from_static(b"v");
         let ops = [put("/a/key", &value)];
-        let verdict = |test_instance: &mut TestInstance<'_>| test_instance.admission(&admission_input(&ops)).unwrap().verdict;
+        let verdict =
+            |test_instance: &mut TestInstance<'_>| test_instance.admission(&admission_input(&ops)).unwrap().verdict;
         let mut first = prepared.test_instance().unwrap();
         assert_eq!(verdict(&mut first), Verdict::Allow);
         assert_eq!(verdict(&mut prepared.test_instance().unwrap()), Verdict::Allow);

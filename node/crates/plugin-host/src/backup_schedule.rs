@@ -1,7 +1,7 @@
 //! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
 use super::engine;
-use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance};
+use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::{PolicyKind, PreparedPlugin};
 
@@ -30,7 +30,11 @@ impl PreparedPlugin {
     }
 
     /// Calls this instance.
-    pub(super) fn plan_backup_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> Result<(Plan, CallCost), PluginFailure> {
+    pub(super) fn plan_backup_in(
+        &self,
+        started: &mut LiveInstance,
+        input: &Input<'_>,
+    ) -> Result<(Plan, CallCost), PluginFailure> {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

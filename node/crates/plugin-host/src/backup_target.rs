@@ -15,9 +15,9 @@ use super::bindings::exports::kuorum::policy::backup_target::{Guest, Object, Sto
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine;
-use super::instance::{self, CallKind, PluginFailure, LiveInstance, HostState};
-use super::limits::SETUP;
 use super::external::HttpFailure;
+use super::instance::{self, CallKind, HostState, LiveInstance, PluginFailure};
+use super::limits::SETUP;
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
@@ -88,8 +88,10 @@ impl PreparedPlugin {
         }
         let started = inner.template.start(SETUP).and_then(|mut started| {
             let guest = indices.load(&mut started.store, &started.instance);
-            let guest = guest
-                .map_err(|error| PluginFailure::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() })?;
+            let guest = guest.map_err(|error| PluginFailure::Trapped {
+                cause: one_line(&format!("{error:#}")),
+                backtrace: String::new(),
+            })?;
             started.store.set_hostcall_fuel(CALL_BYTES_MAX);
             Ok((started, guest))
         });
@@ -147,7 +149,11 @@ fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailur
     if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(http_failure)) =
         (&mut failure, http_failure)
     {
-        *text = if http_failure.lacks_credentials { http_failure.text.clone() } else { format!("{text} ({})", http_failure.text) };
+        *text = if http_failure.lacks_credentials {
+            http_failure.text.clone()
+        } else {
+            format!("{text} ({})", http_failure.text)
+        };
     }
     PluginFailure::of_plugin(failure)
 }

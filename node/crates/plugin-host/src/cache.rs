@@ -143,7 +143,8 @@ fn has_extension(path: &Path, extension: &str) -> bool {
 }
 
 fn is_intact(bytes: &[u8]) -> bool {
-    let Some((sum, code)) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>()) else {
+    let Some((sum, code)) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>())
+    else {
         return false;
     };
     Sha256::digest(code)[..] == sum[..]

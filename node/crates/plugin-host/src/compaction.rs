@@ -1,6 +1,6 @@
 //! Calls compaction plugins, which decide what to compact and which members to defragment.
 
-use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance};
+use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
@@ -24,7 +24,11 @@ impl PreparedPlugin {
     }
 
     /// Calls this instance.
-    pub(super) fn plan_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> Result<CompactionResult, PluginFailure> {
+    pub(super) fn plan_in(
+        &self,
+        started: &mut LiveInstance,
+        input: &Input<'_>,
+    ) -> Result<CompactionResult, PluginFailure> {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

@@ -201,7 +201,9 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
                 "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {stderr_line}"
             );
             // Transient if this member's limit is reduced: members with more memory may succeed.
-            Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Transient } else { CompileError::OverLimit }(text))
+            Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Transient } else { CompileError::OverLimit }(
+                text,
+            ))
         }
         Some(signal) => Err(CompileError::OverLimit(format!("the compiler was ended by signal {}", signal.as_raw()))),
         None => Err(CompileError::Refused(stderr_line)),

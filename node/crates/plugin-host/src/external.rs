@@ -11,15 +11,15 @@
 //! that when it prepares the plugin. Only backup target plugins have access, and only on background threads, since network and
 //! disk I/O may take minutes.
 
-mod read_ahead;
 mod aws;
 mod backoff;
+mod base_url;
 mod client;
 mod credentials;
 mod directory;
 mod https;
-mod base_url;
 mod proxy;
+mod read_ahead;
 mod server;
 mod sigv4;
 
@@ -29,11 +29,11 @@ use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 
-pub(super) use self::read_ahead::ReadAhead;
 pub(super) use self::backoff::Backoff;
+pub(super) use self::base_url::BaseUrl;
 pub(super) use self::client::HttpFailure;
 pub(super) use self::directory::{GrantedDirectory, Writer};
-pub(super) use self::base_url::BaseUrl;
+pub(super) use self::read_ahead::ReadAhead;
 pub(super) use self::server::GrantedServer;
 
 use self::credentials::CredentialsFile;

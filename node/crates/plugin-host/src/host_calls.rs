@@ -13,8 +13,8 @@ mod request_values;
 
 use std::time::Duration;
 
-pub use log::PluginLogListener;
 pub(super) use log::LogRateLimit;
+pub use log::PluginLogListener;
 pub(super) use metrics::UserMetrics;
 
 use kuorum_base::warn;

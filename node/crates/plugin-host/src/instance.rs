@@ -22,12 +22,12 @@ use super::bindings::exports::kuorum::policy::{
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine::{self, EpochTicker};
-use super::host_calls::{PluginLogListener, LogRateLimit, UserMetrics};
+use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
+use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
 use super::kv::KvReader;
-use super::limits::{CallBudget, StoreLimiter, PluginLimits, NoMemoryLeft, SETUP, SETUP_INLINE, TotalMemory};
-use super::external::{Backoff, ExternalAccess, ReadAhead, HttpFailure};
-use super::slowness::Slowness;
+use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE, StoreLimiter, TotalMemory};
 use super::rules::Prefixes;
+use super::slowness::Slowness;
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
@@ -273,7 +273,9 @@ impl PluginFailure {
         match self {
             PluginFailure::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
             PluginFailure::OutOfTime { .. } => counts.out_of_time.increment(1),
-            PluginFailure::Internal(_) | PluginFailure::Transient { .. } | PluginFailure::Permanent(_) => counts.failures.increment(1),
+            PluginFailure::Internal(_) | PluginFailure::Transient { .. } | PluginFailure::Permanent(_) => {
+                counts.failures.increment(1)
+            }
             PluginFailure::OutOfMemory { .. }
             | PluginFailure::Trapped { .. }
             | PluginFailure::Quarantined
@@ -369,7 +371,10 @@ impl InstanceTemplate {
     }
 
     /// Calls `validate-config`. The outer error means that the call itself failed.
-    pub(super) fn validate_config(&self, started: &mut LiveInstance) -> Result<Result<(), Vec<FieldProblem>>, PluginFailure> {
+    pub(super) fn validate_config(
+        &self,
+        started: &mut LiveInstance,
+    ) -> Result<Result<(), Vec<FieldProblem>>, PluginFailure> {
         let (outcome, _) = self.run(&mut started.store, SETUP, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
             guest.call_validate_config(store, &self.config)
@@ -470,7 +475,10 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
     }
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
         // An OS error, such as a lack of memory, may be transient.
-        return PluginFailure::Transient { text: one_line(&format!("the OS refused a resource: {error:#}")), retry_ms: 0 };
+        return PluginFailure::Transient {
+            text: one_line(&format!("the OS refused a resource: {error:#}")),
+            retry_ms: 0,
+        };
     }
     // The cause is last in the error chain, after the Wasm backtrace.
     let cause = error.root_cause().to_string();

@@ -23,16 +23,16 @@ mod cache;
 mod compaction;
 mod compile;
 mod engine;
+mod external;
 mod host_calls;
 mod inspect;
 mod instance;
 mod kv;
 mod limits;
 mod manifest;
-mod external;
-mod slowness;
 pub mod quota;
 mod rules;
+mod slowness;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -54,7 +54,7 @@ use sha2::{Digest as _, Sha256};
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
-pub use self::admission::{Code, Ctx, AdmissionResult, Op, AdmissionInput, Space, Verdict};
+pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space, Verdict};
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
 pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginUpload};
 /// The input and result types of backup schedule plugins.
@@ -62,15 +62,15 @@ pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
 pub use self::breaker::BreakerState;
-pub use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, CompactionResult};
+pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{Compiler, Urgency};
+pub use self::external::ExternalConfig;
 pub use self::host_calls::PluginLogListener;
 pub use self::inspect::{Interfaces, read_interfaces};
-pub use self::instance::{PluginFailure, FieldProblem, CallCost, with_cpu_ms};
-pub use self::kv::{KvError, KvReader, KvPair};
-pub use self::limits::{RequestedLimits, PluginLimits};
-pub use self::manifest::{ManifestKey, Manifest, OnFailure, OpKind, check_name};
-pub use self::external::ExternalConfig;
+pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
+pub use self::kv::{KvError, KvPair, KvReader};
+pub use self::limits::{PluginLimits, RequestedLimits};
+pub use self::manifest::{Manifest, ManifestKey, OnFailure, OpKind, check_name};
 pub use self::rules::MatchRules;
 
 use kuorum_base::{debug, info, metrics, warn};
@@ -78,16 +78,16 @@ use kuorum_base::{debug, info, metrics, warn};
 use self::admission::InstancePool;
 use self::bindings::exports::kuorum::policy as exports;
 use self::breaker::CircuitBreaker;
-use self::cache::{CodeCache, CacheLookup};
+use self::cache::{CacheLookup, CodeCache};
 use self::compile::{CompileError, one_line};
 use self::engine::WasmRuntime;
+use self::external::ExternalAccess;
 use self::host_calls::{LogRateLimit, UserMetrics};
-use self::instance::{RevisionShared, LiveInstance, HostState, InstanceTemplate};
+use self::instance::{HostState, InstanceTemplate, LiveInstance, RevisionShared};
 use self::limits::{SETUP, TotalMemory};
 use self::manifest::InlineValue;
-use self::external::ExternalAccess;
-use self::slowness::Slowness;
 use self::rules::Prefixes;
+use self::slowness::Slowness;
 
 /// The WIT package of the plugin interface, and its version.
 const PACKAGE: &str = "kuorum:policy/";
@@ -113,8 +113,13 @@ pub enum PolicyKind {
 
 impl PolicyKind {
     /// Every kind, in the order of the variants.
-    pub const ALL: [PolicyKind; 5] =
-        [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::Admission, PolicyKind::BackupSchedule, PolicyKind::BackupTarget];
+    pub const ALL: [PolicyKind; 5] = [
+        PolicyKind::Compaction,
+        PolicyKind::Quota,
+        PolicyKind::Admission,
+        PolicyKind::BackupSchedule,
+        PolicyKind::BackupTarget,
+    ];
 
     /// The name of the kind's interface.
     pub fn as_str(self) -> &'static str {
@@ -176,7 +181,8 @@ impl PrepareError {
     /// Whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         // On a busy machine a plugin may miss its startup deadline.
-        let is_late = matches!(self, PrepareError::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
+        let is_late =
+            matches!(self, PrepareError::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
         is_late || self.is_local()
     }
 }
@@ -281,7 +287,8 @@ impl PluginHost {
         if template.admission.is_some() {
             pool.add(&template, started).map_err(PrepareError::Start)?;
         }
-        let rules = manifest.admission.as_ref().map_or_else(MatchRules::default, |admission| MatchRules::of(&admission.rules));
+        let rules =
+            manifest.admission.as_ref().map_or_else(MatchRules::default, |admission| MatchRules::of(&admission.rules));
         let inline_value = manifest.admission.as_ref().map_or(InlineValue::None, |admission| admission.value);
         let reads_values = self.imports(&component, "request-values");
         let prepared = Arc::new(PreparedInner {
@@ -460,7 +467,12 @@ impl Manifest {
 
     /// Checks that the manifest has this name and requests every granted prefix. Returns the effective limits. The error is one
     /// sentence.
-    pub fn allow(&self, name: &str, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, String> {
+    pub fn allow(
+        &self,
+        name: &str,
+        grants: &[impl AsRef<[u8]>],
+        limits: &RequestedLimits,
+    ) -> Result<PluginLimits, String> {
         if self.name != name {
             return Err(format!("the manifest names the plugin {}, and it was loaded as {name}", self.name));
         }

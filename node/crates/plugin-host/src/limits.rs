@@ -84,7 +84,8 @@ pub(super) struct CallBudget {
 impl PluginLimits {
     /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
     pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<PluginLimits, String> {
-        let requested = |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
+        let requested =
+            |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
         let deadline_ms = requested(
             operator.deadline_ms.map(u64::from),
             manifest.deadline_ms.map(u64::from),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::external::{RequestedDirectory, RequestedServer};
 
 use super::compile::one_line;
-use super::limits::{RequestedLimits, PluginLimits};
+use super::limits::{PluginLimits, RequestedLimits};
 
 pub(super) const SECTION: &str = "kuorum-manifest";
 
@@ -62,7 +62,7 @@ pub struct AdmissionManifest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct QuotaManifest {
+pub(crate) struct QuotaManifest {
     /// Prefixes whose usage is passed to the plugin.
     pub(crate) prefixes: Vec<ManifestKey>,
 }
@@ -88,7 +88,7 @@ pub enum OpKind {
 /// How much of a value is passed inline with the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum InlineValue {
+pub(crate) enum InlineValue {
     #[default]
     None,
     /// The whole value, up to 8 KiB.

@@ -2,7 +2,7 @@
 
 use kuorum_base::bounds;
 
-use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance};
+use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::quota::{
@@ -24,7 +24,11 @@ impl PreparedPlugin {
     }
 
     /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
-    pub(super) fn decide_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> Result<QuotaResult, PluginFailure> {
+    pub(super) fn decide_in(
+        &self,
+        started: &mut LiveInstance,
+        input: &Input<'_>,
+    ) -> Result<QuotaResult, PluginFailure> {
         let template = &self.0.template;
         let indices = template.quota.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

@@ -2,7 +2,7 @@
 //! comparisons of short byte strings and no allocation.
 
 use super::admission::Op;
-use super::manifest::{OpKind, MatchRule};
+use super::manifest::{MatchRule, OpKind};
 
 /// The rules of one plugin.
 #[derive(Debug, Default)]

@@ -122,7 +122,9 @@ fn a_denial_carries_code_and_message() {
 fn denials_have_no_control_characters() {
     let test = TestHost::new();
     let guest = TestPlugin::new("steers").check(&guest::deny("\u{1b}[2J\u{1b}]0;title\u{7}not\nhere\u{9b}1m"));
-    let Verdict::Deny { message, .. } = call(&test.prepare(&guest).unwrap()).unwrap().verdict else { panic!("allowed") };
+    let Verdict::Deny { message, .. } = call(&test.prepare(&guest).unwrap()).unwrap().verdict else {
+        panic!("allowed")
+    };
     assert_eq!(message, " [2J ]0;title not here 1m");
 }
 
@@ -147,7 +149,8 @@ fn nearly_full() -> quota::Input<'static> {
 #[test]
 fn a_plugin_decides_about_the_quota() {
     let test = TestHost::new();
-    let decides = |answer: &str| test.prepare(&TestPlugin::quota("decides").check(answer)).unwrap().quota(&nearly_full());
+    let decides =
+        |answer: &str| test.prepare(&TestPlugin::quota("decides").check(answer)).unwrap().quota(&nearly_full());
     let decided = decides("").unwrap().decision;
     assert_eq!((decided.alarm, decided.limits.len()), (quota::Alarm::None, 0));
     // result: ok at 64; decision: alarm at 68, limits at 72 and 76. Each limit takes 40 bytes, zeros being one on all keys.
@@ -201,7 +204,8 @@ fn keys_that_a_check_reads_are_its_read_set() {
         .into_iter()
         .chain((0..9).map(|number| format!("/quota/{number}{}", &long[..20 << 10])))
         .collect();
-    let guest = TestPlugin::new("reads-much").check(&reads.iter().map(|key| guest::get(key)).collect::<Vec<_>>().join("\n"));
+    let guest =
+        TestPlugin::new("reads-much").check(&reads.iter().map(|key| guest::get(key)).collect::<Vec<_>>().join("\n"));
     let read_set = call(&test.prepare(&guest.kv_read(&["/quota/"])).unwrap()).unwrap().read_set;
     assert_eq!(read_set.iter().map(|read| read.key.len()).collect::<Vec<_>>(), [&[8][..], &[20_488; 6]].concat());
 }

@@ -10,8 +10,8 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, metrics, warn};
 use kuorum_state::admission::space::DiskUsage;
-use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::CompactionQueue;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::tap::BackupTap;
 use kuorum_state::apply::{Applier, EntryOrigin, Reply};
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -22,10 +22,10 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
-use crate::consensus::pending::{ResultBatch, Waiter};
 use crate::consensus::effects::CommittedEntry;
 use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
+use crate::consensus::pending::{ResultBatch, Waiter};
 
 /// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that the first
 /// response of a long backlog does not wait for the last.
@@ -226,7 +226,12 @@ impl ApplyLoop {
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
         if took > self.parts.slow_after {
             metrics::get().server.slow_applies.increment(1);
-            warn!("apply request took too long", took = took, "expected-duration" = self.parts.slow_after, entries = entries);
+            warn!(
+                "apply request took too long",
+                took = took,
+                "expected-duration" = self.parts.slow_after,
+                entries = entries
+            );
         }
         assert!(
             answers.len() + reconfigured.len() == entries,

@@ -7,17 +7,16 @@
 //!
 //! Only the modules below name the crate `raft`.
 
-pub mod pending;
 mod convert;
 pub mod driver;
 pub mod effects;
 pub mod event;
+pub mod evicted;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod handle;
 pub mod peer_handler;
-pub mod wal_writer;
-pub mod evicted;
+pub mod pending;
 #[cfg(any(test, feature = "testing"))]
 pub mod promise;
 pub mod proposals;
@@ -25,6 +24,7 @@ mod read_index;
 pub mod round;
 pub mod runner;
 pub mod tail;
+pub mod wal_writer;
 pub mod wire;
 
 pub use handle::RaftHandle;

@@ -6,6 +6,6 @@
 //! Knows nothing of clients, gRPC or plugins. `kuorum-state` decides what a command does, and `kuorum-wal` how it is stored.
 
 pub mod apply_thread;
-pub mod snapshot_transfer;
 pub mod consensus;
+pub mod snapshot_transfer;
 pub mod transport;

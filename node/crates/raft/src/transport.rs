@@ -12,7 +12,6 @@
 //! - [`socket`]: a TCP or TLS connection that one thread owns
 
 mod dial;
-mod transfer;
 pub mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -20,6 +19,7 @@ pub mod handshake;
 mod inbound;
 mod link;
 mod socket;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -29,17 +29,17 @@ use std::time::Duration;
 use kuorum_base::metrics;
 use kuorum_config::DEFAULT_PEER_URL;
 use kuorum_net::tls::TlsCredentials;
-use kuorum_state::cluster::{MemberIdentity, Member, MemberId, Members};
+use kuorum_state::cluster::{Member, MemberId, MemberIdentity, Members};
 use parking_lot::RwLock;
 
-use dial::{DialParams, DialError};
-pub use transfer::TransferConnection;
+use dial::{DialError, DialParams};
 pub use frame::FrameKind;
 use handshake::{Handshake, RefusalReason};
 pub use handshake::{MAGIC, PeerStream};
 use inbound::InboundConnections;
 use link::PeerLink;
 pub use socket::{PROTOCOL, PeerSocket};
+pub use transfer::TransferConnection;
 
 /// A connection is closed when nothing could be read or written for this long.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -318,7 +318,8 @@ impl Peers {
 
     fn dial_params(&self, stream: PeerStream, to: MemberId) -> DialParams {
         let MemberIdentity { cluster_id: cluster, member_id: from } = self.0.identity;
-        let hello = Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.own_urls() };
+        let hello =
+            Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.own_urls() };
         DialParams { hello, credentials: self.0.local.credentials.clone() }
     }
 

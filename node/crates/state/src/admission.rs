@@ -6,8 +6,8 @@
 //! entries proposed by other members have not passed through here.
 
 pub mod permission;
-pub mod validation;
 pub mod space;
+pub mod validation;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{
@@ -24,7 +24,7 @@ use prost::Message;
 
 use crate::auth::{self, Author};
 use crate::cluster::{MemberChange, VersionChange};
-use crate::command::{self, Command, AdmissionStamp};
+use crate::command::{self, AdmissionStamp, Command};
 use crate::lease::{LeaseId, TTL_SECONDS_MAX};
 use crate::policy::epoch::PolicyEpoch;
 use crate::policy::plugins::PluginRegistry;
@@ -101,7 +101,12 @@ pub struct Admitter {
 }
 
 impl Admitter {
-    pub fn new(limits: RequestLimits, sizes: space::DiskUsage, free_space: space::FreeSpace, registry: &PluginRegistry) -> Admitter {
+    pub fn new(
+        limits: RequestLimits,
+        sizes: space::DiskUsage,
+        free_space: space::FreeSpace,
+        registry: &PluginRegistry,
+    ) -> Admitter {
         Admitter { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 

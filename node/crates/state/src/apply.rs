@@ -10,11 +10,11 @@
 pub mod auth;
 mod compactions;
 mod compare;
+mod deferred;
 pub mod plugin;
 mod quota;
 pub mod tap;
 mod txn;
-mod deferred;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::{info, metrics, warn};
@@ -25,17 +25,17 @@ use kuorum_proto::etcdserverpb::{
     alarm_request,
 };
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{LastApplied, CommittedBatch, Store, WriteTxn, StoreWriter};
+use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter, WriteTxn};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, LogEntry};
 
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 
-use crate::admission::{validation, space};
+use crate::admission::{space, validation};
 use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
-use crate::cluster::{self, MemberChange, Member, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange};
+use crate::cluster::{self, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange};
 use crate::command::Command;
 use crate::lease::{LeaseId, LeaseRecord, Leases, TTL_SECONDS_MAX};
 use crate::policy::plugins::{self, PluginRegistry};
@@ -45,8 +45,8 @@ use auth::author_of;
 use deferred::ResponseReads;
 
 pub use compactions::CompactionQueue;
+pub use deferred::{DeferredReply, EntryOrigin};
 pub use txn::read_only as read_only_txn;
-pub use deferred::{EntryOrigin, DeferredReply};
 
 /// The result of a proposal.
 pub type ProposalResult = Result<Reply, Refusal>;
@@ -123,7 +123,13 @@ pub struct Applier {
 
 impl Applier {
     /// Makes an applier over the recovered state.
-    pub fn new(mut writer: StoreWriter, leases: Leases, alarms: Alarms, members: Members, registry: PluginRegistry) -> Applier {
+    pub fn new(
+        mut writer: StoreWriter,
+        leases: Leases,
+        alarms: Alarms,
+        members: Members,
+        registry: PluginRegistry,
+    ) -> Applier {
         let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
         let (applied, command) = (LastApplied::default(), None);
         if !is_enabled(Failpoint::ForgottenLimits) {
@@ -164,7 +170,12 @@ impl Applier {
     ///
     /// # Errors
     /// When its records can't be read, which is fatal.
-    pub fn replace(&mut self, store: &Store, writer: StoreWriter, switch_readers: impl FnOnce()) -> Result<(), StorageError> {
+    pub fn replace(
+        &mut self,
+        store: &Store,
+        writer: StoreWriter,
+        switch_readers: impl FnOnce(),
+    ) -> Result<(), StorageError> {
         self.writer = writer;
         recover(store, &self.leases, &self.alarms, &self.registry)?;
         self.writer.set_limits(self.registry.quota().limits());
@@ -323,7 +334,8 @@ impl Applier {
             Command::Txn(request) => {
                 // A peer's entry has not passed this member's admission, so the validation is repeated.
                 validation::check_txn(&request, usize::MAX)?;
-                if compare::has_range_compare(&request) || (self.writer.has_limits() && quota::deletes_ranges(&request)) {
+                if compare::has_range_compare(&request) || (self.writer.has_limits() && quota::deletes_ranges(&request))
+                {
                     self.commit_early()?;
                 }
                 metrics::get().mvcc.txns.increment(1);
@@ -648,7 +660,10 @@ mod tests {
         let mut applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
         let data = command.encode(0, AdmissionStamp::default());
         applier
-            .apply(LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data }, EntryOrigin::Local)
+            .apply(
+                LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data },
+                EntryOrigin::Local,
+            )
             .unwrap()
     }
 

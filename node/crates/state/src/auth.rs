@@ -17,9 +17,9 @@
 
 mod author;
 pub mod change;
+mod error;
 pub mod password;
 mod permission;
-mod error;
 mod role;
 #[cfg(test)]
 mod tests;
@@ -35,8 +35,8 @@ use kuorum_proto::authpb;
 use prost::Message as _;
 
 pub use author::{ANY_REVISION, Author, KeyRights};
-pub use permission::KeyAccess;
 pub use error::AuthError;
+pub use permission::KeyAccess;
 pub use view::{Auth, AuthView, AuthWriter};
 
 use self::permission::Permissions;
@@ -130,7 +130,8 @@ impl AuthState {
 
     /// Whether both states have authentication enabled and the same password for `user`.
     pub(crate) fn has_same_password(&self, other: &AuthState, user: &str) -> bool {
-        let password = |state: &AuthState| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
+        let password =
+            |state: &AuthState| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
         password(self).is_some_and(|own| password(other) == Some(own))
     }
 

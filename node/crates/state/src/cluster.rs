@@ -17,8 +17,8 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
-pub use change::{MemberChange, BOOTSTRAP_TERM, RESTORED_TERM, Reconfiguration, MembershipError, bootstrap_entries};
-pub use version::{VERSIONS_KEY, EtcdVersion, VersionChange, ClusterVersions};
+pub use change::{BOOTSTRAP_TERM, MemberChange, MembershipError, RESTORED_TERM, Reconfiguration, bootstrap_entries};
+pub use version::{ClusterVersions, EtcdVersion, VERSIONS_KEY, VersionChange};
 
 use kuorum_wal::{Index, SnapshotMark, Term};
 

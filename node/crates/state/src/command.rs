@@ -120,8 +120,11 @@ impl Command {
         if let Command::Membership(change) = self {
             return change.encode(request_id);
         }
-        let AdmissionStamp { epoch: policy_epoch, read_set, author: Author { user: username, revision: auth_revision } } =
-            stamp;
+        let AdmissionStamp {
+            epoch: policy_epoch,
+            read_set,
+            author: Author { user: username, revision: auth_revision },
+        } = stamp;
         let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
         let command = match self {
             Command::Plugin(change) => {
@@ -432,7 +435,8 @@ mod tests {
             for epoch in [0, 3] {
                 let command = Command::Txn(nested(depth));
                 let (header, decoded) =
-                    Command::decode(EntryKind::Normal, command.clone().encode(9, AdmissionStamp::with_epoch(epoch))).unwrap();
+                    Command::decode(EntryKind::Normal, command.clone().encode(9, AdmissionStamp::with_epoch(epoch)))
+                        .unwrap();
                 assert_eq!((header.policy_epoch, decoded), (epoch, command), "nested {depth} deep");
             }
         }
@@ -484,7 +488,8 @@ mod tests {
     fn a_command_with_an_epoch_keeps_it() {
         let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
         let (header, command) =
-            Command::decode(EntryKind::Normal, Command::Put(put.clone()).encode(0, AdmissionStamp::with_epoch(7))).unwrap();
+            Command::decode(EntryKind::Normal, Command::Put(put.clone()).encode(0, AdmissionStamp::with_epoch(7)))
+                .unwrap();
         assert_eq!((header.policy_epoch, command), (7, Command::Put(put)));
     }
 

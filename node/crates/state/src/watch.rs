@@ -164,7 +164,11 @@ pub fn start(
 
 /// Makes the watch loop without its thread, for the simulation.
 #[cfg(any(test, feature = "testing"))]
-pub fn without_thread(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> (WatchHub, WatchFeed, WatchLoop) {
+pub fn without_thread(
+    store: Store,
+    header_fields: Arc<HeaderFields>,
+    options: WatchOptions,
+) -> (WatchHub, WatchFeed, WatchLoop) {
     let (hub, feed, queue) = channels(&options);
     (hub, feed, WatchLoop::new(queue, WatchCore::new(store, header_fields, options)))
 }

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering as AtomicOrdering};
 
 use kuorum_base::clock::throttle;
 use kuorum_base::files::unsynced::UnsyncedBytes;
-use kuorum_base::files::{removal, disk_reserve};
+use kuorum_base::files::{disk_reserve, removal};
 
 /// Bytes of records in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
 pub const RUN_BYTES_MAX: usize = 16 << 20;

@@ -6,6 +6,6 @@
 //!
 //! Knows nothing of requests, Raft, the WAL, users or watchers. To this crate a lease is a number.
 
-pub mod mvcc;
 pub mod external_sort;
+pub mod mvcc;
 pub mod storage;

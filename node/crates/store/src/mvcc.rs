@@ -14,12 +14,14 @@
 //! a batch's changes in an overlay until the engine has them, and then publishes the key index and the revision together.
 //! Nothing here awaits, reads a clock or draws a random number.
 
+pub mod batch_view;
 pub mod compaction;
+mod conversion;
 mod current;
 mod export;
 pub mod filter;
-pub mod sink;
 pub mod hash;
+mod historical_read;
 pub mod history;
 pub mod key_index;
 pub mod key_range;
@@ -27,18 +29,16 @@ pub mod key_ranges;
 pub mod limits;
 mod loader;
 mod long_scan;
-pub mod read_budget;
-pub mod batch_view;
-mod historical_read;
 mod overlay;
-mod conversion;
 mod pin;
 pub mod query;
 pub mod range;
+pub mod read_budget;
+pub mod record;
 mod replay;
 pub mod revision;
-pub mod record;
 mod selection;
+pub mod sink;
 pub(crate) mod startup;
 pub mod store;
 pub mod usage;
@@ -52,18 +52,18 @@ mod model;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub use batch_view::BatchView;
+pub use conversion::{ExportedVersion, InitialState};
 pub use current::CurrentStore;
 pub use export::{StoreExport, import};
 pub use history::HistoryLimit;
-pub use limits::{PrefixLimits, OverLimit, PrefixLimit};
-pub use read_budget::ReadBudget;
-pub use batch_view::BatchView;
-pub use conversion::{InitialState, ExportedVersion};
+pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
 pub use pin::RevisionPin;
+pub use read_budget::ReadBudget;
 #[cfg(any(test, feature = "testing"))]
 pub use startup::open;
 pub use startup::{LoadedCheckpoint, open_with};
-pub use store::{KvHash, StoreSizes, Store};
+pub use store::{KvHash, Store, StoreSizes};
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
 pub use write_txn::WriteTxn;
@@ -77,9 +77,9 @@ use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
     /// The file of the index checkpoint.
-    pub(crate) checkpoint_path: PathBuf,
+    pub checkpoint_path: PathBuf,
     /// Records that a compaction removes between two pauses (etcd: --compaction-batch-limit).
-    pub(crate) compaction_records_max: usize,
+    pub compaction_records_max: usize,
     /// The size of the cache for current values of hot keys.
     pub value_cache_bytes: u64,
     /// The size of the engine's block cache, in a store made by [`import`].

@@ -6,21 +6,21 @@
 //! The types here dispatch to one of two engines: `fjall_engine`, or the simulation's `memory`. They wrap enums and not trait
 //! objects. A release build has only fjall's variant, so the dispatch costs nothing. The other modules but `error` serve fjall.
 
-mod sealing;
 mod corruption;
+mod engine_thread;
 mod error;
 mod filters;
 mod fjall_engine;
 mod flusher;
 mod foreign;
-mod engine_thread;
 mod journal;
+mod journal_trim;
+mod major_compaction;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod memtables;
 mod merging;
-mod major_compaction;
-mod journal_trim;
+mod sealing;
 mod tables;
 mod write_back;
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kuorum_base::files::{removal, disk_reserve};
+use kuorum_base::files::{disk_reserve, removal};
 
 /// One directory. `sync_dir` makes a name durable. A file's own sync does not.
 pub trait Disk: Send + Sync {

@@ -30,6 +30,6 @@ pub use log::{AppendStats, Log, LogOptions};
 pub use mem_disk::MemDisk;
 pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};
 pub use reader::{Position, Reader};
-pub use recovery::{SkippedItem, Recovered, TornTail};
-pub use refused::{RefusedOptions, RefusedEntries};
+pub use recovery::{Recovered, SkippedItem, TornTail};
+pub use refused::{RefusedEntries, RefusedOptions};
 pub use segment::TMP_NAME;

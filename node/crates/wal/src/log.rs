@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::record::Encoder;
-use super::recovery::{self, SkippedItem, EntryLimit, Recovered};
+use super::recovery::{self, EntryLimit, Recovered, SkippedItem};
 use super::segment::{SegmentName, TMP_NAME};
 use super::{
     Disk, DiskFile, EntryKind, HardState, Index, LogEntry, LogError, Metadata, Position, Reader, SnapshotMark,

@@ -300,8 +300,10 @@ impl DiskFile for MemFile {
             state.sync_failures -= 1;
             return Err(io::Error::other("injected sync failure"));
         }
-        if let Some(DiskChange::Write { offset, .. }) =
-            state.journal.iter().rfind(|change| matches!(change, DiskChange::Write { inode, .. } if *inode == self.inode))
+        if let Some(DiskChange::Write { offset, .. }) = state
+            .journal
+            .iter()
+            .rfind(|change| matches!(change, DiskChange::Write { inode, .. } if *inode == self.inode))
         {
             state.inodes[self.inode].settled = *offset;
         }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::disk::{Disk, DiskFile};
 use super::error::LogError;
 use super::reader::Position;
-use super::record::{self, RecordKind, FrameLayout};
-use super::segment::{ScanResult, SegmentScanner, SegmentName, read};
+use super::record::{self, FrameLayout, RecordKind};
+use super::segment::{ScanResult, SegmentName, SegmentScanner, read};
 use super::tail::{self, NewestSeen, TailKind};
 use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
 
@@ -280,10 +280,11 @@ impl WalReplay<'_> {
             RecordKind::Metadata => {
                 self.metadata(record::decode_metadata(data).ok_or(RecordError::Invalid("malformed metadata"))?)
             }
-            RecordKind::State => self.state(record::decode_state(data).ok_or(RecordError::Invalid("malformed hard state"))?),
-            RecordKind::Snapshot => {
-                self.mark(record::decode_snapshot(data).ok_or(RecordError::Invalid("malformed snapshot mark"))?, sequence)
+            RecordKind::State => {
+                self.state(record::decode_state(data).ok_or(RecordError::Invalid("malformed hard state"))?)
             }
+            RecordKind::Snapshot => self
+                .mark(record::decode_snapshot(data).ok_or(RecordError::Invalid("malformed snapshot mark"))?, sequence),
             RecordKind::Entry => {
                 let entry = record::decode_entry(data).ok_or(RecordError::Invalid("malformed entry"))?;
                 self.entry(entry, Position::of(sequence, scanner.offset, scanner.chain.unwrap_or(0), layout.end))
@@ -293,7 +294,9 @@ impl WalReplay<'_> {
 
     fn metadata(&mut self, metadata: Metadata) -> Result<(), RecordError> {
         match self.metadata {
-            Some(known) if known != metadata => Err(RecordError::Invalid("metadata differs from that of the first segment")),
+            Some(known) if known != metadata => {
+                Err(RecordError::Invalid("metadata differs from that of the first segment"))
+            }
             Some(_) | None => {
                 self.metadata = Some(metadata);
                 Ok(())

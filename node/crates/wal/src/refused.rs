@@ -179,7 +179,8 @@ mod tests {
     fn the_list_survives_a_restart_or_reports_that_it_is_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("refused");
-        let open = |applied| RefusedEntries::open(path.clone(), RefusedOptions { applied: Index::new(applied), syncs: true });
+        let open =
+            |applied| RefusedEntries::open(path.clone(), RefusedOptions { applied: Index::new(applied), syncs: true });
         let later = |refused: &RefusedEntries, after| {
             let indexes = refused.between(Index::new(after), Index::new(99))?;
             Some(indexes.into_iter().map(Index::get).collect::<Vec<_>>())

@@ -21,7 +21,7 @@ use crc32c::crc32c_append;
 use super::Index;
 use super::disk::DiskFile;
 use super::error::LogError;
-use super::record::{self, FRAME_ALIGN, RecordKind, FrameLayout};
+use super::record::{self, FRAME_ALIGN, FrameLayout, RecordKind};
 
 /// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
 pub const TMP_NAME: &str = "0.tmp";
@@ -97,7 +97,9 @@ impl SegmentScanner {
         if bytes as u64 > left {
             return Ok(ScanResult::Invalid("the record is longer than the file"));
         }
-        let Some(layout) = record::layout(self.fill(bytes)?) else { return Ok(ScanResult::Invalid("malformed record")) };
+        let Some(layout) = record::layout(self.fill(bytes)?) else {
+            return Ok(ScanResult::Invalid("malformed record"));
+        };
         let Some(chain) = self.chain else {
             // The chain of the oldest segment starts at any crc, because the segments before it may be gone.
             return Ok(if layout.kind == RecordKind::Crc {

@@ -26,7 +26,7 @@
 
 use crc32c::crc32c_append;
 
-use super::record::{self, FRAME_ALIGN, RecordKind, FrameLayout};
+use super::record::{self, FRAME_ALIGN, FrameLayout, RecordKind};
 use super::segment::align;
 use super::{HardState, Index, Term};
 

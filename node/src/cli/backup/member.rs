@@ -97,7 +97,8 @@ async fn list_others(
 }
 
 async fn connect(access: &ClientTls, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
-    let settings = |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
+    let settings =
+        |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
     let channel = access.connect(url, settings).await?;
     let login = login::from_environment(&channel).await?;
     Ok((channel, login))

@@ -1,7 +1,7 @@
 //! Backups as a table or as JSON.
 
 use kuorum_base::clock::date;
-use kuorum_maintenance::backup::{BackupGap, Inventory, InventoryItem, BackupId};
+use kuorum_maintenance::backup::{BackupGap, BackupId, Inventory, InventoryItem};
 use kuorum_maintenance::snapshot::RestoreSummary;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
 use kuorum_state::policy::backup::ExistingBackup;
@@ -54,8 +54,9 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     // Most lists need neither of these columns.
     let names = inventory.cluster_names();
     if names.len() > 1 {
-        let name =
-            |item: &InventoryItem| item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex);
+        let name = |item: &InventoryItem| {
+            item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex)
+        };
         add_column(&mut rows, "CLUSTER", items.iter().map(name));
     }
     if items.iter().any(|item| item.fault.is_some()) {

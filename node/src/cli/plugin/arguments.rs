@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::PluginLimits;
 
 use super::grants::{GrantFlags, LocalGrants};
 use super::registry::Reference;
-use crate::cli::access::{self, ClientTls, CONNECTION_HEADING, TlsFlags};
+use crate::cli::access::{self, CONNECTION_HEADING, ClientTls, TlsFlags};
 use crate::cli::usage::{UsageError, redact};
 
 /// The longest time that a member lets `load` wait.
@@ -403,7 +403,9 @@ fn reference(text: &str) -> Result<Reference, String> {
 }
 
 fn location(text: &str) -> Result<ComponentLocation, String> {
-    Ok(Reference::parse(text).transpose()?.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
+    Ok(Reference::parse(text)
+        .transpose()?
+        .map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
 }
 
 /// Parses a key prefix, and warns if it looks like a glob.

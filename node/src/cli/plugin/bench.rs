@@ -7,15 +7,15 @@ use std::path::Path;
 
 use anyhow::{anyhow, bail};
 use kuorum_maintenance::loaded_plugins::recorded;
-use kuorum_plugin_host::{PluginFailure, MemoryKv, PolicyKind, PreparedPlugin, CallCost, TestInstance};
+use kuorum_plugin_host::{CallCost, MemoryKv, PluginFailure, PolicyKind, PreparedPlugin, TestInstance};
 use kuorum_proto::kuorum::v1::PluginRecordedRequest;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArgs, OutputFormat};
+use super::cases::{AdmissionCase, CompactionCase, TestCases};
 use super::local_host::LocalHost;
 use super::output;
-use super::cases::{AdmissionCase, CompactionCase, TestCases};
 use super::recording::{self, RecordingReader};
 use super::test_run::micros;
 
@@ -41,7 +41,9 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> anyhow::Result<b
         bail!("there are no inputs to call {} with", bench.tried.component.display());
     }
     let mut all = Vec::new();
-    for (kind, is_warm) in [(PolicyKind::Admission, false), (PolicyKind::Admission, true), (PolicyKind::Compaction, false)] {
+    for (kind, is_warm) in
+        [(PolicyKind::Admission, false), (PolicyKind::Admission, true), (PolicyKind::Compaction, false)]
+    {
         let of_kind: Vec<&BenchInput> = inputs.iter().filter(|input| input.kind() == kind).collect();
         if !of_kind.is_empty() {
             all.push(Series { kind, is_warm, costs: measure(&prepared, &of_kind, is_warm)? });
@@ -69,7 +71,9 @@ impl BenchInput {
     /// Calls an instance. Returns the cost.
     fn call(&self, instance: &mut TestInstance<'_>) -> Result<CallCost, PluginFailure> {
         match self {
-            BenchInput::Suggested(case) => case.with(|question| instance.admission(question)).map(|checked| checked.spent),
+            BenchInput::Suggested(case) => {
+                case.with(|question| instance.admission(question)).map(|checked| checked.spent)
+            }
             BenchInput::Recorded(request) => {
                 recorded::with_input(request, |question| instance.admission(question)).map(|checked| checked.spent)
             }

@@ -21,7 +21,8 @@ use serde::Deserialize;
 
 pub(super) use self::quota::QuotaCase;
 use kuorum_plugin_host::{
-    Ctx, Input, ManifestKey, MemoryKv, PolicyKind, LastRun, Manifest, Mark, MemberSpace, Op, OpKind, AdmissionInput, Space, backups,
+    AdmissionInput, Ctx, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv, Op, OpKind, PolicyKind,
+    Space, backups,
 };
 use kuorum_store::mvcc::key_range::prefix_end;
 
@@ -511,7 +512,10 @@ fn suggested_of(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
         OpKind::Delete => {
             // Keys are never empty. The smallest is a zero byte.
             let first = if prefix.is_empty() { &[0][..] } else { prefix };
-            vec![OpCase::Delete(DeleteCase { key: ManifestKey(first.to_vec()), range_end: Some(ManifestKey(prefix_end(prefix))) })]
+            vec![OpCase::Delete(DeleteCase {
+                key: ManifestKey(first.to_vec()),
+                range_end: Some(ManifestKey(prefix_end(prefix))),
+            })]
         }
         OpKind::LeaseGrant => vec![OpCase::LeaseGrant(LeaseGrantCase { id: 0, ttl_s: LEASE_TTL_S })],
     }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use kuorum_net::channel::{Channel, Endpoint, AuthChannel};
+use kuorum_net::channel::{AuthChannel, Channel, Endpoint};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use super::arguments::{ClusterFlags, ClusterEndpoints};
+use super::arguments::{ClusterEndpoints, ClusterFlags};
 use crate::cli::login;
 
 /// How long each endpoint may take to accept a connection.

@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::files;
-use kuorum_plugin_host::{RequestedLimits, Manifest, describe_component, read_interfaces};
+use kuorum_plugin_host::{Manifest, RequestedLimits, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{
     PluginLimits, PluginLoadProgress, PluginLoadRequest, PluginOutside, PluginPreparation, PluginUploadBegin,
     PluginUploadRequest, plugin_upload_request,
@@ -18,7 +18,7 @@ use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATU
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{ConfigFlags, LoadArgs, OutputFormat, ComponentLocation, PushArgs};
+use super::arguments::{ComponentLocation, ConfigFlags, LoadArgs, OutputFormat, PushArgs};
 use super::connection::MemberConnection;
 use super::output::{self, hex, member_label};
 use super::{registry, wildcard};
@@ -182,7 +182,12 @@ fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> anyhow::
 }
 
 /// Uploads a component. Returns whether the cluster needed its bytes.
-async fn upload(connection: &mut MemberConnection, output: OutputFormat, component: Bytes, sha256: &Bytes) -> anyhow::Result<bool> {
+async fn upload(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    component: Bytes,
+    sha256: &Bytes,
+) -> anyhow::Result<bool> {
     let part = |part| PluginUploadRequest { part: Some(part) };
     let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
     let all = component.len();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_plugin_host::{Compiler, PluginHost, MemoryKv, PreparedPlugin, describe_component};
+use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describe_component};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
@@ -19,7 +19,11 @@ pub(super) struct LocalHost {
 impl LocalHost {
     /// Starts a host whose plugins can read these keys. Their own log lines are not shown.
     pub(super) fn start(stored: MemoryKv) -> anyhow::Result<LocalHost> {
-        logging::init(&LogConfig { level: Level::Error, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
+        logging::init(&LogConfig {
+            level: Level::Error,
+            format: LogFormat::Console,
+            outputs: vec![LogOutput::Stderr],
+        })?;
         let scratch = ScratchDir::new()?;
         let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
         Ok(LocalHost { host, _scratch: scratch })

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_maintenance::backup::{self, Inventory, PluginTarget, Target as _, RestoreRequest};
-use kuorum_plugin_host::{Compiler, PluginHost, MemoryKv, describe_component};
+use kuorum_maintenance::backup::{self, Inventory, PluginTarget, RestoreRequest, Target as _};
+use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
 use super::load::read;
@@ -48,7 +48,8 @@ impl LocalTarget {
         let (manifest, _) = describe_component(&component).map_err(in_file)?;
         let scratch = ScratchDir::new()?;
         logging::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
-        let mut host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(MemoryKv::default())).map_err(in_file)?;
+        let mut host =
+            PluginHost::start(&scratch.0, Compiler::own(), Arc::new(MemoryKv::default())).map_err(in_file)?;
         host.set_external(grants.outside()?);
         let source = source(&manifest, component, setup.config.text()?, (grants.granted, setup.limits.into()));
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;

@@ -34,7 +34,11 @@ pub(super) async fn set(
     show(output, response)
 }
 
-pub(super) async fn roll_back(connection: &mut MemberConnection, output: OutputFormat, change: &ChangeArgs) -> anyhow::Result<bool> {
+pub(super) async fn roll_back(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    change: &ChangeArgs,
+) -> anyhow::Result<bool> {
     let epoch = match change.expected_epoch {
         Some(epoch) => epoch,
         None => {
@@ -53,7 +57,11 @@ pub(super) async fn roll_back(connection: &mut MemberConnection, output: OutputF
     show(output, response)
 }
 
-pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn remove(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    name: &str,
+) -> anyhow::Result<bool> {
     let request = PluginRemoveRequest { name: name.to_owned() };
     let response = connection.call(async |client| client.remove(request).await).await?;
     match output {
@@ -89,7 +97,9 @@ fn show(output: OutputFormat, response: PluginChangeResponse) -> anyhow::Result<
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
     match output {
-        OutputFormat::Json => output::json(&json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) })),
+        OutputFormat::Json => {
+            output::json(&json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) }))
+        }
         OutputFormat::Table => output::line(&format!("{} (policy epoch {policy_epoch})", summary(&plugin))),
     }
     Ok(true)

@@ -222,7 +222,10 @@ mod tests {
             create(OutputFormat::Json, &new("a-plugin", kind, &path)).unwrap();
             let text = fs::read_to_string(path.join(MANIFEST)).unwrap();
             let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(&text).unwrap();
-            assert_eq!((manifest.name.as_str(), manifest.admission.is_some()), ("a-plugin", kind == PolicyKind::Admission));
+            assert_eq!(
+                (manifest.name.as_str(), manifest.admission.is_some()),
+                ("a-plugin", kind == PolicyKind::Admission)
+            );
             assert!(manifest.description.len() > 10, "{}", manifest.description);
             let package: toml::Table = fs::read_to_string(path.join("Cargo.toml")).unwrap().parse().unwrap();
             let sdk = package["dependencies"][SDK]["path"].as_str().unwrap();

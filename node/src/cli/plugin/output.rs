@@ -86,11 +86,7 @@ pub(super) fn health_text(health: PluginHealth) -> &'static str {
     }
 }
 
-pub(super) fn status_of<'a>(
-    statuses: &'a [PluginStanding],
-    name: &str,
-    revision: u64,
-) -> Option<&'a PluginStanding> {
+pub(super) fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) -> Option<&'a PluginStanding> {
     statuses.iter().find(|status| status.name == name && status.revision == revision)
 }
 

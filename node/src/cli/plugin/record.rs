@@ -34,7 +34,11 @@ const DRAIN_DELAY: Duration = Duration::from_millis(300);
 /// How long the end of a recording waits for stalled members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, record: &RecordArgs) -> anyhow::Result<bool> {
+pub(super) async fn record(
+    members: &ClusterEndpoints,
+    output: OutputFormat,
+    record: &RecordArgs,
+) -> anyhow::Result<bool> {
     let request = PluginRecordRequest {
         prefixes: record.prefixes.clone(),
         value_bytes_max: if record.redact { 0 } else { VALUE_BYTES_MAX },
@@ -62,7 +66,8 @@ pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, rec
             timeout(DRAIN_TIMEOUT, ping_all(members)).await.ok();
             sleep(DRAIN_DELAY).await;
         };
-        has_capacity = write_until(&mut records, &mut file, stopped).await? && write_until(&mut records, &mut file, drained).await?;
+        has_capacity = write_until(&mut records, &mut file, stopped).await?
+            && write_until(&mut records, &mut file, drained).await?;
     }
     report(output, record, &file, has_capacity);
     Ok(true)
@@ -144,7 +149,11 @@ impl MemberStream<'_> {
 }
 
 /// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
-async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> anyhow::Result<bool> {
+async fn copy_keys(
+    members: &ClusterEndpoints,
+    record: &RecordArgs,
+    file: &mut RecordingWriter,
+) -> anyhow::Result<bool> {
     if record.kv_read.is_empty() {
         return Ok(true);
     }

@@ -58,7 +58,8 @@ impl RecordingWriter {
         // It holds requests with their values, so other users must not read it.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| path.display().to_string())?;
-        let mut writer = RecordingWriter { path: path.to_owned(), file, bytes: 0, bytes_max, counts: RecordingCounts::default() };
+        let mut writer =
+            RecordingWriter { path: path.to_owned(), file, bytes: 0, bytes_max, counts: RecordingCounts::default() };
         writer.write([MAGIC, VERSION].concat().as_bytes())?;
         Ok(writer)
     }

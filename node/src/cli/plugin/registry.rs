@@ -72,8 +72,7 @@ impl Reference {
         let (registry, rest) = address.split_once('/')?;
         let (tagged, digest) = rest.split_once('@').map_or((rest, None), |(tagged, digest)| (tagged, Some(digest)));
         let (name, tag) = tagged.split_once(':').unwrap_or((tagged, DEFAULT_TAG));
-        let is_tag =
-            !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+        let is_tag = !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
         let version = match digest {
             // Next to a digest, the tag is ignored.
             Some(digest) => {
@@ -83,10 +82,10 @@ impl Reference {
             }
             None => Version::Tag(tag.to_owned()),
         };
-        let is_allowed =
-            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-/".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-/".contains(&byte);
         let is_name = name.bytes().all(is_allowed) && name.split('/').all(|part| !part.trim_matches('.').is_empty());
-        let is_host = registry.parse::<hyper::http::uri::Authority>().is_ok_and(|address| !address.as_str().contains('@'));
+        let is_host =
+            registry.parse::<hyper::http::uri::Authority>().is_ok_and(|address| !address.as_str().contains('@'));
         (is_name && is_tag && is_host).then(|| Reference {
             registry: registry.to_owned(),
             name: name.to_owned(),
@@ -223,7 +222,12 @@ impl RegistrySession<'_> {
 
     /// Makes a call. Logs in if the registry requires it, and follows redirects. An upload follows only those that keep
     /// its method and body.
-    async fn call(&mut self, method: Method, url: Uri, content: Option<(&str, Bytes)>) -> anyhow::Result<RegistryResponse> {
+    async fn call(
+        &mut self,
+        method: Method,
+        url: Uri,
+        content: Option<(&str, Bytes)>,
+    ) -> anyhow::Result<RegistryResponse> {
         let own = self.reference.url("")?;
         let (mut url, mut has_logged_in) = (url, false);
         for _ in 0..CALLS_MAX {
@@ -258,7 +262,8 @@ impl RegistrySession<'_> {
 
     fn refusal(&self, response: &RegistryResponse) -> anyhow::Error {
         let message: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let message = message["errors"][0]["message"].as_str().map(|message| format!(": {message}")).unwrap_or_default();
+        let message =
+            message["errors"][0]["message"].as_str().map(|message| format!(": {message}")).unwrap_or_default();
         let hint = match response.status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => format!(" (docker login {})", self.reference.registry),
             _ => String::new(),

@@ -10,7 +10,9 @@ use std::collections::btree_map::Entry;
 
 use anyhow::{Context as _, anyhow};
 use kuorum_maintenance::loaded_plugins::recorded;
-use kuorum_plugin_host::{Code, PolicyKind, Manifest, OnFailure, PreparedPlugin, AdmissionInput, TestInstance, Verdict};
+use kuorum_plugin_host::{
+    AdmissionInput, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
+};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
@@ -19,9 +21,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::arguments::{OutputFormat, ReplayArgs};
+use super::cases::{BackupCase, CompactionCase, QuotaCase, op_text};
 use super::local_host::LocalHost;
 use super::output;
-use super::cases::{BackupCase, CompactionCase, QuotaCase, op_text};
 use super::recording::{self, RecordingReader};
 use super::tail::time_of_day;
 use super::test_run::verdict_text;
@@ -52,8 +54,12 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> anyhow::Resul
         output::say("the plugin reads keys, and the recording has none: record with --kv-read");
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
-    let mut comparison =
-        Comparison { output, new: Instances::of(&new), old: old.as_ref().map(Instances::of), tally: ReplayCounts::default() };
+    let mut comparison = Comparison {
+        output,
+        new: Instances::of(&new),
+        old: old.as_ref().map(Instances::of),
+        tally: ReplayCounts::default(),
+    };
     let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
@@ -142,7 +148,10 @@ impl Comparison<'_> {
                         new = Ok(Verdict::Allow);
                         self.tally.passed_unjudged += 1;
                     }
-                    match recorded_verdict(&request.outcome.clone().unwrap_or_default(), &self.new.prepared.manifest().name) {
+                    match recorded_verdict(
+                        &request.outcome.clone().unwrap_or_default(),
+                        &self.new.prepared.manifest().name,
+                    ) {
                         Some(old) => (old, new.map(without_warning)),
                         None => return Ok(None),
                     }
@@ -207,14 +216,17 @@ impl Comparison<'_> {
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
     fn report(&self) -> bool {
-        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, passed_unjudged } = self.tally;
+        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, passed_unjudged } =
+            self.tally;
         if passed_unjudged > 0 {
             output::say(&format!(
                 "the new plugin had no answer to {passed_unjudged} requests, and its manifest lets them pass then"
             ));
         }
         if truncated > 0 {
-            output::say(&format!("the recording lacks values of {truncated} requests. The plugin saw zero bytes instead"));
+            output::say(&format!(
+                "the recording lacks values of {truncated} requests. The plugin saw zero bytes instead"
+            ));
         }
         match self.output {
             OutputFormat::Json => output::json(&json!({
@@ -280,7 +292,10 @@ fn are_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
 }
 
 /// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
-fn answer(prepared: &PreparedPlugin, question: &PluginRecordedQuestion) -> anyhow::Result<Option<(PolicyKind, CallResult<Value>)>> {
+fn answer(
+    prepared: &PreparedPlugin,
+    question: &PluginRecordedQuestion,
+) -> anyhow::Result<Option<(PolicyKind, CallResult<Value>)>> {
     let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == question.kind) else {
         return Ok(None);
     };

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::arguments::OutputFormat;
 use super::connection::MemberConnection;
-use super::output::{self, hex, member_label, mode_text};
 use super::grants;
+use super::output::{self, hex, member_label, mode_text};
 use super::quota::{decision_json, decision_text};
 
 /// Digits of a hash in a table.
@@ -62,7 +62,11 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
 
-pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn inspect(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    name: &str,
+) -> anyhow::Result<bool> {
     let request = PluginInspectRequest { name: name.to_owned(), serializable: false };
     let response = connection.call(async |client| client.inspect(request).await).await?;
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;

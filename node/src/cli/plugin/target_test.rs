@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use kuorum_base::logging::{self, Level};
-use kuorum_plugin_host::{BackupMeta, PluginFailure, Manifest, PreparedPlugin};
+use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
 use sha2::{Digest as _, Sha256};
 
@@ -17,14 +17,21 @@ const BACKUP_BYTES: usize = 6_000_000;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Grants a temporary directory for each one that the manifest requests and the command line does not name.
-pub(super) fn grant_temp_dirs(grants: &LocalGrants, manifest: &Manifest, scratch: &Path) -> anyhow::Result<LocalGrants> {
+pub(super) fn grant_temp_dirs(
+    grants: &LocalGrants,
+    manifest: &Manifest,
+    scratch: &Path,
+) -> anyhow::Result<LocalGrants> {
     let mut grants = grants.clone();
     for requested in &manifest.files {
         if !grants.granted.files.iter().any(|grant| grant.name == requested.name) {
             let path = scratch.join(format!("files-{}", requested.name));
             std::fs::create_dir(&path).with_context(|| path.display().to_string())?;
             let directory = path.to_str().context("the path of the temporary directory is not UTF-8")?;
-            grants.granted.files.push(PluginFilesGrant { name: requested.name.clone(), directory: directory.to_owned() });
+            grants
+                .granted
+                .files
+                .push(PluginFilesGrant { name: requested.name.clone(), directory: directory.to_owned() });
         }
     }
     Ok(grants)
@@ -63,7 +70,15 @@ pub(super) fn check(prepared: &PreparedPlugin) -> Result<(), String> {
 }
 
 fn meta(id: &str) -> BackupMeta<'_> {
-    BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes: BACKUP_BYTES as u64, format: "test" }
+    BackupMeta {
+        id,
+        base: None,
+        revision: 1,
+        raft_index: 1,
+        cluster: 1,
+        size_hint_bytes: BACKUP_BYTES as u64,
+        format: "test",
+    }
 }
 
 fn read_all(prepared: &PreparedPlugin, id: &str) -> Result<Vec<u8>, PluginFailure> {

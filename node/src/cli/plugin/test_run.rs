@@ -18,18 +18,19 @@ use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
 use kuorum_maintenance::backup::{RestorePoint, RestoreRequest};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    RequestedLimits, Compiler, PluginFailure, FieldProblem, PluginHost, AdmissionResult, PolicyKind, Manifest, Plan, PluginSource, PrepareError,
-    PreparedPlugin, CallCost, TestInstance, Urgency, Verdict, backups, describe_component,
+    AdmissionResult, CallCost, Compiler, FieldProblem, Manifest, Plan, PluginFailure, PluginHost, PluginSource,
+    PolicyKind, PrepareError, PreparedPlugin, RequestedLimits, TestInstance, Urgency, Verdict, backups,
+    describe_component,
 };
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use serde_json::{Value, json};
 
 use super::arguments::{OutputFormat, TestArgs};
-use super::local_target::LocalTarget;
-use super::target_test;
+use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
 use super::load::read;
+use super::local_target::LocalTarget;
 use super::output::{self, key_text};
-use super::cases::{AdmissionCase, BackupCase, CompactionCase, TestCases, QuotaCase};
+use super::target_test;
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
@@ -76,15 +77,16 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> anyhow::Result<bool
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    let results = run_cases(&prepared, &questions).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
+    let results =
+        run_cases(&prepared, &questions).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
     let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared));
     Ok(report(output, &manifest, &kinds, &results, target_result))
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
 pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> anyhow::Result<bool> {
-    let ids =
-        LocalTarget::open(&from.component, &from.setup)?.fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, to)?;
+    let ids = LocalTarget::open(&from.component, &from.setup)?
+        .fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, to)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),
@@ -176,7 +178,9 @@ impl Case<'_> {
                 Err(failure) => CaseAnswer::failed(&failure),
             },
             Case::Quota(case) => match case.with(|input| instance.quota(input)) {
-                Ok(decided) => CaseAnswer { text: decision_text(&decided.decision), failed: false, spent: decided.spent },
+                Ok(decided) => {
+                    CaseAnswer { text: decision_text(&decided.decision), failed: false, spent: decided.spent }
+                }
                 Err(failure) => CaseAnswer::failed(&failure),
             },
         }
@@ -228,7 +232,12 @@ fn run_cases(prepared: &PreparedPlugin, questions: &TestCases) -> Result<Vec<Cas
     let quotas = questions.quota.iter().map(Case::Quota);
     let backups = questions.backup_schedule.iter().map(Case::BackupSchedule);
     let cases: Vec<Case<'_>> = admission.chain(plans).chain(quotas).chain(backups).collect();
-    let fresh = || cases.iter().map(|case| Ok(case.call(&mut prepared.test_instance()?))).collect::<Result<Vec<_>, PluginFailure>>();
+    let fresh = || {
+        cases
+            .iter()
+            .map(|case| Ok(case.call(&mut prepared.test_instance()?)))
+            .collect::<Result<Vec<_>, PluginFailure>>()
+    };
     // The plugin's own log lines are shown only the first time.
     logging::set_level(Level::Debug);
     let first = fresh()?;

@@ -1,7 +1,7 @@
 //! The output of the snapshot commands, in etcdutl's formats.
 
 use kuorum_base::clock::date;
-use kuorum_maintenance::snapshot::{SnapshotStatus, RestoreSummary};
+use kuorum_maintenance::snapshot::{RestoreSummary, SnapshotStatus};
 use serde_json::json;
 
 use super::SnapshotFormat;

@@ -59,7 +59,12 @@ pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str)
     }
 }
 
-async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, own: &str) -> Result<String, RegistryError> {
+async fn join_at(
+    registry: &RegistryConfig,
+    endpoint: &str,
+    member: MemberId,
+    own: &str,
+) -> Result<String, RegistryError> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
     let mut client = RegistryClient::connect(registry, endpoint).await?;
     let size = size(client.get(&format!("{prefix}/_config/size"), false).await?.kvs.first(), &prefix)?;
@@ -113,7 +118,9 @@ fn duplicate_name(members: &[String]) -> Option<&str> {
 fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, RegistryError> {
     let key = format!("{prefix}/_config/size");
     let kv = kv.ok_or_else(|| {
-        RegistryError::Refused(format!("size key not found: put the number of members at {key} before the first starts"))
+        RegistryError::Refused(format!(
+            "size key not found: put the number of members at {key} before the first starts"
+        ))
     })?;
     let text = String::from_utf8_lossy(&kv.value);
     text.parse().ok().filter(|size| *size > 0).ok_or_else(|| {

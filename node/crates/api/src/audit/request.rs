@@ -253,7 +253,8 @@ mod tests {
     #[test]
     fn elections_and_locks_touch_what_lies_below_their_name() {
         let leader = kuorum_proto::v3electionpb::LeaderRequest { name: "secret".into() };
-        let covers = |prefix: &[u8]| RequestSummary::read(Method::Leader, &leader.encode_to_vec(), false).covers(prefix);
+        let covers =
+            |prefix: &[u8]| RequestSummary::read(Method::Leader, &leader.encode_to_vec(), false).covers(prefix);
         assert!(covers(b"secret/") && covers(b"sec") && !covers(b"other"));
     }
 

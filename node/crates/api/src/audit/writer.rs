@@ -98,7 +98,8 @@ impl AuditWriter {
     fn write(&mut self, lines: &mut Vec<u8>, count: &mut u64) {
         let lost = self.counts.lost.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            lines.extend_from_slice(format!("{{\"ts\":\"{}\",\"lost\":{lost}}}\n", logging::time(unix_ms())).as_bytes());
+            lines
+                .extend_from_slice(format!("{{\"ts\":\"{}\",\"lost\":{lost}}}\n", logging::time(unix_ms())).as_bytes());
         }
         if lines.is_empty() {
             return;

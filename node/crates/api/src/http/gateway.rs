@@ -8,9 +8,9 @@
 //! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths, codes and
 //! the shape of the JSON are those of etcd 3.7.3.
 
+pub mod from_json;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod from_json;
 pub mod to_json;
 
 use std::sync::LazyLock;

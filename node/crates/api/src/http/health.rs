@@ -29,7 +29,12 @@ enum HealthProbe {
 }
 
 const LIVEZ: &[HealthProbe] = &[HealthProbe::SerializableRead];
-const READYZ: &[HealthProbe] = &[HealthProbe::DataCorruption, HealthProbe::SerializableRead, HealthProbe::LinearizableRead, HealthProbe::NonLearner];
+const READYZ: &[HealthProbe] = &[
+    HealthProbe::DataCorruption,
+    HealthProbe::SerializableRead,
+    HealthProbe::LinearizableRead,
+    HealthProbe::NonLearner,
+];
 
 impl HealthProbe {
     fn name(self) -> &'static str {
@@ -205,7 +210,8 @@ mod tests {
 
     #[test]
     fn a_failed_probe_always_gives_the_details() {
-        let failed = ProbeOutcome { check: HealthProbe::LinearizableRead, failure: Some("etcdserver: no leader".into()) };
+        let failed =
+            ProbeOutcome { check: HealthProbe::LinearizableRead, failure: Some("etcdserver: no leader".into()) };
         let outcomes = [passed(HealthProbe::SerializableRead), failed];
         let details = "[+]serializable_read ok\n[-]linearizable_read failed: etcdserver: no leader\n\n";
         assert_eq!(text(describe("readyz", &outcomes, false)), (503, details.into()));

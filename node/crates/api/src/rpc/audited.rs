@@ -3,14 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use kuorum_base::method::{StreamingType, Method};
+use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::metrics::CODES;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::call::Call;
 use super::io_workers::ApiContext;
-use crate::audit::{AuditLog, AuditEntry};
+use crate::audit::{AuditEntry, AuditLog};
 use crate::service::caller::Caller;
 use crate::service::users::name_of;
 
@@ -50,7 +50,8 @@ impl AuditedCall {
         // Watches are logged one by one as they are created.
         if self.method != Method::Watch {
             // These calls may last indefinitely, and their logged fields are short.
-            let is_long = self.method.kind() != StreamingType::Unary || matches!(self.method, Method::Lock | Method::Campaign);
+            let is_long =
+                self.method.kind() != StreamingType::Unary || matches!(self.method, Method::Lock | Method::Campaign);
             self.request.get_or_init(|| match message.get(..KEPT_BYTES_MAX).filter(|_| is_long) {
                 Some(beginning) => (Bytes::copy_from_slice(beginning), true),
                 None if is_long => (Bytes::copy_from_slice(message), false),
@@ -64,7 +65,8 @@ impl AuditedCall {
     }
 
     pub(super) fn end(&self, code: Code) {
-        let keep_request = self.request.get().map_or((&[][..], false), |(request, is_truncated)| (&request[..], *is_truncated));
+        let keep_request =
+            self.request.get().map_or((&[][..], false), |(request, is_truncated)| (&request[..], *is_truncated));
         self.record(keep_request, code, true);
     }
 

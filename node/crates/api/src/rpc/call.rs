@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use ::metrics::Counter;
 use hyper::header::{AUTHORIZATION, HeaderMap};
-use kuorum_base::method::{StreamingType, Method};
+use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::metrics;
 use kuorum_state::refusal::Refusal;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::audited::AuditedCall;
 use super::client::ClientState;
 use super::error::RpcError;
 use super::frame::{Encoding, Inflater};
-use super::audited::AuditedCall;
 use super::io_workers::{ApiContext, becomes_true};
 use crate::service;
 use crate::service::caller::Caller;

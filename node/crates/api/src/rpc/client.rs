@@ -265,7 +265,8 @@ struct TrackedConnection {
 impl WorkerConnections {
     /// Tracks a connection and its task until [`WorkerConnections::closed`].
     pub(super) fn opened(&mut self, client: Arc<ClientState>, task: AbortHandle) {
-        self.open.insert(task.id(), TrackedConnection { client, task, read_bytes: 0, slow_checks: 0, was_flooding: false });
+        self.open
+            .insert(task.id(), TrackedConnection { client, task, read_bytes: 0, slow_checks: 0, was_flooding: false });
     }
 
     pub(super) fn closed(&mut self, task: Id) {
@@ -314,8 +315,9 @@ mod tests {
     #[test]
     fn at_the_call_limit_only_greedy_clients_are_refused() {
         let calls = Arc::new(CallCounter { open: AtomicUsize::new(0), max: CALLS_PER_CLIENT_MIN + 1 });
-        let [greedy, other] =
-            [1, 2].map(|port| Arc::new(ClientState::new(([127, 0, 0, 1], port).into(), ListenerRole::Client, Budget::new(1))));
+        let [greedy, other] = [1, 2].map(|port| {
+            Arc::new(ClientState::new(([127, 0, 0, 1], port).into(), ListenerRole::Client, Budget::new(1)))
+        });
         let begin = |client| OpenCall::begin(&calls, client);
         let mut open: Vec<_> = std::iter::from_fn(|| begin(&greedy)).collect();
         assert_eq!(open.len(), calls.max);
@@ -349,7 +351,8 @@ mod tests {
         let mut tasks = Vec::new();
         let mut clients = Vec::new();
         for number in 0..3 {
-            let client = Arc::new(ClientState::new(([127, 0, 0, 1], number).into(), ListenerRole::Client, budget.clone()));
+            let client =
+                Arc::new(ClientState::new(([127, 0, 0, 1], number).into(), ListenerRole::Client, budget.clone()));
             let task = tokio::spawn(std::future::pending::<()>());
             connections.opened(Arc::clone(&client), task.abort_handle());
             tasks.push(task);

@@ -31,14 +31,14 @@ use tokio::time::Instant;
 use tower::Service as _;
 
 use super::client::{ClientState, OpenCall};
-use super::establish::{Established, HttpSocket, establish};
+use super::connection_slots::ConnectionSlot;
 use super::error::RpcError;
+use super::establish::{Established, HttpSocket, establish};
 use super::gateway::UpgradeTask;
 use super::inbound::{CountedBody, InboundSocket, PollCounter};
-use super::listen::{ListenEndpoint, ListenerRole};
-use super::connection_slots::ConnectionSlot;
-use super::reply::{self, OpenReply, ReplyBody};
 use super::io_workers::{ApiContext, becomes_true};
+use super::listen::{ListenEndpoint, ListenerRole};
+use super::reply::{self, OpenReply, ReplyBody};
 use super::{gateway, grpc};
 use crate::http::{self, ForeignOrigin};
 
@@ -196,7 +196,11 @@ fn refuse(request: &Request<CountedBody>, client: &Arc<ClientState>) -> Response
     http::busy().map(|body| ReplyBody::Http(body, Arc::clone(client)))
 }
 
-fn refuse_origin(request: &Request<CountedBody>, client: &Arc<ClientState>, foreign: ForeignOrigin) -> Response<ReplyBody> {
+fn refuse_origin(
+    request: &Request<CountedBody>,
+    client: &Arc<ClientState>,
+    foreign: ForeignOrigin,
+) -> Response<ReplyBody> {
     if ORIGIN_LOGGED_AT.get().is_none_or(|logged| logged.elapsed() >= ORIGIN_LOG_INTERVAL) {
         ORIGIN_LOGGED_AT.set(Some(Instant::now()));
         warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());

@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use kuorum_base::{debug, warn};
-use kuorum_net::tls::{TlsCredentials, ClientCertificate, address};
+use kuorum_net::tls::{ClientCertificate, TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -56,7 +56,11 @@ pub(super) enum Established {
 }
 
 /// Establishes a connection. `None` if it was closed or rejected.
-pub(super) async fn establish(socket: TcpStream, endpoint: &ListenEndpoint, client: &ClientState) -> Option<Established> {
+pub(super) async fn establish(
+    socket: TcpStream,
+    endpoint: &ListenEndpoint,
+    client: &ClientState,
+) -> Option<Established> {
     let timeout = if endpoint.allows_plain { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
     let mut first = [0];
     if tokio::time::timeout(timeout, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
@@ -73,7 +77,11 @@ pub(super) async fn establish(socket: TcpStream, endpoint: &ListenEndpoint, clie
             None
         }
         (false, _) if !endpoint.allows_plain => {
-            log_rejection(client, &HandshakeDetails::default(), "client uses no TLS, but this URL begins with https://: call https://");
+            log_rejection(
+                client,
+                &HandshakeDetails::default(),
+                "client uses no TLS, but this URL begins with https://: call https://",
+            );
             None
         }
         (false, _) => establish_plain(socket, client.role).await,
@@ -220,7 +228,9 @@ fn log_rejection(client: &ClientState, details: &HandshakeDetails, error: &str) 
     }
     let message = match client.role {
         ListenerRole::Peer => "rejected connection on peer endpoint",
-        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp | ListenerRole::Metrics => "rejected connection on client endpoint",
+        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp | ListenerRole::Metrics => {
+            "rejected connection on client endpoint"
+        }
     };
     let address = client.address.to_string();
     match details.presented.certificate() {

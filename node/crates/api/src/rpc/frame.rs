@@ -76,7 +76,12 @@ impl<B> MessageDecoder<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> MessageDecoder<B> {
+    pub(crate) fn new(
+        body: B,
+        encoding: Encoding,
+        message_bytes_max: usize,
+        partials: PartialRequests,
+    ) -> MessageDecoder<B> {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
         MessageDecoder { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
     }
@@ -352,7 +357,8 @@ mod tests {
             let budget = Budget::new(1 << 20);
             let partial = framed(0, &[0; BYTES_MAX])[..bytes].to_vec();
             let partials = PartialRequests::new(budget.clone(), BYTES_MAX);
-            let mut messages = MessageDecoder::new(StalledBody(Some(partial.into())), Encoding::Identity, BYTES_MAX, partials);
+            let mut messages =
+                MessageDecoder::new(StalledBody(Some(partial.into())), Encoding::Identity, BYTES_MAX, partials);
             assert!(messages.next().now_or_never().is_none());
             assert_eq!(budget.reserved_bytes(), counted);
             drop(messages);

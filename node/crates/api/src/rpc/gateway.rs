@@ -6,9 +6,9 @@
 //!
 //! The JSON mapping itself is in [`crate::http::gateway`].
 
+mod incoming;
 mod request;
 mod response;
-mod incoming;
 mod websocket;
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use tonic::Status;
 
 use self::response::JsonResponse;
 pub(super) use self::websocket::UpgradeTask;
-use kuorum_base::method::{StreamingType, Method};
+use kuorum_base::method::{Method, StreamingType};
 use kuorum_state::refusal::Refusal;
 
 use super::call::Call;

@@ -26,14 +26,14 @@ use tonic::{Code, Status};
 use super::call::{Call, CallRecorder};
 use super::client::ClientState;
 use super::error::RpcError;
-use super::frame::{RequestStream, MessageDecoder};
+use super::frame::{MessageDecoder, RequestStream};
 use super::inbound;
-use super::reply::{self, ReplyBody};
 use super::io_workers::{ApiContext, becomes_true};
+use super::reply::{self, ReplyBody};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
-use crate::service::plugin::{PluginTail, LoadProgress};
+use crate::service::plugin::{LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota};
 
@@ -43,7 +43,11 @@ pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response<ReplyBody>
 type Body = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
-pub(super) fn answer(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<inbound::CountedBody>) -> ResponseFuture {
+pub(super) fn answer(
+    api: Arc<ApiContext>,
+    client: Arc<ClientState>,
+    request: Request<inbound::CountedBody>,
+) -> ResponseFuture {
     let (head, body) = request.into_parts();
     if let Err((code, fault)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
         return immediate(reply::not_grpc(code, &fault.status()));

@@ -146,7 +146,18 @@ impl<S> InboundSocket<S> {
         let frames = FrameParser::Preface { seen: 0 };
         let headers = HeaderBlock::Untouched;
         let (poll_number, read_bytes, read_frames, settings) = (0, 0, 0, 0);
-        InboundSocket { socket, client, frames, headers, polls, poll_number, read_bytes, read_frames, settings, has_written: false }
+        InboundSocket {
+            socket,
+            client,
+            frames,
+            headers,
+            polls,
+            poll_number,
+            read_bytes,
+            read_frames,
+            settings,
+            has_written: false,
+        }
     }
 }
 

@@ -23,10 +23,10 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::RpcOptions;
-use super::client::{CallCounter, ClientState, WorkerConnections, CHECK_INTERVAL};
+use super::client::{CHECK_INTERVAL, CallCounter, ClientState, WorkerConnections};
+use super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
 use super::listener::Listener;
-use super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::partial::PartialRequests;
 use super::{connection, gateway};
 use crate::audit::AuditLog;
@@ -86,7 +86,12 @@ pub struct ApiServer {
 ///
 /// # Errors
 /// When the OS cannot provide a thread or a runtime.
-pub fn serve(node: Arc<Node>, bound: BoundListeners, office: Mailboxes, options: &RpcOptions) -> io::Result<(ApiServer, ClientOpener)> {
+pub fn serve(
+    node: Arc<Node>,
+    bound: BoundListeners,
+    office: Mailboxes,
+    options: &RpcOptions,
+) -> io::Result<(ApiServer, ClientOpener)> {
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
     let (leaderless_sender, leaderless) = watch::channel(false);
@@ -107,7 +112,8 @@ pub fn serve(node: Arc<Node>, bound: BoundListeners, office: Mailboxes, options:
         let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || worker.run(runtime, sockets))?);
     }
-    let for_clients = bound.listeners.iter().filter(|(_, it)| matches!(it.role, ListenerRole::Client | ListenerRole::Grpc));
+    let for_clients =
+        bound.listeners.iter().filter(|(_, it)| matches!(it.role, ListenerRole::Client | ListenerRole::Grpc));
     let addresses = for_clients.map(|(listener, endpoint)| Ok((listener.address()?, !endpoint.allows_plain)));
     let opener = ClientOpener { open, addresses: addresses.collect::<io::Result<_>>()? };
     let acceptor =
@@ -180,7 +186,12 @@ fn accept_all(
     });
 }
 
-async fn accept(listener: Listener, endpoint: ListenEndpoint, queues: Vec<mpsc::Sender<AcceptedSocket>>, slots: ConnectionSlots) {
+async fn accept(
+    listener: Listener,
+    endpoint: ListenEndpoint,
+    queues: Vec<mpsc::Sender<AcceptedSocket>>,
+    slots: ConnectionSlots,
+) {
     for queue in queues.iter().cycle() {
         let (socket, address) = loop {
             match listener.accept().await {
@@ -257,7 +268,12 @@ impl IoWorker {
     }
 }
 
-async fn serve_one(api: Arc<ApiContext>, routes: connection::Routers, client: Arc<ClientState>, accepted: AcceptedSocket) {
+async fn serve_one(
+    api: Arc<ApiContext>,
+    routes: connection::Routers,
+    client: Arc<ClientState>,
+    accepted: AcceptedSocket,
+) {
     let AcceptedSocket { socket, endpoint, slot, .. } = accepted;
     if let Ok(socket) = TcpStream::from_std(socket) {
         connection::serve(api, routes, (socket, endpoint), client, slot).await;

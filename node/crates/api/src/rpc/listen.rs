@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kuorum_config::{ListenConfig, Scheme, Url};
-use kuorum_net::tls::{TlsCredentials, MemberTls};
+use kuorum_net::tls::{MemberTls, TlsCredentials};
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
@@ -116,7 +116,10 @@ pub fn bind(listen: &ListenConfig, security: &MemberTls) -> Result<BoundListener
                 endpoint.credentials = endpoint.credentials.take().or(credentials);
             }
             None => {
-                listeners.push((bind_when_free(&url, is_ipv4_only)?, ListenEndpoint { role, allows_plain: !is_secure, credentials }));
+                listeners.push((
+                    bind_when_free(&url, is_ipv4_only)?,
+                    ListenEndpoint { role, allows_plain: !is_secure, credentials },
+                ));
                 urls.push(url);
             }
         }

@@ -318,7 +318,9 @@ impl StreamAccount {
                 let message = self.in_pieces(self.client.budget.track(message));
                 BodyChunk::Pieces(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
             }
-            BodyChunk::Pieces(pieces) => BodyChunk::Pieces(pieces.into_iter().map(|piece| self.own_bytes(piece)).collect()),
+            BodyChunk::Pieces(pieces) => {
+                BodyChunk::Pieces(pieces.into_iter().map(|piece| self.own_bytes(piece)).collect())
+            }
         }
     }
 

@@ -20,7 +20,7 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_state::apply::Reply;
 use kuorum_state::auth::change::AuthChange;
-use kuorum_state::auth::{Author, NAME_BYTES_MAX, AuthError, AuthView, AuthState, password, token};
+use kuorum_state::auth::{AuthError, AuthState, AuthView, Author, NAME_BYTES_MAX, password, token};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;

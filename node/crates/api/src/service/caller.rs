@@ -71,7 +71,8 @@ impl Caller {
     /// A caller with neither a user name nor a certificate.
     pub(crate) fn anonymous(peer: SocketAddr) -> Caller {
         let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
-        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes: AtomicUsize::new(0) };
+        let load =
+            ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes: AtomicUsize::new(0) };
         Caller {
             peer,
             user: None,
@@ -136,7 +137,8 @@ impl Caller {
     /// Whether this client's reads have used up their share of the I/O worker. Further reads then go to a thread pool.
     pub(super) fn is_busy(&self) -> bool {
         let load = &self.load;
-        load.keys.load(Ordering::Relaxed) >= BUSY_KEYS_MAX && load.window.load(Ordering::Relaxed) == load.current_window()
+        load.keys.load(Ordering::Relaxed) >= BUSY_KEYS_MAX
+            && load.window.load(Ordering::Relaxed) == load.current_window()
     }
 }
 

@@ -110,7 +110,8 @@ pub(crate) async fn member_promote(
     _caller: Arc<Caller>,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Refusal> {
-    let mut response: MemberPromoteResponse = peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
+    let mut response: MemberPromoteResponse =
+        peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
     response.header = Some(node.facts.header(0));
     Ok(response)
 }

@@ -15,7 +15,7 @@ use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::Node;
 use super::caller::Caller;
-use super::wait_queue::{LocalClient, LocalWatch, WaitQueue, QueueKey, created_at, found, get, one, put};
+use super::wait_queue::{LocalClient, LocalWatch, QueueKey, WaitQueue, created_at, found, get, one, put};
 
 /// Responds once the caller is the leader.
 pub(crate) async fn campaign(
@@ -55,7 +55,12 @@ pub(crate) async fn campaign(
 }
 
 /// Replaces a candidate's value, if its key still exists.
-async fn set_value(client: &LocalClient, candidate: &QueueKey, value: Bytes, lease: i64) -> Result<Option<ResponseHeader>, Refusal> {
+async fn set_value(
+    client: &LocalClient,
+    candidate: &QueueKey,
+    value: Bytes,
+    lease: i64,
+) -> Result<Option<ResponseHeader>, Refusal> {
     let compare = vec![created_at(&candidate.key, candidate.create_revision)];
     let success = vec![put(&candidate.key, value, lease)];
     let response = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
@@ -67,7 +72,8 @@ pub(crate) async fn proclaim(
     caller: Arc<Caller>,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Refusal> {
-    let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
+    let LeaderKey { key, rev, lease, .. } =
+        request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
     let client = LocalClient { node, caller };
     let lease = client.lease(lease).await?;
     let header = set_value(&client, &QueueKey { key, create_revision: rev }, request.value, lease).await?;
@@ -84,7 +90,11 @@ pub(crate) async fn resign(
     Ok(ResignResponse { header: response.header })
 }
 
-pub(crate) async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse, Refusal> {
+pub(crate) async fn leader(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: LeaderRequest,
+) -> Result<LeaderResponse, Refusal> {
     let mut response = LocalClient { node, caller }.range(WaitQueue::of(&request.name).oldest()).await?;
     let kv = response.kvs.pop().ok_or(Refusal::Concurrency(ConcurrencyError::NoLeader))?;
     Ok(LeaderResponse { header: response.header, kv: Some(kv) })
@@ -101,7 +111,11 @@ pub struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<ElectionObserver, Refusal> {
+    pub(crate) async fn begin(
+        node: Arc<Node>,
+        caller: Arc<Caller>,
+        request: LeaderRequest,
+    ) -> Result<ElectionObserver, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
             // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);

@@ -26,7 +26,9 @@ const RETRY_PAUSE: Duration = Duration::from_mins(1);
 pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>) -> Result<T, Refusal> {
     match checked {
         Err(Refusal::NoSpace) => raise_alarm(node).await?,
-        Err(Refusal::DiskFull) if node.admitter.may_query_peers() && VoterDisks::collect(node, true).await.lacks_quorum(false) => {
+        Err(Refusal::DiskFull)
+            if node.admitter.may_query_peers() && VoterDisks::collect(node, true).await.lacks_quorum(false) =>
+        {
             raise_alarm(node).await?;
         }
         _ => {}
@@ -47,7 +49,10 @@ pub(crate) async fn monitor(node: Arc<Node>) {
         }
         let status = node.consensus.status();
         // A lone member raises the alarm when it refuses a write.
-        if !node.admitter.is_disk_full() || node.alarms.no_space() || status.leader.is_none() || node.members.list().len() < 2
+        if !node.admitter.is_disk_full()
+            || node.alarms.no_space()
+            || status.leader.is_none()
+            || node.members.list().len() < 2
         {
             silent = 0;
             continue;

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hmac::Hmac;
 use kuorum_net::tls::{self, PrivateKey};
-use kuorum_state::auth::{ANY_REVISION, Author, AuthError};
+use kuorum_state::auth::{ANY_REVISION, AuthError, Author};
 use quick_cache::sync::Cache;
 use rsa::pkcs1::DecodeRsaPublicKey as _;
 use rsa::pkcs8::DecodePublicKey as _;
@@ -247,7 +247,9 @@ fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>
 }
 
 fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>, String> {
-    file.map(|file| tls::public_key(file, parse)).transpose().map_err(|problem| format!("the file of pub-key: {problem}"))
+    file.map(|file| tls::public_key(file, parse))
+        .transpose()
+        .map_err(|problem| format!("the file of pub-key: {problem}"))
 }
 
 fn pair<S: SignatureEncoding + 'static>(

@@ -9,11 +9,11 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_state::admission::{WriteRequest, validation};
 use kuorum_state::apply::ProposalResult;
-use kuorum_state::apply::{self, Reply, DeferredReply};
+use kuorum_state::apply::{self, DeferredReply, Reply};
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::sink::RangeSummary;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::sink::RangeSummary;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store};
 use tokio::time::Instant;
 
@@ -21,9 +21,13 @@ use super::caller::Caller;
 use super::encoded::EncodedResponse;
 use super::range_encoding::{EncodedKvs, RangeEncoder};
 use super::reads::{self, StoreRead};
-use super::{Node, writes, large_range, unexpected, users};
+use super::{Node, large_range, unexpected, users, writes};
 
-pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn range(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: RangeRequest,
+) -> Result<EncodedResponse, Refusal> {
     let begun = Instant::now();
     let answer = serve_range(node, caller, request).await;
     metrics::get().latencies.requests.record("Range", answer.is_ok(), begun.elapsed());
@@ -144,7 +148,11 @@ impl StoreRead for ReadOnlyTxn {
 }
 
 /// Builds the response to an applied write. Previous values and ranges in it are read here, not on the apply thread.
-async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, answer: ProposalResult) -> Result<EncodedResponse, Refusal> {
+async fn write_response(
+    node: Arc<Node>,
+    caller: &Arc<Caller>,
+    answer: ProposalResult,
+) -> Result<EncodedResponse, Refusal> {
     // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a rejection.
     let unread = match answer? {
         Reply::Deferred(unread) => unread,

@@ -14,9 +14,9 @@ use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use kuorum_base::budget::BudgetUse;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use kuorum_store::mvcc::query::RangeQuery;
-use kuorum_store::mvcc::{RevisionPin, ReadError};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
+use kuorum_store::mvcc::{ReadError, RevisionPin};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
@@ -29,7 +29,11 @@ use super::{Node, refusal_of};
 const PART_BYTES: usize = 512 << 10;
 
 /// Serves a range without sorting or filters.
-pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse, Refusal> {
+pub(super) async fn answer(
+    node: &Arc<Node>,
+    caller: &Arc<Caller>,
+    query: RangeQuery,
+) -> Result<EncodedResponse, Refusal> {
     let source = node.range_lengths.measure(node, caller, query).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let answer = RangeEncoder::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
@@ -126,13 +130,19 @@ impl UnsentRange {
                 RangePart { kvs: EncodedKvs::default(), length: KvsLength::default(), keys_max, last: Vec::new() };
             let MeasuredRange { pin, query, .. } = &*source;
             pin.visit(query, next.as_deref().unwrap_or(&query.key), &mut part)?;
-            let pieces = part.kvs.into_pieces().into_iter().flat_map(|piece| split_pieces(counted(piece, &budget))).collect();
+            let pieces =
+                part.kvs.into_pieces().into_iter().flat_map(|piece| split_pieces(counted(piece, &budget))).collect();
             Ok::<_, ReadError>((pieces, part.length, part.last))
         };
         // The response has begun, so it waits as long as its client does.
-        let part =
-            run_with_budget(&self.node, (BudgetUse::LargeResponse, &self.node.pools.medium), &self.caller, Duration::MAX, read)
-                .await?;
+        let part = run_with_budget(
+            &self.node,
+            (BudgetUse::LargeResponse, &self.node.pools.medium),
+            &self.caller,
+            Duration::MAX,
+            read,
+        )
+        .await?;
         let (pieces, read, mut last) = part.map_err(refusal_of)?;
         // The smallest key after the last.
         last.push(0);

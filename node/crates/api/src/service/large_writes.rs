@@ -48,7 +48,12 @@ impl LargeWrites {
     ///
     /// # Errors
     /// `TooManyRequests` when too many bytes are queued, `Timeout` at `deadline`.
-    pub(super) async fn acquire(&self, caller: &Caller, bytes: usize, deadline: Instant) -> Result<Option<WritePermit>, Refusal> {
+    pub(super) async fn acquire(
+        &self,
+        caller: &Caller,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Option<WritePermit>, Refusal> {
         if bytes < LARGE_BYTES {
             return Ok(None);
         }
@@ -61,7 +66,11 @@ impl LargeWrites {
         }
         let in_flight = Arc::clone(&self.in_flight).acquire_many_owned(share(IN_FLIGHT_BYTES_MAX));
         let in_flight = timeout_at(deadline, in_flight).await.map_err(|_| Refusal::Timeout)?;
-        Ok(Some(WritePermit { _in_flight: in_flight.map_err(|_| Refusal::Stopped)?, _held: held, _client_share: client_share }))
+        Ok(Some(WritePermit {
+            _in_flight: in_flight.map_err(|_| Refusal::Stopped)?,
+            _held: held,
+            _client_share: client_share,
+        }))
     }
 }
 
@@ -98,7 +107,8 @@ mod tests {
         let clients = [1, 2, 3, 4].map(|port| Caller::anonymous(([127, 0, 0, 1], port).into()));
         let deadline = Instant::now() + Duration::from_secs(60);
         let acquire = |client: usize, bytes| writes.acquire(&clients[client], bytes, deadline).boxed();
-        let refused = |acquire: BoxFuture<'_, Result<Option<WritePermit>, Refusal>>| acquire.now_or_never().unwrap().err();
+        let refused =
+            |acquire: BoxFuture<'_, Result<Option<WritePermit>, Refusal>>| acquire.now_or_never().unwrap().err();
         let each = HELD_BYTES_EACH as usize;
         let mut first = acquire(0, each);
         let begun = (&mut first).now_or_never().unwrap();

@@ -13,7 +13,7 @@ use kuorum_proto::kuorum::v1::{RenewRequest, RenewResponse};
 use kuorum_state::admission::permission::PermissionCheck;
 use kuorum_state::admission::{Admitter, WriteRequest};
 use kuorum_state::apply::Reply;
-use kuorum_state::auth::{KeyAccess, Author, AuthError, KeyRights, AuthState};
+use kuorum_state::auth::{AuthError, AuthState, Author, KeyAccess, KeyRights};
 use kuorum_state::lease::{CHECKPOINTS_MAX, LeaseId, Renewal, ttl_reduction};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::Term;
@@ -23,7 +23,7 @@ use super::caller::Caller;
 use super::encoded::{EncodedResponse, MESSAGE_BYTES_MAX};
 use super::peer_rpc::{self, PeerMethod};
 use super::reads::run_with_budget;
-use super::{Node, writes, unexpected, users};
+use super::{Node, unexpected, users, writes};
 
 pub(crate) async fn grant(
     node: Arc<Node>,
@@ -75,7 +75,8 @@ pub(crate) const TTL_EXPIRED: i64 = -1;
 pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
     let count = users::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
-    let response: RenewResponse = peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
+    let response: RenewResponse =
+        peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
     match response.ttls.len() == count {
         true => Ok(response.ttls),
         false => Err(Refusal::Internal(format!("{} of {count} renewals were answered", response.ttls.len()))),
@@ -187,7 +188,11 @@ fn unknown(id: i64) -> LeaseTimeToLiveResponse {
 }
 
 /// The leases this member knows of; not linearizable, in etcd as here.
-pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn leases(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    _request: LeaseLeasesRequest,
+) -> Result<EncodedResponse, Refusal> {
     let may_see = |users: &AuthState, author: &Author| match users.rights(author) {
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),
@@ -202,7 +207,9 @@ pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: Lease
         let response = LeaseLeasesResponse { header: Some(owned_node.header()), leases: leases.collect() };
         EncodedResponse::of(&response, &owned_node.budget)
     };
-    let answer = run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list).await?;
+    let answer =
+        run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list)
+            .await?;
     permit.confirm(&node)?;
     Ok(answer)
 }

@@ -7,7 +7,9 @@ use kuorum_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::caller::Caller;
-use super::wait_queue::{LocalClient, WaitQueue, created_at, decoded, found, get, wrap_refusal, one, put, without_values};
+use super::wait_queue::{
+    LocalClient, WaitQueue, created_at, decoded, found, get, one, put, without_values, wrap_refusal,
+};
 use super::{Node, kv};
 
 /// Responds once the caller holds the lock.
@@ -25,7 +27,8 @@ pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequ
         failure: vec![get(without_values(one(&key))), get(without_values(queue.oldest()))],
     };
     let (mut guard, response) = client.enqueue(queue, key, txn).await?;
-    let is_holder = found(&response, 1).is_none_or(|holder| holder.create_revision == guard.candidate().create_revision);
+    let is_holder =
+        found(&response, 1).is_none_or(|holder| holder.create_revision == guard.candidate().create_revision);
     if is_holder {
         return Ok(LockResponse { header: response.header, key: guard.keep().key });
     }

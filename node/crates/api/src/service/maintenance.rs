@@ -22,7 +22,11 @@ use super::{Node, refusal_of, status, unexpected, users};
 pub(crate) use self::downgrade::downgrade;
 
 /// This member's status. Not linearizable, since it has to work without a quorum.
-pub(crate) async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {
+pub(crate) async fn status(
+    node: Arc<Node>,
+    _caller: Arc<Caller>,
+    _request: StatusRequest,
+) -> Result<StatusResponse, Refusal> {
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let versions = node.members.versions();
@@ -64,7 +68,11 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
-pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
+pub(crate) async fn alarm(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: AlarmRequest,
+) -> Result<AlarmResponse, Refusal> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
         // etcd sends even this through Raft, so `etcdctl endpoint health` fails without a quorum.
         node.consensus.read_index().await?;

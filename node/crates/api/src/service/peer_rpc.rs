@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use kuorum_raft::consensus::peer_handler;
-use kuorum_raft::transport::{FrameKind, Peers, PeerStream};
+use kuorum_raft::transport::{FrameKind, PeerStream, Peers};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, cluster, member_space, lease};
+use super::{Node, cluster, lease, member_space};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -43,7 +43,8 @@ pub(super) enum PeerMethod {
     Defragment,
 }
 
-const METHODS: [PeerMethod; 5] = [PeerMethod::Renew, PeerMethod::TimeToLive, PeerMethod::Promote, PeerMethod::Space, PeerMethod::Defragment];
+const METHODS: [PeerMethod; 5] =
+    [PeerMethod::Renew, PeerMethod::TimeToLive, PeerMethod::Promote, PeerMethod::Space, PeerMethod::Defragment];
 
 /// An incoming request.
 pub(super) struct PeerRequest {
@@ -284,8 +285,8 @@ pub(super) async fn call_leader<Q: Message, A: Message + Default>(
 mod tests {
     use std::net::TcpListener;
 
-    use kuorum_raft::transport::{self, TransferConnection, LocalMember, handshake::RefusalReason};
-    use kuorum_state::cluster::{ClusterId, MemberIdentity, Member, Members};
+    use kuorum_raft::transport::{self, LocalMember, TransferConnection, handshake::RefusalReason};
+    use kuorum_state::cluster::{ClusterId, Member, MemberIdentity, Members};
 
     use super::*;
 

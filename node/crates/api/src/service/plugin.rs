@@ -12,7 +12,7 @@ use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
 use kuorum_maintenance::loaded_plugins::recorder::Recording;
 use kuorum_maintenance::loaded_plugins::tail::TailListener;
-use kuorum_plugin_host::{RequestedLimits, Manifest};
+use kuorum_plugin_host::{Manifest, RequestedLimits};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginInspectRequest, PluginInspectResponse,
     PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode,
@@ -111,7 +111,11 @@ pub(crate) async fn remove(
 }
 
 /// Records the inputs that admission plugins get on this member, or would get if they were loaded.
-pub(crate) async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
+pub(crate) async fn record(
+    node: Arc<Node>,
+    _caller: Arc<Caller>,
+    request: PluginRecordRequest,
+) -> Result<Recording, Refusal> {
     node.loaded_plugins.recorders().open(&request)
 }
 
@@ -134,7 +138,11 @@ async fn propose(
 }
 
 /// Proposes an operator's change, and logs the user and the outcome.
-async fn propose_logged(node: &Arc<Node>, change: plugin_command::Change, caller: &Caller) -> Result<(ChangeOutcome, u64), Refusal> {
+async fn propose_logged(
+    node: &Arc<Node>,
+    change: plugin_command::Change,
+    caller: &Caller,
+) -> Result<(ChangeOutcome, u64), Refusal> {
     let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
     let user = users::permit(node, caller, AuthState::check_root).await?.author.user;
@@ -213,7 +221,8 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
     let (store, trusted_keys, load) = (node.store.get(), node.trusted_keys.clone(), load.clone());
     let check = move || {
         let component = rows::component(&store, &load.sha256, bytes);
-        let component = component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?;
+        let component =
+            component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?;
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
         let manifest = Manifest::of_file(&component).map_err(Refusal::InvalidPlugin)?;
@@ -246,7 +255,11 @@ pub struct ComponentUpload {
 }
 
 impl ComponentUpload {
-    pub(crate) async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<ComponentUpload, Refusal> {
+    pub(crate) async fn begin(
+        node: Arc<Node>,
+        _caller: &Caller,
+        request: PluginUploadRequest,
+    ) -> Result<ComponentUpload, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
@@ -271,7 +284,10 @@ impl ComponentUpload {
             )));
         }
         let free_bytes = node.admitter.disk_free_bytes();
-        if !was_there && free_bytes > 0 && free_bytes < DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes() {
+        if !was_there
+            && free_bytes > 0
+            && free_bytes < DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes()
+        {
             return Err(Refusal::Invalid(format!(
                 "the component has {component_bytes} bytes, and the disk of this member is too full for it"
             )));
@@ -369,7 +385,11 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<LoadProgress, Refusal> {
+    pub(crate) async fn begin(
+        node: Arc<Node>,
+        caller: Arc<Caller>,
+        request: PluginLoadRequest,
+    ) -> Result<LoadProgress, Refusal> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -411,7 +431,8 @@ impl LoadProgress {
     fn current_progress(&self) -> Result<PluginLoadProgress, Refusal> {
         let Plugin { current, candidate, .. } = find_plugin(&self.node, &self.name)?;
         let kept = [candidate, current].into_iter().flatten().find(|kept| kept.number == self.revision);
-        let revision = kept.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
+        let revision =
+            kept.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
         let members: Vec<PluginPreparation> = preparations(&self.node, &revision);
         Ok(PluginLoadProgress {
             name: self.name.clone(),

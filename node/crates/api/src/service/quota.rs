@@ -24,7 +24,11 @@ use super::{Node, member_space, users};
 /// Prefixes that one request may ask about.
 const PREFIXES_MAX: usize = 1_024;
 
-pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse, Refusal> {
+pub(crate) async fn set(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: QuotaSetRequest,
+) -> Result<QuotaSetResponse, Refusal> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
     let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn what_was_read_before_a_restart_is_forgotten() {
-        let found = |key| KeyValueRef { key, created: Revision(1), modified: Revision(1), version: 1, lease: 0, value: b"v" };
+        let found =
+            |key| KeyValueRef { key, created: Revision(1), modified: Revision(1), version: 1, lease: 0, value: b"v" };
         let mut kvs = EncodedKvs::default();
         assert!((0..1_000).all(|_| kvs.push(found(&[b'k'; 100])).is_continue()));
         kvs.restart();

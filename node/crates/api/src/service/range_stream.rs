@@ -16,8 +16,8 @@ use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use kuorum_store::mvcc::query::{RangeQuery, SortOrder, SortTarget};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, range};
 use prost::Message as _;
 

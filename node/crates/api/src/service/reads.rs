@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::budget::{Reservation, BudgetUse};
+use kuorum_base::budget::{BudgetUse, Reservation};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store};
 use parking_lot::Mutex;
@@ -18,9 +18,11 @@ use super::thread_pool::ThreadPool;
 use super::{Node, refusal_of};
 
 /// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
-pub(super) const INLINE_LIMITS: ReadBudget = ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, result_bytes: usize::MAX };
+pub(super) const INLINE_LIMITS: ReadBudget =
+    ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, result_bytes: usize::MAX };
 /// The limits of a read in the medium pool: about twenty milliseconds.
-const MEDIUM_LIMITS: ReadBudget = ReadBudget { keys: 65_536, bytes: 8 << 20, allows_scans: true, result_bytes: usize::MAX };
+const MEDIUM_LIMITS: ReadBudget =
+    ReadBudget { keys: 65_536, bytes: 8 << 20, allows_scans: true, result_bytes: usize::MAX };
 /// The initial result limit of a long read. A read that exceeds it restarts with [`GROWTH`] times as much.
 const RESULT_BYTES_FIRST: usize = 64 << 20;
 const GROWTH: usize = 4;
@@ -72,10 +74,17 @@ pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R)
 }
 
 /// Runs a read in the medium pool. `None` if it is too long for that.
-pub(super) async fn medium<R: StoreRead>(node: &Node, caller: &Caller, read: &Arc<R>) -> Result<Option<R::Found>, Refusal> {
+pub(super) async fn medium<R: StoreRead>(
+    node: &Node,
+    caller: &Caller,
+    read: &Arc<R>,
+) -> Result<Option<R::Found>, Refusal> {
     let (store, read) = (node.store.get(), Arc::clone(read));
     let read = move || read.read(&store, &mut MEDIUM_LIMITS.clone());
-    unless_large(run_with_budget(node, (BudgetUse::LargeResponse, &node.pools.medium), caller, node.request_timeout, read).await?)
+    unless_large(
+        run_with_budget(node, (BudgetUse::LargeResponse, &node.pools.medium), caller, node.request_timeout, read)
+            .await?,
+    )
 }
 
 fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>, Refusal> {
@@ -95,7 +104,8 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
         // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
         let reservation = tokio::time::timeout(node.request_timeout, node.budget.reserve_large(result_bytes * COPIES));
         // A read that is canceled while queued releases its reservation at once.
-        let reservation = QueuedReservation(Arc::new(Mutex::new(Some(reservation.await.map_err(|_| Refusal::BudgetExhausted)?))));
+        let reservation =
+            QueuedReservation(Arc::new(Mutex::new(Some(reservation.await.map_err(|_| Refusal::BudgetExhausted)?))));
         let (store, read, held) = (node.store.get(), Arc::clone(&read), Arc::clone(&reservation.0));
         let found = move || {
             let reservation = held.lock().take();
@@ -104,7 +114,9 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
             found
         };
         match node.pools.long.run(caller.peer, found).await? {
-            Err(ReadError::ResultTooLarge) if result_bytes < most => result_bytes = result_bytes.saturating_mul(GROWTH).min(most),
+            Err(ReadError::ResultTooLarge) if result_bytes < most => {
+                result_bytes = result_bytes.saturating_mul(GROWTH).min(most)
+            }
             found => return found.map_err(refusal_of),
         }
     }

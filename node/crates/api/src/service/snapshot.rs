@@ -12,9 +12,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use kuorum_base::clock::throttle;
 use kuorum_base::{info, metrics, warn};
-use kuorum_maintenance::snapshot::{SnapshotError, HashingWriter, PreparedSnapshot};
+use kuorum_maintenance::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use kuorum_state::auth::{Author, AuthError, AuthState};
+use kuorum_state::auth::{AuthError, AuthState, Author};
 use kuorum_state::refusal::Refusal;
 use prost::Message as _;
 use tokio::sync::mpsc::error::TrySendError;
@@ -115,11 +115,20 @@ fn send(
             return Refusal::Stopped;
         }
         warn!("a snapshot was not sent", error = error.to_string());
-        if slot.is_evicted() { Refusal::StreamSlotLost } else { Refusal::Internal(format!("the snapshot broke off: {error}")) }
+        if slot.is_evicted() {
+            Refusal::StreamSlotLost
+        } else {
+            Refusal::Internal(format!("the snapshot broke off: {error}"))
+        }
     })
 }
 
-fn write(node: &Node, client: &mpsc::Sender<Bytes>, slot: &StreamSlot, outgoing: PreparedSnapshot) -> Result<(), SnapshotError> {
+fn write(
+    node: &Node,
+    client: &mpsc::Sender<Bytes>,
+    slot: &StreamSlot,
+    outgoing: PreparedSnapshot,
+) -> Result<(), SnapshotError> {
     let (bytes, revision) = (outgoing.file_bytes(), outgoing.revision.0);
     let version = node.members.versions().cluster.to_string();
     info!(

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_state::auth;
 use kuorum_state::policy::plugins::PluginChangeError;
-use kuorum_state::refusal::{DenialCode, ConcurrencyError, Refusal, NoVerdict};
+use kuorum_state::refusal::{ConcurrencyError, DenialCode, NoVerdict, Refusal};
 use tonic::Code;
 
 /// The text alone, for HTTP endpoints and log lines.
@@ -225,7 +225,9 @@ fn plugin_code(refused: &PluginChangeError) -> Code {
         | PluginChangeError::FailureTooLarge
         | PluginChangeError::UnknownMode(_)
         | PluginChangeError::Empty => Code::InvalidArgument,
-        PluginChangeError::NoPlugin(_) | PluginChangeError::NoRevision { .. } | PluginChangeError::NoMember => Code::NotFound,
+        PluginChangeError::NoPlugin(_) | PluginChangeError::NoRevision { .. } | PluginChangeError::NoMember => {
+            Code::NotFound
+        }
         PluginChangeError::TooManyPlugins | PluginChangeError::ComponentsTooLarge => Code::ResourceExhausted,
         PluginChangeError::UploadReplaced | PluginChangeError::EpochMoved { .. } => Code::Aborted,
         PluginChangeError::IsPrevious { .. }

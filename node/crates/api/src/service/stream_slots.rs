@@ -94,8 +94,11 @@ impl StreamProgress {
 impl StreamSlot {
     /// Starts measuring the speed, which the client controls from here on.
     pub(super) fn begin(&mut self) {
-        let stream =
-            StreamProgress { begun: Instant::now(), moved_bytes: AtomicU64::new(0), eviction: watch::Sender::new(false) };
+        let stream = StreamProgress {
+            begun: Instant::now(),
+            moved_bytes: AtomicU64::new(0),
+            eviction: watch::Sender::new(false),
+        };
         let stream = self.stream.insert(Arc::new(stream));
         self.slots.0.taken.lock().push(Arc::clone(stream));
     }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::method::{MethodAccess, Method};
+use kuorum_base::method::{Method, MethodAccess};
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use kuorum_state::admission::permission::PermissionCheck;
 use kuorum_state::admission::{WriteRequest, validation};
 use kuorum_state::auth::token::SimpleTokens;
 use kuorum_state::auth::token::{TokenStatus, TokenUse};
-use kuorum_state::auth::{KeyAccess, Auth, Author, AuthError, KeyRights, AuthView, AuthState};
+use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights};
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeySet as _;
@@ -187,9 +187,16 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &AuthState, lookup: 
 
 // ---- keys
 
-pub(super) async fn permit_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<Authorization, Refusal> {
-    permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).keys(KeyAccess::Read, key, range_end))
-        .await
+pub(super) async fn permit_read(
+    node: &Node,
+    caller: &Caller,
+    key: &[u8],
+    range_end: &[u8],
+) -> Result<Authorization, Refusal> {
+    permit(node, caller, |users, author| {
+        PermissionCheck::new(users, author, &node.leases).keys(KeyAccess::Read, key, range_end)
+    })
+    .await
 }
 
 pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -> Result<Authorization, Refusal> {
@@ -248,8 +255,8 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
     let users = node.users.auth.view();
     let key = if key.is_empty() { &[0] } else { key };
     let author = author_of(node, caller, &users);
-    let permitted =
-        author.and_then(|author| PermissionCheck::new(&users, &author, &node.leases).keys(KeyAccess::Read, key, range_end));
+    let permitted = author
+        .and_then(|author| PermissionCheck::new(&users, &author, &node.leases).keys(KeyAccess::Read, key, range_end));
     permitted.err().map(Refusal::from)
 }
 

@@ -191,7 +191,11 @@ impl LocalClient {
     }
 
     /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have deleted it.
-    pub(super) async fn check(&self, candidate: &QueueKey, refusal: ConcurrencyError) -> Result<Option<ResponseHeader>, Refusal> {
+    pub(super) async fn check(
+        &self,
+        candidate: &QueueKey,
+        refusal: ConcurrencyError,
+    ) -> Result<Option<ResponseHeader>, Refusal> {
         let response = self.range(one(&candidate.key)).await?;
         match response.kvs.first().is_some_and(|found| found.create_revision == candidate.create_revision) {
             true => Ok(response.header),

@@ -11,10 +11,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_maintenance::loaded_plugins::admission::{AdmissionCaller, RetainedValues, CallSite, retaining_puts_of_txn, retains, op_of_put, ops_of_txn};
+use kuorum_maintenance::loaded_plugins::admission::{
+    AdmissionCaller, CallSite, RetainedValues, op_of_put, ops_of_txn, retaining_puts_of_txn, retains,
+};
 use kuorum_maintenance::loaded_plugins::recorder::PendingRecord;
 use kuorum_maintenance::loaded_plugins::{self, PluginTable};
-use kuorum_plugin_host::{Op, AdmissionInput, Space};
+use kuorum_plugin_host::{AdmissionInput, Op, Space};
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::{ReadSet, WriteRequest};
 use kuorum_state::apply::ProposalResult;
@@ -100,7 +102,12 @@ fn policy_versions(node: &Node) -> (u64, u64) {
 }
 
 /// Checks space, shape and size, then permission, then prefix limits, then policies. Then proposes.
-async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &WriteRequest, retries: &AdmissionRetries) -> ProposalResult {
+async fn propose_once(
+    node: &Arc<Node>,
+    caller: &Arc<Caller>,
+    write: &WriteRequest,
+    retries: &AdmissionRetries,
+) -> ProposalResult {
     let checked = node.admitter.check(write.clone());
     if let Err(Refusal::NoSpace | Refusal::DiskFull) = checked {
         // An unauthorized write must not raise an alarm.
@@ -146,7 +153,14 @@ impl AdmissionRetries {
     fn new(node: &Node) -> AdmissionRetries {
         let deadline = Instant::now() + node.request_timeout;
         let note = node.loaded_plugins.recorders().start_record();
-        AdmissionRetries { deadline, has_waited: false, is_current: false, attempts: 0, stale: Refusal::StalePolicy, note }
+        AdmissionRetries {
+            deadline,
+            has_waited: false,
+            is_current: false,
+            attempts: 0,
+            stale: Refusal::StalePolicy,
+            note,
+        }
     }
 
     fn note(&self) -> Option<Weak<PendingRecord>> {
@@ -261,7 +275,8 @@ async fn admit_in_pool(
                     verdict.send(outcome.clone()).ok();
                 }
             };
-            AdmissionCheck { node: &node, caller: &caller, write: &write, has_waited, note, on_verdict: &on_verdict }.read_set(site)
+            AdmissionCheck { node: &node, caller: &caller, write: &write, has_waited, note, on_verdict: &on_verdict }
+                .read_set(site)
         }
     });
     let outcome = async {
@@ -316,9 +331,17 @@ impl AdmissionCheck<'_> {
         }
     }
 
-    fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>, site: CallSite) -> Result<RetainedValues, Refusal> {
+    fn kept<'b>(
+        &self,
+        puts: impl IntoIterator<Item = &'b PutRequest>,
+        site: CallSite,
+    ) -> Result<RetainedValues, Refusal> {
         let is_in_pool = site.is_slow_pool();
-        let mut meter = if is_in_pool { ReadBudget { bytes: KEPT_BYTES_MAX, ..ReadBudget::UNBOUNDED } } else { reads::INLINE_LIMITS };
+        let mut meter = if is_in_pool {
+            ReadBudget { bytes: KEPT_BYTES_MAX, ..ReadBudget::UNBOUNDED }
+        } else {
+            reads::INLINE_LIMITS
+        };
         let table = self.node.loaded_plugins.admission();
         let is_needed = |put: &&PutRequest| {
             let is_matched = |table: &PluginTable| table.matches_any(&[op_of_put(put, &RetainedValues::default())]);
@@ -346,7 +369,13 @@ impl AdmissionCheck<'_> {
         RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
     }
 
-    fn call_plugins(&self, ops: &[Op<'_>], kept: &RetainedValues, conditional: bool, site: CallSite) -> Result<ReadSet, Refusal> {
+    fn call_plugins(
+        &self,
+        ops: &[Op<'_>],
+        kept: &RetainedValues,
+        conditional: bool,
+        site: CallSite,
+    ) -> Result<ReadSet, Refusal> {
         let (node, caller) = (self.node, self.caller);
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.note.is_none() || ops.is_empty()) {

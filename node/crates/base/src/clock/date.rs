@@ -151,7 +151,9 @@ impl DateFields {
 
     /// Parses `18:20`, `18:20:00.123` or `182000`, and an optional zone after it.
     fn add_time(&mut self, word: &str) -> Option<()> {
-        let end = word.find(|character: char| !character.is_ascii_digit() && !":.,".contains(character)).unwrap_or(word.len());
+        let end = word
+            .find(|character: char| !character.is_ascii_digit() && !":.,".contains(character))
+            .unwrap_or(word.len());
         let (clock, zone) = word.split_at(end);
         let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
         let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {

@@ -112,7 +112,10 @@ fn unlinked_bytes(file: &File) -> u64 {
 /// Truncates a file by one step. Returns false when the rest should be freed at once.
 fn truncate_step(file: &File) -> bool {
     let (bytes, step) = (unlinked_bytes(file), Stopwatch::start());
-    if bytes <= STEP_BYTES || disk_reserve::available_for_file(file, 0) < FREE_BYTES_MIN || file.set_len(bytes - STEP_BYTES).is_err() {
+    if bytes <= STEP_BYTES
+        || disk_reserve::available_for_file(file, 0) < FREE_BYTES_MIN
+        || file.set_len(bytes - STEP_BYTES).is_err()
+    {
         return false;
     }
     std::thread::sleep(step.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));

@@ -192,7 +192,8 @@ mod tests {
     fn rotated_files_are_deleted_by_count_and_age_and_others_stay() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("k.log");
-        let old = |second: u64, extension: &str| dir.path().join(format!("k-1970-01-01T00-00-0{second}.000.{extension}"));
+        let old =
+            |second: u64, extension: &str| dir.path().join(format!("k-1970-01-01T00-00-0{second}.000.{extension}"));
         let others = [log.clone(), old(1, "txt"), dir.path().join("k-of-somebody-else-123456.log")];
         for path in [old(1, "log.gz"), old(2, "log"), old(3, "log"), old(3, "log.gz")].iter().chain(&others) {
             fs::write(path, "lines").unwrap();

@@ -4,7 +4,7 @@
 use ::metrics::{Counter, Histogram};
 
 use super::registrar::Registrar;
-use crate::method::{StreamingType, Method};
+use crate::method::{Method, StreamingType};
 
 /// grpc-go's names of the codes, in the order of their numbers.
 pub const CODES: [&str; 17] = [

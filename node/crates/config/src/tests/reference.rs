@@ -1,7 +1,7 @@
 //! Generates `docs/reference/flags.md` from the tables that the parsers use.
 
 use crate::flags::{self, Flag, FlagEffect};
-use crate::{FeatureGates, legacy, environment, file, gates};
+use crate::{FeatureGates, environment, file, gates, legacy};
 
 const HEAD: &str = r#"# Server flags reference
 

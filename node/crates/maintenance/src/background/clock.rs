@@ -14,7 +14,7 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
-use kuorum_state::admission::space::{FreeSpace, DiskUsage};
+use kuorum_state::admission::space::{DiskUsage, FreeSpace};
 use kuorum_state::auth::Author;
 use kuorum_state::auth::token::SimpleTokens;
 use kuorum_state::cluster::{Members, VersionChange};
@@ -233,7 +233,8 @@ impl ClockThread {
             self.parts.schedule.postpone();
             return;
         }
-        if self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some() && !self.parts.fallback.is_active(status.term)
+        if self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some()
+            && !self.parts.fallback.is_active(status.term)
         {
             self.parts.schedule.postpone();
             return;
@@ -395,7 +396,9 @@ pub fn expire_leases(consensus: &RaftHandle, leases: &Leases, admitter: &Admitte
     }
     for id in leases.expire(now_ms, status.term) {
         metrics::get().lease.expired.increment(1);
-        let revoke = admitter.lease_revoke(LeaseRevokeRequest { id: id.0 }).map(|command| command.with_author(Author::cluster()));
+        let revoke = admitter
+            .lease_revoke(LeaseRevokeRequest { id: id.0 })
+            .map(|command| command.with_author(Author::cluster()));
         // If overload refuses the proposal, `expire` returns the lease again.
         if let Err(refusal) = revoke.and_then(|command| consensus.propose_in_term(command, status.term)) {
             warn!("an expired lease is not revoked yet", id = id.0, error = refusal.to_string());

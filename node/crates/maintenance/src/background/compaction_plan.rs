@@ -9,18 +9,20 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_plugin_host::{PluginFailure, Input, PolicyKind, LastRun, Mark, MemberSpace, Plan, CompactionResult, PreparedPlugin};
+use kuorum_plugin_host::{
+    CompactionResult, Input, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind, PreparedPlugin,
+};
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::plan::{self, CompactionBounds, ScheduleFallback, ClampedCompaction};
+use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, ScheduleFallback};
 use kuorum_state::policy::timeline;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
-use super::periodic_plugins::{self, PeriodicCall, LogDeduplicator, PeriodicPolicy};
+use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
 use crate::loaded_plugins::{ActivePlugin, Enforcement};
 
@@ -129,7 +131,8 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
         let old = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
-        let rails = CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
+        let rails =
+            CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
         let within = rails.clamp(plan.compact_to.map(Revision));
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.enforcement == Enforcement::Enforced;
@@ -218,8 +221,12 @@ impl<R: MemberRpcs> CompactionJob<R> {
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
-        self.last =
-            Some(LastCompaction { run, started_ms: self.context.now_ms(), freed_before: store.freed_bytes(), is_done: false });
+        self.last = Some(LastCompaction {
+            run,
+            started_ms: self.context.now_ms(),
+            freed_before: store.freed_bytes(),
+            is_done: false,
+        });
     }
 
     /// Records the duration of the last compaction and the bytes that it freed here, once it has finished.
@@ -238,7 +245,11 @@ impl<R: MemberRpcs> CompactionJob<R> {
         let started_ms = self.context.now_ms();
         let check = |member: MemberId| {
             check_space(members.iter().find(|space| space.member == member.0))?;
-            if started_ms < self.defragments_from_ms { Err("the last defragmentation was not long ago") } else { Ok(()) }
+            if started_ms < self.defragments_from_ms {
+                Err("the last defragmentation was not long ago")
+            } else {
+                Ok(())
+            }
         };
         let named = plan.defragment.iter().map(|member| MemberId(*member));
         let round = plan::defrag_order(named, self.context.member, check);
@@ -367,8 +378,11 @@ mod tests {
 
     #[track_caller]
     fn check(answers: &[(u64, Refusal)], rounds: usize, requested: &[u64], expected: (u64, u64)) {
-        let fake =
-            Arc::new(FakeMembers { answers: answers.iter().cloned().collect(), busy: None, requested: Mutex::default() });
+        let fake = Arc::new(FakeMembers {
+            answers: answers.iter().cloned().collect(),
+            busy: None,
+            requested: Mutex::default(),
+        });
         let left = Cell::new(rounds);
         let may_continue = || {
             left.set(left.get().saturating_sub(1));

@@ -109,11 +109,11 @@ pub async fn run(context: Arc<JobContext>, peers: impl PeerHashes, intervals: Ch
         tokio::select! {
             () = &mut compactions => {
                 compactions = timer(intervals.compactions);
-                if check.is_leader() { check.compare_compactions().await }
+                if check.is_settled() { check.compare_compactions().await }
             }
             () = &mut full => {
                 full = timer(intervals.full);
-                if check.is_leader() { check.compare_all().await }
+                if check.is_settled() { check.compare_all().await }
             }
         }
     }
@@ -127,7 +127,7 @@ struct CorruptionCheck<O> {
 }
 
 impl<O: PeerHashes> CorruptionCheck<O> {
-    fn is_leader(&self) -> bool {
+    fn is_settled(&self) -> bool {
         self.context.consensus.status().is_settled
     }
 
@@ -185,8 +185,7 @@ impl<O: PeerHashes> CorruptionCheck<O> {
         corrupt.iter().for_each(|member| self.raise_alarm(*member));
         let consensus = self.context.consensus.clone();
         if corrupt.contains(&self.context.member)
-            && let Err(refusal) =
-                blocking(move || consensus.transfer_and_wait(None, TRANSFER_TIMEOUT).map(drop)).await
+            && let Err(refusal) = blocking(move || consensus.transfer_and_wait(None, TRANSFER_TIMEOUT).map(drop)).await
         {
             warn!("this member's data is corrupt, and its leadership transfer failed", error = refusal.to_string());
         }
@@ -236,7 +235,9 @@ impl<O: PeerHashes> CorruptionCheck<O> {
 pub fn reply_of_error(error: &ReadError) -> HashReply {
     match error {
         ReadError::Storage(error) if error.is_corruption() => HashReply::Damaged(error.to_string()),
-        ReadError::Storage(_) | ReadError::Refused(_) | ReadError::OverBudget | ReadError::ResultTooLarge => HashReply::Nothing,
+        ReadError::Storage(_) | ReadError::Refused(_) | ReadError::OverBudget | ReadError::ResultTooLarge => {
+            HashReply::Nothing
+        }
     }
 }
 

@@ -23,7 +23,7 @@ use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
 use super::scheduler::{JobContext, blocking};
-use crate::loaded_plugins::{self, ActivePlugin, Readiness, Enforcement};
+use crate::loaded_plugins::{self, ActivePlugin, Enforcement, Readiness};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -128,7 +128,12 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
     }
 
     /// Calls a plugin if it is due, and handles its answer.
-    async fn call_if_due(&mut self, active: &Arc<ActivePlugin>, status: &RaftStatus, stats: &mut Option<Arc<S::Stats>>) {
+    async fn call_if_due(
+        &mut self,
+        active: &Arc<ActivePlugin>,
+        status: &RaftStatus,
+        stats: &mut Option<Arc<S::Stats>>,
+    ) {
         let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared.clone(),
             Readiness::Failed(failure) | Readiness::Retrying(failure) => {
@@ -150,7 +155,13 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             return;
         }
         let context = Arc::clone(&self.context);
-        let ctx = loaded_plugins::call_context(&context.store.get(), status, context.member, &context.registry, rand::random());
+        let ctx = loaded_plugins::call_context(
+            &context.store.get(),
+            status,
+            context.member,
+            &context.registry,
+            rand::random(),
+        );
         let stats = match stats {
             Some(stats) => stats,
             none => none.insert(Arc::new(self.policy.collect_stats().await)),

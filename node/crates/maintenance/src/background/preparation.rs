@@ -14,7 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
 use kuorum_base::{debug, info, warn};
-use kuorum_plugin_host::{RequestedLimits, Compiler, PluginHost, KvReader, ExternalConfig, PluginSource, PreparedPlugin, PluginScope, Urgency};
+use kuorum_plugin_host::{
+    Compiler, ExternalConfig, KvReader, PluginHost, PluginScope, PluginSource, PreparedPlugin, RequestedLimits, Urgency,
+};
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
@@ -179,7 +181,8 @@ impl Preparer {
     /// revision becomes active.
     fn find_scopes(&self, store: &Store, stored: &[(&str, &PluginRevision)]) -> Result<(), StorageError> {
         for (name, revision) in stored {
-            if self.parts.loaded_plugins.has_scope(&revision.identity) || self.outcomes.contains_key(&revision.identity) {
+            if self.parts.loaded_plugins.has_scope(&revision.identity) || self.outcomes.contains_key(&revision.identity)
+            {
                 continue;
             }
             if let Some(component) = rows::component(store, &revision.sha256, revision.component_bytes)? {
@@ -226,14 +229,21 @@ impl Preparer {
                 }
                 loaded_plugins.set_outcome(registry, &revision.identity, Ok(prepared));
             }
-            Err(PrepareFailure { text, is_local: true, .. }) => loaded_plugins.set_local_failure(registry, &revision.identity, &text),
+            Err(PrepareFailure { text, is_local: true, .. }) => {
+                loaded_plugins.set_local_failure(registry, &revision.identity, &text)
+            }
             Err(PrepareFailure { text, .. }) => loaded_plugins.set_outcome(registry, &revision.identity, Err(text)),
         }
         (self.parts.on_update)();
     }
 
     /// Prepares a revision. Checks its hash and its signature before anything is compiled.
-    fn try_prepare(&mut self, name: &str, revision: &PluginRevision, component: Bytes) -> Result<PreparedPlugin, PrepareFailure> {
+    fn try_prepare(
+        &mut self,
+        name: &str,
+        revision: &PluginRevision,
+        component: Bytes,
+    ) -> Result<PreparedPlugin, PrepareFailure> {
         if Sha256::digest(&component).as_slice() != revision.sha256 {
             return Err(PrepareFailure::permanent("the component does not match its SHA-256".to_owned()));
         }
@@ -242,7 +252,8 @@ impl Preparer {
             Some(host) => host,
             none => {
                 let reader = Arc::clone(&self.parts.reader);
-                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own(), reader).map_err(PrepareFailure::transient)?;
+                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own(), reader)
+                    .map_err(PrepareFailure::transient)?;
                 let host = none.insert(host);
                 host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
                 host.set_external(self.parts.outside.clone());

@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_plugin_host::quota::{Alarm, QuotaResult, Decision, Input, MemberUsage, PrefixUsage};
+use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage, QuotaResult};
 use kuorum_plugin_host::{PluginFailure, PolicyKind};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
 use kuorum_state::admission::Admitter;
 use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_wal::Term;
 
-use super::periodic_plugins::{self, PeriodicCall, LogDeduplicator, PeriodicPolicy};
 use super::compaction_plan::MemberRpcs;
+use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
 use crate::loaded_plugins::{ActivePlugin, Enforcement};
 
@@ -26,7 +26,12 @@ const ALARM_MS_MIN: u32 = 5_000;
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>) {
-    let job = QuotaJob { context: Arc::clone(&context), rpcs, hold: AlarmHold::default(), logged: LogDeduplicator::default() };
+    let job = QuotaJob {
+        context: Arc::clone(&context),
+        rpcs,
+        hold: AlarmHold::default(),
+        logged: LogDeduplicator::default(),
+    };
     periodic_plugins::run(context, ScheduleFallback::default(), job).await;
 }
 
@@ -69,7 +74,10 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         let PeriodicCall { active, prepared, ctx, stats: members } = call;
         if members.is_empty() {
             // A plugin would take that for an empty store.
-            return Err(PluginFailure::Transient { text: "no member has reported its size in time".to_owned(), retry_ms: 0 });
+            return Err(PluginFailure::Transient {
+                text: "no member has reported its size in time".to_owned(),
+                retry_ms: 0,
+            });
         }
         let store = context.store.get();
         let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {

@@ -170,7 +170,8 @@ impl WalSource<'_> {
         }
         let (mut block, mut bytes) = (Block { after, ..template.clone() }, 0);
         for index in (after.get() + 1..=through.get()).map(Index::new) {
-            let position = usize::try_from(index.since(self.first)).ok().and_then(|position| self.positions.get(position));
+            let position =
+                usize::try_from(index.since(self.first)).ok().and_then(|position| self.positions.get(position));
             let entry = match position.map(|position| self.reader.read(*position)) {
                 Some(Ok(entry)) => entry,
                 missing => {

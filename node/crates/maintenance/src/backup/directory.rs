@@ -16,11 +16,13 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use kuorum_base::files::unsynced::UnsyncedBytes;
-use kuorum_base::files::{self, removal, disk_reserve};
+use kuorum_base::files::{self, disk_reserve, removal};
 use serde::{Deserialize, Serialize};
 
 use super::id::BackupId;
-use super::target::{Download, LISTED_MAX, ObjectMeta, ListedObject, UploadReceipt, Target, TargetError, Upload, check_id};
+use super::target::{
+    Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
+};
 
 const DATA_FILE: &str = "backup";
 const META_FILE: &str = "meta.json";
@@ -135,12 +137,14 @@ impl DirectoryTarget {
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(io_error(&dir)(error)),
         }
-        let meta_file = MetaFile::read(&text).and_then(|meta_file| Some((u64::from_str_radix(&meta_file.cluster, 16).ok()?, meta_file)));
+        let meta_file = MetaFile::read(&text)
+            .and_then(|meta_file| Some((u64::from_str_radix(&meta_file.cluster, 16).ok()?, meta_file)));
         let Some((cluster, meta_file)) = meta_file else {
             return Ok(Some(ListedObject { meta: unknown(), bytes, is_complete: false }));
         };
         let MetaFile { base, revision, raft_index, format, bytes: written, .. } = meta_file;
-        let meta = ObjectMeta { id: id.to_owned(), base, revision, raft_index, cluster, size_hint_bytes: written, format };
+        let meta =
+            ObjectMeta { id: id.to_owned(), base, revision, raft_index, cluster, size_hint_bytes: written, format };
         Ok(Some(ListedObject { meta, bytes, is_complete: bytes == written }))
     }
 }

@@ -3,7 +3,7 @@
 use kuorum_config::age::Recipient;
 use sha2::{Digest as _, Sha256};
 
-use super::target::{Download, UploadReceipt, TargetError, Upload};
+use super::target::{Download, TargetError, Upload, UploadReceipt};
 use crate::encryption::{Encryptor, FileKey, Plaintext};
 
 /// Ends the format of an encrypted backup.

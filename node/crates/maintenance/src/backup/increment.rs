@@ -22,7 +22,7 @@ use bytes::Buf as _;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::block::{self, Block};
-use super::stream::{UploadWriter, DownloadReader};
+use super::stream::{DownloadReader, UploadWriter};
 use super::target::Download;
 
 /// The beginning of `meta.format` for this file.

@@ -10,8 +10,8 @@ use kuorum_base::clock::unix_ms;
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_until};
 
 use super::gap::{self, BackupGap};
+use super::id::{BackupId, BackupKind};
 use super::restore::{RestorePoint, complete_backups, markers};
-use super::id::{BackupKind, BackupId};
 use super::target::ListedObject;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
@@ -74,7 +74,11 @@ pub struct Inventory {
 
 impl Inventory {
     /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an unfinished one.
-    pub(super) fn new(objects: &[ListedObject], cluster: Option<u64>, was_completed: &dyn Fn(&str) -> bool) -> Inventory {
+    pub(super) fn new(
+        objects: &[ListedObject],
+        cluster: Option<u64>,
+        was_completed: &dyn Fn(&str) -> bool,
+    ) -> Inventory {
         let objects_by_id: BTreeMap<&str, &ListedObject> =
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
@@ -92,7 +96,8 @@ impl Inventory {
             !object.is_complete && (was_completed(id) || bases.contains(id)) && is_wanted(cluster_of(id))
         });
         items.extend(
-            corrupt.filter_map(|object| InventoryItem::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
+            corrupt
+                .filter_map(|object| InventoryItem::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
         );
         // A verification marker may be all that is left of the newest backup.
         let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
@@ -181,9 +186,13 @@ impl Inventory {
             }
         };
         route.ok_or_else(|| {
-            let before =
-                self.restorable.iter().filter(|backup| position(backup) <= wanted).max_by_key(|backup| position(backup));
-            let after = self.fulls().into_iter().filter(|full| position(full) > wanted).min_by_key(|full| position(full));
+            let before = self
+                .restorable
+                .iter()
+                .filter(|backup| position(backup) <= wanted)
+                .max_by_key(|backup| position(backup));
+            let after =
+                self.fulls().into_iter().filter(|full| position(full) > wanted).min_by_key(|full| position(full));
             let nearest: Vec<String> = before.into_iter().chain(after).map(gap::describe_end).collect();
             if nearest.is_empty() {
                 return NO_FULL_BACKUP.to_owned();
@@ -249,7 +258,13 @@ impl Inventory {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
         let counts = |item: &&InventoryItem| {
-            let InventoryItem { backup: ExistingBackup { base: Some(base), revision, .. }, fault: Some(_), history, .. } = item else {
+            let InventoryItem {
+                backup: ExistingBackup { base: Some(base), revision, .. },
+                fault: Some(_),
+                history,
+                ..
+            } = item
+            else {
                 return true;
             };
             let is_same = |full: &ExistingBackup| history.is_none_or(|history| history == full.history);
@@ -425,8 +440,14 @@ mod tests {
         let ids = [name(21, 400, BackupKind::Full), name(22, 410, BackupKind::Increment)];
         objects.extend([of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0]))]);
         let inventory = inventory(&objects);
-        assert_eq!([RestorePoint::Newest, revision(405)].map(|point| chain_shape(&inventory, point)), [Ok((400, 2)), Ok((400, 2))]);
-        assert!(chain_shape(&inventory, RestorePoint::Time(24 * 60_000)).is_err(), "the backups that reach it are older ones");
+        assert_eq!(
+            [RestorePoint::Newest, revision(405)].map(|point| chain_shape(&inventory, point)),
+            [Ok((400, 2)), Ok((400, 2))]
+        );
+        assert!(
+            chain_shape(&inventory, RestorePoint::Time(24 * 60_000)).is_err(),
+            "the backups that reach it are older ones"
+        );
         assert_eq!(inventory.gaps(), []);
     }
 
@@ -485,7 +506,10 @@ mod tests {
                 match instead {
                     Some(instead) => {
                         let message = newest.unwrap_err();
-                        assert!(message.contains(&fault) && message.ends_with(&format!("--revision {instead}")), "{message}");
+                        assert!(
+                            message.contains(&fault) && message.ends_with(&format!("--revision {instead}")),
+                            "{message}"
+                        );
                         assert!(chain_shape(&inventory, revision(instead)).is_ok());
                     }
                     None => assert_eq!(newest, Ok((300, 2)), "{fault}"),
@@ -548,7 +572,10 @@ mod tests {
         let time = RestorePoint::Time(120_000);
         // The second was restored from revision 5 of the first.
         let mut objects = vec![of(0xa, 1, 5), of(0xa, 2, 9), of(0xb, 3, 7), of(0xb, 4, 9), of(0xb, 5, 11)];
-        assert_eq!((chain_shape(&objects, None, RestorePoint::Newest), chain_shape(&objects, None, time)), (Ok(11), Ok(9)));
+        assert_eq!(
+            (chain_shape(&objects, None, RestorePoint::Newest), chain_shape(&objects, None, time)),
+            (Ok(11), Ok(9))
+        );
         assert_eq!(chain_shape(&objects, None, revision(11)), Ok(11));
         // The second had a revision 5 too, though no backup of it.
         for shared in [9, 5] {
@@ -562,7 +589,10 @@ mod tests {
             assert!(refused.ends_with("by --cluster, such as b or a"), "{refused}");
         }
         assert_eq!(
-            (chain_shape(&objects, Some(0xa), RestorePoint::Newest), chain_shape(&objects, Some(0xb), RestorePoint::Newest)),
+            (
+                chain_shape(&objects, Some(0xa), RestorePoint::Newest),
+                chain_shape(&objects, Some(0xb), RestorePoint::Newest)
+            ),
             (Ok(10), Ok(11))
         );
     }

@@ -108,9 +108,9 @@ fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::id::BackupKind;
     use super::super::restore::complete_backups;
     use super::super::restore::tests::{name, object};
-    use super::super::id::BackupKind;
     use super::*;
 
     #[test]
@@ -132,7 +132,8 @@ mod tests {
                 object
             };
             let backups = complete_backups(&(1..).zip(fulls).map(full).collect::<Vec<_>>(), None);
-            let first_alike = |one: &ExistingBackup| backups.iter().position(|other| other.history == one.history).unwrap();
+            let first_alike =
+                |one: &ExistingBackup| backups.iter().position(|other| other.history == one.history).unwrap();
             backups.iter().map(first_alike).collect::<Vec<_>>()
         };
         assert_eq!(groups(&[(5, ""), (6, ""), (7, "+h1"), (8, ""), (9, "+h1")]), [0; 5]);

@@ -12,12 +12,14 @@ use kuorum_base::{info, warn};
 use kuorum_plugin_host::{PolicyKind, backups, with_cpu_ms};
 use kuorum_raft::consensus;
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::backup::{BackupAction, RetentionClock, BackupAges, ExistingBackup, BackupPlan, BuiltinBackupSchedule, tip};
+use kuorum_state::policy::backup::{
+    BackupAction, BackupAges, BackupPlan, BuiltinBackupSchedule, ExistingBackup, RetentionClock, tip,
+};
 use kuorum_state::policy::plan;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 
-use crate::loaded_plugins::{self, ActivePlugin, Readiness, LoadedPlugins, Enforcement};
+use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness};
 
 pub(super) struct BackupPlanner {
     pub(super) schedule: BuiltinBackupSchedule,
@@ -55,7 +57,8 @@ impl BackupPlanner {
     pub(super) fn plan(&mut self, state: PlanInput<'_>) -> BackupPlan {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule);
-        let shadow = table.of(PolicyKind::BackupSchedule).iter().filter(|loaded| loaded.enforcement == Enforcement::Shadow);
+        let shadow =
+            table.of(PolicyKind::BackupSchedule).iter().filter(|loaded| loaded.enforcement == Enforcement::Shadow);
         let loaded: Vec<&Arc<ActivePlugin>> = shadow.chain(decider).collect();
         self.plans.retain(|key, _| loaded.iter().any(|loaded| key_of(loaded) == *key));
         for loaded in &loaded {

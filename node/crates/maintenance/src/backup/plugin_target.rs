@@ -3,9 +3,11 @@
 //! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and invalid ids
 //! are dropped from its listing. The content is checked only when the backup is read.
 
-use kuorum_plugin_host::{BackupMeta, PluginFailure, ListedBackup, PluginDownload, PluginUpload, PreparedPlugin};
+use kuorum_plugin_host::{BackupMeta, ListedBackup, PluginDownload, PluginFailure, PluginUpload, PreparedPlugin};
 
-use super::target::{Download, LISTED_MAX, ObjectMeta, ListedObject, UploadReceipt, Target, TargetError, Upload, check_id};
+use super::target::{
+    Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
+};
 
 /// The longest format string accepted from a plugin.
 const TEXT_CHARS_MAX: usize = 256;

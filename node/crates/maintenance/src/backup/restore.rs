@@ -15,16 +15,16 @@ use kuorum_wal::Index;
 
 use super::block::{Block, UNKNOWN_REVISION};
 use super::directory::DirectoryTarget;
+use super::encrypted::PlaintextDownload;
+use super::id::{BackupId, BackupKind};
 use super::increment::{IncrementReader, MemberHash};
 use super::inventory::{Inventory, InventoryItem};
-use super::id::{BackupKind, BackupId};
 use super::origin;
-use super::encrypted::PlaintextDownload;
-use super::stream::{UploadWriter, DownloadReader};
+use super::stream::{DownloadReader, UploadWriter};
+use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
 use super::writer::BackupError;
-use super::target::{Download, ObjectMeta, ListedObject, Target, TargetError};
 use crate::encryption::{DecryptionKeys, Plaintext};
-use crate::snapshot::{RestoreSource, Replay, RestoreError};
+use crate::snapshot::{Replay, RestoreError, RestoreSource};
 
 /// The point in a store's history to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,9 +81,11 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
     let (mut all, metas): (Vec<ExistingBackup>, Vec<&ObjectMeta>) =
         complete.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
     origin::assign(&mut all, &metas);
-    let is_named =
-        |(backup, meta): &(ExistingBackup, &ObjectMeta)| cluster.is_none_or(|id| id == meta.cluster || id == backup.history);
-    let mut complete_backups: Vec<ExistingBackup> = all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
+    let is_named = |(backup, meta): &(ExistingBackup, &ObjectMeta)| {
+        cluster.is_none_or(|id| id == meta.cluster || id == backup.history)
+    };
+    let mut complete_backups: Vec<ExistingBackup> =
+        all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
     // Verifying a backup restores its whole chain, so its bases count as verified.
     let mut verified: BTreeSet<String> = BTreeSet::new();
     for backup in complete_backups.iter().rev().filter(|backup| backup.is_verified) {
@@ -117,7 +119,8 @@ pub(super) fn copy(
     let mut copied_bytes = 0;
     for backup in backups {
         let object = objects.iter().find(|object| object.meta.id == backup.id);
-        let ListedObject { meta, bytes, .. } = object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
+        let ListedObject { meta, bytes, .. } =
+            object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
         let mut source = DownloadReader::new(target.open(&backup.id)?);
         let show = move |bytes| {
             progress.borrow_mut().set(copied_bytes + bytes);
@@ -127,7 +130,10 @@ pub(super) fn copy(
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
-            return Err(BackupError::new(format!("backup {} does not have its listed size of {bytes} bytes", backup.id)));
+            return Err(BackupError::new(format!(
+                "backup {} does not have its listed size of {bytes} bytes",
+                backup.id
+            )));
         }
         sink.finish()?;
         copied_bytes += copied;
@@ -174,10 +180,13 @@ pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result
     let inventory = inventory(dir, request.cluster).map_err(unreadable)?;
     let route = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
     let last = route[route.len() - 1];
-    let is_partial = request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
+    let is_partial =
+        request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
     open_chain(DirectoryTarget::new(dir), &route, (request.point, is_partial), keys).map_err(|error| {
         match error.is_corruption() {
-            true => RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0]))),
+            true => {
+                RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0])))
+            }
             false => error,
         }
     })
@@ -206,7 +215,8 @@ fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&Exist
 pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let directory = DirectoryTarget::new(dir);
     let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
-    let route = chain(&complete_backups, id).ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
+    let route = chain(&complete_backups, id)
+        .ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
     open_chain(directory, &route, (RestorePoint::Newest, false), keys)
 }
 
@@ -348,25 +358,36 @@ impl ChainReplay {
     }
 
     /// Replays a block, stopping before the first write past the wanted revision. Returns true if it replayed all entries.
-    fn replay_block(&mut self, block: Block, member_hash: &mut Option<MemberHash>, replay: &mut Replay) -> Result<bool, ReplayError> {
+    fn replay_block(
+        &mut self,
+        block: Block,
+        member_hash: &mut Option<MemberHash>,
+        replay: &mut Replay,
+    ) -> Result<bool, ReplayError> {
         let Block { after, through, revision, at_ms, entries } = block;
         if after > self.reached {
             let reached = self.reached;
-            return Err(ReplayError::Mismatch(format!("it starts after entry {after}, but its base ends with entry {reached}")));
+            return Err(ReplayError::Mismatch(format!(
+                "it starts after entry {after}, but its base ends with entry {reached}"
+            )));
         }
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
             if self.point == RestorePoint::Revision(replay.revision()) && replay.would_write(&data)? {
                 return Ok(false);
             }
             if !replay.apply(index, data)? {
-                return Err(ReplayError::Mismatch(format!("entry {index} was applied by the member, but is refused on replay")));
+                return Err(ReplayError::Mismatch(format!(
+                    "entry {index} was applied by the member, but is refused on replay"
+                )));
             }
             replay.at_ms = Some(at_ms);
             ChainReplay::compare_hash(member_hash, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
             let here = replay.revision();
-            return Err(ReplayError::Mismatch(format!("entry {through} led to revision {revision}, but to {here} on replay")));
+            return Err(ReplayError::Mismatch(format!(
+                "entry {through} led to revision {revision}, but to {here} on replay"
+            )));
         }
         self.reached = self.reached.max(through);
         Ok(true)
@@ -375,10 +396,15 @@ impl ChainReplay {
     /// Compares the store's hash with the member's, if both are at the same revision and compacted revision.
     fn compare_hash(member_hash: &mut Option<MemberHash>, replay: &mut Replay) -> Result<(), ReplayError> {
         let here = (replay.revision(), replay.compacted());
-        let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == here) else { return Ok(()) };
+        let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == here) else {
+            return Ok(());
+        };
         let hash = replay.hash().map_err(|error| ReplayError::Mismatch(error.to_string()))?;
         if hash.hash != expected.hash {
-            return Err(ReplayError::Mismatch(format!("at revision {} the member had a different hash", expected.revision)));
+            return Err(ReplayError::Mismatch(format!(
+                "at revision {} the member had a different hash",
+                expected.revision
+            )));
         }
         replay.verified_revision = expected.revision;
         Ok(())
@@ -386,9 +412,10 @@ impl ChainReplay {
 
     fn check_end(&self, replay: &Replay) -> Result<(), RestoreError> {
         match self.point {
-            RestorePoint::Revision(revision) if replay.revision() != revision => {
-                Err(RestoreError::Backups(format!("the backups lead to revision {}, not to {revision}", replay.revision())))
-            }
+            RestorePoint::Revision(revision) if replay.revision() != revision => Err(RestoreError::Backups(format!(
+                "the backups lead to revision {}, not to {revision}",
+                replay.revision()
+            ))),
             _ => Ok(()),
         }
     }
@@ -451,7 +478,8 @@ pub(super) mod tests {
     fn a_backup_is_found_without_listing_the_others() {
         let dir = tempfile::tempdir().unwrap();
         let mut directory = DirectoryTarget::new(dir.path());
-        let ids = [name(10, 100, BackupKind::Full), name(20, 200, BackupKind::Increment), name(30, 300, BackupKind::Full)];
+        let ids =
+            [name(10, 100, BackupKind::Full), name(20, 200, BackupKind::Increment), name(30, 300, BackupKind::Full)];
         for (id, base) in [(&ids[0], None), (&ids[1], Some(ids[0].as_str())), (&ids[2], None)] {
             directory.begin(&object(id, base).meta).unwrap().finish([0; 32]).unwrap();
         }

@@ -8,9 +8,9 @@
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
 //! removes the partial backup, and starts again.
 
-mod retention;
 mod lineage;
 mod losses;
+mod retention;
 mod scheduling;
 mod status;
 mod taking;
@@ -27,16 +27,21 @@ use kuorum_base::warn;
 use kuorum_config::age::Recipient;
 use kuorum_raft::consensus;
 use kuorum_state::cluster::{HeaderFields, Members};
-use kuorum_state::policy::backup::{BackupAge, RetentionClock, ExistingBackup, BuiltinBackupSchedule, newest_full, tip};
+use kuorum_state::policy::backup::{
+    BackupAge, BuiltinBackupSchedule, ExistingBackup, RetentionClock, newest_full, tip,
+};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{CurrentStore, revision::Revision};
 use kuorum_wal::Index;
 
 use self::verifying::ChainDownload;
-use super::selection::{ChosenTarget, BackupTargets};
-use super::verification::{WORK_DIR, remove_work_dir};
+use super::selection::{BackupTargets, ChosenTarget};
 use super::target::{ListedObject, find};
-use super::{BackupHandle, collector::Collector, increment::MemberHash, state::BackupState, planning::BackupPlanner, writer::BackupError};
+use super::verification::{WORK_DIR, remove_work_dir};
+use super::{
+    BackupHandle, collector::Collector, increment::MemberHash, planning::BackupPlanner, state::BackupState,
+    writer::BackupError,
+};
 use crate::{encryption::FileKey, loaded_plugins::LoadedPlugins};
 
 /// How often the thread checks whether anything is due.
@@ -258,7 +263,8 @@ impl BackupRunner {
 
     /// Selects the backups of this member's history.
     fn select_own(&mut self, all: &[ExistingBackup]) {
-        let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.history == self.history).cloned().collect();
+        let backups: Vec<ExistingBackup> =
+            all.iter().filter(|backup| backup.history == self.history).cloned().collect();
         if backups != self.backups {
             self.planner.expire_plans();
         }

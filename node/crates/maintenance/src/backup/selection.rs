@@ -7,7 +7,7 @@ use kuorum_plugin_host::PolicyKind;
 use super::directory::DirectoryTarget;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
-use crate::loaded_plugins::{Readiness, LoadedPlugins};
+use crate::loaded_plugins::{LoadedPlugins, Readiness};
 
 /// The chosen target.
 pub(super) struct ChosenTarget {
@@ -53,6 +53,10 @@ impl BackupTargets {
             return Some(ChosenTarget { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
         }
         let dir = self.dir.as_ref()?;
-        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name: dir.display().to_string() })
+        Some(ChosenTarget {
+            target: Box::new(DirectoryTarget::new(dir)),
+            dir: Some(dir.clone()),
+            name: dir.display().to_string(),
+        })
     }
 }

@@ -128,7 +128,8 @@ impl Spool {
 
     fn segment_after(&self, after: Index, path: PathBuf) -> SpoolSegment {
         let end = self.end();
-        let start = if end.through == after { end } else { SpoolEnd { through: after, changed: after, tail: None, ..end } };
+        let start =
+            if end.through == after { end } else { SpoolEnd { through: after, changed: after, tail: None, ..end } };
         SpoolSegment { path, start, end: start, bytes: 0, is_synced: false }
     }
 

@@ -248,7 +248,10 @@ mod tests {
         state.require_full().unwrap();
         state.begin(&tip("b"), 9).unwrap();
         let mut state = BackupState::read(dir.path());
-        assert_eq!((state.last_taken(), state.unfinished(), state.needs_full()), (Some(&tip("a")), Some(&tip("b")), true));
+        assert_eq!(
+            (state.last_taken(), state.unfinished(), state.needs_full()),
+            (Some(&tip("a")), Some(&tip("b")), true)
+        );
         state.finish(tip("b"), true).unwrap();
         assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
         fs::write(dir.path().join(TEMP_FILE_NAME), "{").unwrap();

@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_hanging_step_is_reported() {
-        let problem = |began_ms, now_ms| BackupStatus { step_began_ms: began_ms, ..BackupStatus::default() }.problem(now_ms);
+        let problem =
+            |began_ms, now_ms| BackupStatus { step_began_ms: began_ms, ..BackupStatus::default() }.problem(now_ms);
         assert_eq!((problem(None, u64::MAX), problem(Some(5), STEP_MS_MAX)), (None, None));
         let message = problem(Some(5), STEP_MS_MAX + 5).unwrap();
         assert!(message.ends_with("running for 2 hours"), "{message}");

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use kuorum_base::clock::throttle;
 use sha2::{Digest as _, Sha256};
 
-use super::target::{Download, UploadReceipt, TargetError, Upload};
+use super::target::{Download, TargetError, Upload, UploadReceipt};
 
 /// Bytes written to a target per call.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use kuorum_base::clock::throttle;
-use kuorum_base::files::{removal, disk_reserve};
+use kuorum_base::files::{disk_reserve, removal};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use rustix::process::Signal;
 use serde::Deserialize;
@@ -44,7 +44,8 @@ pub(super) struct VerifyOutput {
 pub(super) fn has_free_space(sizes: impl Iterator<Item = u64>, free_bytes: u64) -> bool {
     let bytes = sizes.fold(0, u64::saturating_add);
     // 0 if free space is not measured yet, or the file system does not report it.
-    free_bytes == 0 || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
+    free_bytes == 0
+        || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
 }
 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
@@ -115,7 +116,9 @@ mod tests {
     #[test]
     fn listed_sizes_cannot_overflow() {
         let has_free_space = |sizes: &[u64], free_bytes| has_free_space(sizes.iter().copied(), free_bytes);
-        assert!(has_free_space(&[100, 200], 901 + DISK_RESERVE_BYTES) && !has_free_space(&[100, 200], DISK_RESERVE_BYTES));
+        assert!(
+            has_free_space(&[100, 200], 901 + DISK_RESERVE_BYTES) && !has_free_space(&[100, 200], DISK_RESERVE_BYTES)
+        );
         for sizes in [&[u64::MAX][..], &[1 << 63], &[u64::MAX, 2]] {
             assert!(!has_free_space(sizes, 1 << 40), "{sizes:?}");
         }

@@ -6,13 +6,13 @@ use std::io::{self, Write as _};
 use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
-use super::increment::{self, IncrementHeader};
-use super::state::BackupRef;
-use super::origin::BackupOrigin;
 use super::encrypted::{self, EncryptedUpload};
+use super::increment::{self, IncrementHeader};
+use super::origin::BackupOrigin;
 use super::spool::SpoolRun;
+use super::state::BackupRef;
 use super::stream::{UploadWriter, target_error};
-use super::target::{ObjectMeta, ListedObject, UploadReceipt, Target, TargetError, Upload};
+use super::target::{ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 use crate::encryption::FileKey;
 use crate::snapshot::{self, PreparedSnapshot};
 
@@ -90,7 +90,12 @@ pub(super) struct BackupWriter<'a> {
 
 impl BackupWriter<'_> {
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
-    pub(super) fn full(&mut self, backup: &BackupRef, origin: &BackupOrigin, outgoing: PreparedSnapshot) -> Result<UploadReceipt, BackupError> {
+    pub(super) fn full(
+        &mut self,
+        backup: &BackupRef,
+        origin: &BackupOrigin,
+        outgoing: PreparedSnapshot,
+    ) -> Result<UploadReceipt, BackupError> {
         let meta = ObjectMeta {
             id: backup.id.clone(),
             base: None,
@@ -133,7 +138,13 @@ impl BackupWriter<'_> {
     }
 
     /// Writes a small unencrypted marker next to a backup.
-    pub(super) fn marker(&mut self, id: String, base: &str, revision: i64, text: &str) -> Result<UploadReceipt, BackupError> {
+    pub(super) fn marker(
+        &mut self,
+        id: String,
+        base: &str,
+        revision: i64,
+        text: &str,
+    ) -> Result<UploadReceipt, BackupError> {
         let meta = ObjectMeta {
             id,
             base: Some(base.to_owned()),

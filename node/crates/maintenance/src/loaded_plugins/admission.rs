@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::info;
-use kuorum_plugin_host::{Code, PluginFailure, AdmissionResult, PolicyKind, Op, PreparedPlugin, AdmissionInput, Verdict};
+use kuorum_plugin_host::{
+    AdmissionInput, AdmissionResult, Code, Op, PluginFailure, PolicyKind, PreparedPlugin, Verdict,
+};
 use kuorum_proto::etcdserverpb::{PutRequest, ReadSetEntry, TxnRequest, request_op};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::admission::ReadSet;
-use kuorum_state::refusal::{Denial, DenialCode, Refusal, NoVerdict};
+use kuorum_state::refusal::{Denial, DenialCode, NoVerdict, Refusal};
 
 use super::tail::Broadcaster;
-use super::{ActivePlugin, Readiness, PluginTable, Enforcement};
+use super::{ActivePlugin, Enforcement, PluginTable, Readiness};
 
 /// How many characters of a plugin's failure a client sees.
 const FAILURE_SHOWN_CHARS_MAX: usize = 256;
@@ -154,7 +156,8 @@ impl PluginTable {
     /// Whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn has_too_many_ops(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let concerned = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
-        let mut enforced = self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Enforced);
+        let mut enforced =
+            self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Enforced);
         ops.len() > ops_max && enforced.any(|plugin| concerned(plugin) > ops_max)
     }
 
@@ -168,8 +171,13 @@ impl PluginTable {
         !site.is_slow_pool() && self.of(PolicyKind::Admission).iter().any(is_slow)
     }
 
-    fn matching(&self, enforcement: Enforcement, input: &AdmissionInput<'_>) -> impl Iterator<Item = &Arc<ActivePlugin>> {
-        let with_enforcement = self.of(PolicyKind::Admission).iter().filter(move |plugin| plugin.enforcement == enforcement);
+    fn matching(
+        &self,
+        enforcement: Enforcement,
+        input: &AdmissionInput<'_>,
+    ) -> impl Iterator<Item = &Arc<ActivePlugin>> {
+        let with_enforcement =
+            self.of(PolicyKind::Admission).iter().filter(move |plugin| plugin.enforcement == enforcement);
         with_enforcement.filter(move |plugin| input.ops.iter().any(|op| plugin.matches(op)))
     }
 
@@ -179,7 +187,12 @@ impl PluginTable {
     /// # Errors
     /// `Denied` if a plugin denies the request. `NoVerdict` if an enforced plugin gave no verdict. `SlowPolicy` if one must be
     /// called on another thread.
-    pub fn check(&self, caller: &AdmissionCaller<'_>, input: &AdmissionInput<'_>, retained: &RetainedValues) -> Result<ReadSet, Refusal> {
+    pub fn check(
+        &self,
+        caller: &AdmissionCaller<'_>,
+        input: &AdmissionInput<'_>,
+        retained: &RetainedValues,
+    ) -> Result<ReadSet, Refusal> {
         let mut read_set = retained.read_set();
         for plugin in self.matching(Enforcement::Enforced, input) {
             self.enforce(plugin, input, caller, &mut read_set)?;
@@ -263,7 +276,8 @@ impl PluginTable {
             return outcome;
         }
         log_remark(prepared, plugin, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
-        let in_shadow = self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Shadow);
+        let in_shadow =
+            self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Shadow);
         for plugin in in_shadow {
             if let Readiness::Ready(prepared) = plugin.readiness() {
                 prepared.free_instances();
@@ -280,7 +294,11 @@ impl PluginTable {
     }
 }
 
-fn call(prepared: &PreparedPlugin, input: &AdmissionInput<'_>, site: CallSite) -> Result<AdmissionResult, PluginFailure> {
+fn call(
+    prepared: &PreparedPlugin,
+    input: &AdmissionInput<'_>,
+    site: CallSite,
+) -> Result<AdmissionResult, PluginFailure> {
     match site {
         CallSite::IoWorker | CallSite::BusyIoWorker => prepared.admission_inline(input),
         CallSite::SlowPool | CallSite::BusySlowPool => prepared.admission(input),

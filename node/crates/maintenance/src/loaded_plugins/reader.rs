@@ -1,7 +1,7 @@
 //! Gives plugins read access to the current store.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{KvError, KvReader, KvPair};
+use kuorum_plugin_host::{KvError, KvPair, KvReader};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::prefix_end;
 use kuorum_store::mvcc::query::{self, RangeQuery};

@@ -1,7 +1,7 @@
 //! Converts requests to their recorded form, and recorded requests back to plugin input.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{Code, Ctx, Op, AdmissionInput, Space};
+use kuorum_plugin_host::{AdmissionInput, Code, Ctx, Op, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment, PluginRecordedOp, PluginRecordedOutcome,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kuorum_plugin_host::{PluginFailure, PolicyKind, AdmissionInput, MatchRules};
+use kuorum_plugin_host::{AdmissionInput, MatchRules, PluginFailure, PolicyKind};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecord, PluginRecordRequest, PluginRecordedQuestion, PluginRecordedRequest, PluginRecords,

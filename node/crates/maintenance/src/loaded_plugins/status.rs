@@ -4,7 +4,7 @@ use kuorum_plugin_host::{BreakerState, PreparedPlugin};
 use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
 use kuorum_state::policy::plugins::revisions_of;
 
-use super::{ActivePlugin, RevisionState, Readiness, LoadedPlugins};
+use super::{ActivePlugin, LoadedPlugins, Readiness, RevisionState};
 
 impl LoadedPlugins {
     /// The status of every revision of these plugins.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kuorum_base::clock;
-use kuorum_plugin_host::{AdmissionResult, PolicyKind, PluginLogListener, Op, AdmissionInput, CallCost, Verdict};
+use kuorum_plugin_host::{AdmissionInput, AdmissionResult, CallCost, Op, PluginLogListener, PolicyKind, Verdict};
 use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -88,7 +88,13 @@ impl Broadcaster {
     }
 
     /// Reports that an admission plugin could not be called, or gave no verdict.
-    pub(crate) fn send_no_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, passes: bool, failure: &str) {
+    pub(crate) fn send_no_verdict(
+        &self,
+        plugin: &ActivePlugin,
+        input: &AdmissionInput<'_>,
+        passes: bool,
+        failure: &str,
+    ) {
         if !self.has_listeners() {
             return;
         }

@@ -67,7 +67,10 @@ impl RestoreError {
     pub fn is_corruption(&self) -> bool {
         match self {
             RestoreError::File(error) => matches!(error, BoltReadError::File { .. } | BoltReadError::Page { .. }),
-            RestoreError::Wal(_) | RestoreError::NotEtcd | RestoreError::InvalidUsers | RestoreError::InvalidRecord { .. } => true,
+            RestoreError::Wal(_)
+            | RestoreError::NotEtcd
+            | RestoreError::InvalidUsers
+            | RestoreError::InvalidRecord { .. } => true,
             RestoreError::Open(_)
             | RestoreError::NoWal(_)
             | RestoreError::UnsupportedTxn { .. }
@@ -122,7 +125,9 @@ impl fmt::Display for RestoreError {
                 "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check takes it \
                  all the same"
             ),
-            RestoreError::NotEtcd => write!(f, "a bbolt database, but not etcd's: take a file that snapshot save has written"),
+            RestoreError::NotEtcd => {
+                write!(f, "a bbolt database, but not etcd's: take a file that snapshot save has written")
+            }
             RestoreError::NewerVersion { version } => {
                 write!(f, "its storage version is {version}, which this release does not know: use a newer one")
             }

@@ -14,7 +14,7 @@
 //! revision: main u64, `_`, sub u64, and `t` for a deletion; big-endian, as all numbers in keys
 //! ```
 
-use kuorum_state::cluster::{Member, MemberId, EtcdVersion, VersionChange};
+use kuorum_state::cluster::{EtcdVersion, Member, MemberId, VersionChange};
 use kuorum_store::mvcc::ExportedVersion;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_wal::SnapshotMark;

@@ -10,15 +10,15 @@
 use std::path::Path;
 
 use kuorum_state::admission::validation;
-use kuorum_state::cluster::{Member, MemberId, Members, EtcdVersion, VersionChange};
+use kuorum_state::cluster::{EtcdVersion, Member, MemberId, Members, VersionChange};
 use kuorum_state::command::Command;
 use kuorum_store::mvcc::LastApplied;
-use kuorum_wal::{EntryKind, FileDisk, Index, Log, LogEntry, SkippedItem, Recovered, SnapshotMark};
+use kuorum_wal::{EntryKind, FileDisk, Index, Log, LogEntry, Recovered, SkippedItem, SnapshotMark};
 
-use super::etcd::{self, Membership};
-use super::restore::RestoreSource;
-use super::replay::Replay;
 use super::error::RestoreError;
+use super::etcd::{self, Membership};
+use super::replay::Replay;
+use super::restore::RestoreSource;
 use super::v2::{self, V2History};
 
 /// The name of the database in `member/snap`.
@@ -62,10 +62,15 @@ impl EtcdDataDir {
         };
         let disk = FileDisk::open_to_read(wal_dir).map_err(unreadable)?;
         let mut history = V2History::default();
-        let log = Log::read_visiting(&disk, index, bytes_max, &mut |passed| history.observe(passed)).map_err(|error| {
-            let text = format!("{}, {error}", wal_dir.display());
-            if error.is_damage() || error.is_unreadable() { RestoreError::Wal(text) } else { RestoreError::NoWal(text) }
-        })?;
+        let log =
+            Log::read_visiting(&disk, index, bytes_max, &mut |passed| history.observe(passed)).map_err(|error| {
+                let text = format!("{}, {error}", wal_dir.display());
+                if error.is_damage() || error.is_unreadable() {
+                    RestoreError::Wal(text)
+                } else {
+                    RestoreError::NoWal(text)
+                }
+            })?;
         if log.metadata.data_dir != 0 {
             return Err(RestoreError::NoWal(format!(
                 "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and restore with the \
@@ -83,7 +88,9 @@ impl EtcdDataDir {
             }
         }
         if first > index {
-            return Err(RestoreError::Wal(format!("it begins after entry {first}, and the database ends with entry {index}")));
+            return Err(RestoreError::Wal(format!(
+                "it begins after entry {first}, and the database ends with entry {index}"
+            )));
         }
         let v2 = history.into_store(snap_dir, index);
         v2.warn_of_keys(snap_dir);
@@ -138,16 +145,16 @@ impl EtcdDataDir {
         // A killed etcd may have a write in its database that its WAL lacks.
         let term = match logged {
             Some(term) => term,
-            None => self
-                .database
-                .term()?
-                .ok_or_else(|| RestoreError::Wal(format!("the database ends with entry {index}, which is not in the WAL")))?,
+            None => self.database.term()?.ok_or_else(|| {
+                RestoreError::Wal(format!("the database ends with entry {index}, which is not in the WAL"))
+            })?,
         };
         Ok(LastApplied { index, term })
     }
 
     fn member_records(&self) -> Result<MemberRecords, RestoreError> {
-        let unreadable = |bucket, key: &[u8]| RestoreError::InvalidRecord { bucket, key: bytes::Bytes::copy_from_slice(key) };
+        let unreadable =
+            |bucket, key: &[u8]| RestoreError::InvalidRecord { bucket, key: bytes::Bytes::copy_from_slice(key) };
         let mut members: Vec<Member> = Vec::new();
         for (key, value) in self.database.records(etcd::MEMBERS)? {
             members.push(etcd::parse_member(&value).ok_or_else(|| unreadable(etcd::MEMBERS, &key))?);

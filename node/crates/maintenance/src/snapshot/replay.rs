@@ -15,7 +15,7 @@ use kuorum_state::lease::Leases;
 use kuorum_state::policy::epoch::PolicyEpoch;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{LastApplied, KvHash, ReadError, Store, StoreWriter};
+use kuorum_store::mvcc::{KvHash, LastApplied, ReadError, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, Index, LogEntry};
 

@@ -18,21 +18,21 @@ use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::apply;
 use kuorum_state::auth::{self, Auth};
 use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Members, VERSIONS_KEY};
-use kuorum_state::lease::{StoredLease, LeaseId};
-use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_state::lease::{LeaseId, StoredLease};
+use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
 use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
-use kuorum_store::mvcc::{self, LastApplied, InitialState, MvccOptions, ExportedVersion, Store};
-use kuorum_store::external_sort::{SortedCursor, SortedRecords, ExternalSorter};
-use kuorum_store::storage::{Record, Keyspace, StorageError};
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::{self, ExportedVersion, InitialState, LastApplied, MvccOptions, Store};
+use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{Index, Term};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use super::bolt::{BoltBucket, BoltReadError, BoltReader};
-use super::etcd::{self, Membership};
-use super::replay::Replay;
-use super::etcd_dir::EtcdDataDir;
 use super::error::RestoreError;
+use super::etcd::{self, Membership};
+use super::etcd_dir::EtcdDataDir;
+use super::replay::Replay;
 use crate::encryption::{DecryptionKeys, Plaintext};
 
 /// Where an etcd data directory has its database and its WAL.
@@ -122,7 +122,9 @@ impl RestoreSource {
         if path.is_dir() {
             return Ok(EtcdDataDir::open(&path.join(SNAP_DIR), &path.join(WAL_DIR), 0)?.into_source());
         }
-        let reader = match Plaintext::open(files::named::open(path).map_err(RestoreError::Open)?, keys).map_err(RestoreError::Open)? {
+        let reader = match Plaintext::open(files::named::open(path).map_err(RestoreError::Open)?, keys)
+            .map_err(RestoreError::Open)?
+        {
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
             decrypted @ Plaintext::Decrypted { .. } => BoltReader::of(decrypted)?,
         };
@@ -160,7 +162,9 @@ impl RestoreSource {
     pub(super) fn membership(&self) -> Result<Option<Membership>, RestoreError> {
         let Some(row) = self.record(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
         let membership = etcd::parse_conf_state(&row);
-        membership.map(Some).ok_or_else(|| RestoreError::InvalidRecord { bucket: etcd::META, key: etcd::CONF_STATE.into() })
+        membership
+            .map(Some)
+            .ok_or_else(|| RestoreError::InvalidRecord { bucket: etcd::META, key: etcd::CONF_STATE.into() })
     }
 
     fn number(&self, name: &[u8]) -> Result<Option<u64>, RestoreError> {
@@ -224,7 +228,8 @@ impl RestoreSource {
                 let hash = replay.hash().map_err(hash_error)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
                 // The hash covers keys alone.
-                cluster_id = replay.last_non_kv_change.map_or(cluster_id, |index| cluster_id.restored([index.get(), 0, 0]));
+                cluster_id =
+                    replay.last_non_kv_change.map_or(cluster_id, |index| cluster_id.restored([index.get(), 0, 0]));
                 replay.set_identity(MemberIdentity { cluster_id, ..target.identity }.to_record());
             }
             if bump > 0 {
@@ -399,14 +404,24 @@ fn changes(versions: &SortedRecords, dir: &Path) -> Result<(SortedRecords, u64),
         let tombstone = record::is_tombstone(value);
         let is_replaced = newer.as_ref().is_some_and(|(_, key, _)| key == prefix) && !tombstone;
         push(&mut changes, newer.take(), if is_replaced { record_bytes } else { 0 })?;
-        let change = ChangeRecord { tombstone, record_bytes, superseded_bytes: 0, put: None, key: record::unescape(prefix).into() };
+        let change = ChangeRecord {
+            tombstone,
+            record_bytes,
+            superseded_bytes: 0,
+            put: None,
+            key: record::unescape(prefix).into(),
+        };
         newer = Some((id, prefix.to_vec(), change));
     }
     push(&mut changes, newer, 0)?;
     Ok((changes.finish()?, written_bytes))
 }
 
-fn push(changes: &mut ExternalSorter, change: Option<(ChangeId, Vec<u8>, ChangeRecord)>, superseded_bytes: u32) -> io::Result<()> {
+fn push(
+    changes: &mut ExternalSorter,
+    change: Option<(ChangeId, Vec<u8>, ChangeRecord)>,
+    superseded_bytes: u32,
+) -> io::Result<()> {
     let Some((id, _, change)) = change else { return Ok(()) };
     changes.push(&record::rev_key(id), &[&ChangeRecord { superseded_bytes, ..change }.encode()])
 }

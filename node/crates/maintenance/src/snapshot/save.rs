@@ -14,14 +14,14 @@ use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
-use kuorum_state::lease::{StoredLease, Leases};
+use kuorum_state::lease::{Leases, StoredLease};
+use kuorum_store::external_sort::{ExternalSorter, RUN_BYTES_MAX, SortedRecords};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{LastApplied, StoreExport, ExportedVersion, Store};
-use kuorum_store::external_sort::{RUN_BYTES_MAX, SortedRecords, ExternalSorter};
+use kuorum_store::mvcc::{ExportedVersion, LastApplied, Store, StoreExport};
 use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
-use super::bolt::{FileLayout, RecordSize, BoltWriteError, BoltWriter};
+use super::bolt::{BoltWriteError, BoltWriter, FileLayout, RecordSize};
 use super::etcd::{self, EncodedKeyValue};
 
 /// How many versions are read between two checks for cancellation.
@@ -203,8 +203,8 @@ fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
     let versions = export.sys_get(cluster::VERSIONS_KEY)?;
     members.recover_versions(versions.as_deref()).map_err(|_| corrupt("the versions' record"))?;
     let version = members.versions().cluster.to_string();
-    let users =
-        auth::AuthState::from_records(export.sys_scan(auth::RECORD_PREFIX)?).ok_or_else(|| corrupt("a record of a user or a role"))?;
+    let users = auth::AuthState::from_records(export.sys_scan(auth::RECORD_PREFIX)?)
+        .ok_or_else(|| corrupt("a record of a user or a role"))?;
     let auth_records = vec![
         record_of(etcd::AUTH_ENABLED, &[u8::from(users.is_enabled())]),
         record_of(etcd::AUTH_REVISION, &users.revision().to_be_bytes()),

@@ -10,8 +10,8 @@ use kuorum_store::mvcc::revision::Revision;
 use prost::Message as _;
 
 use super::bolt::BoltReader;
-use super::etcd;
 use super::error::RestoreError;
+use super::etcd;
 
 /// The figures of `etcdutl snapshot status`.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,17 +8,17 @@ use kuorum_proto::authpb;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
 use kuorum_state::auth::{Auth, AuthState};
-use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Member, MemberId, Members};
+use kuorum_state::cluster::{self, ClusterId, Member, MemberId, MemberIdentity, Members};
 use kuorum_state::lease::{LeaseId, LeaseInfo, Leases};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::query::{Change, PreviousVersion, RangeQuery};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, LastApplied, HistoryLimit, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, HistoryLimit, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use kuorum_wal::{Index, Term};
 
-use super::{SnapshotStatus, HashingWriter, RestoreSource, PreparedSnapshot, RestoreTarget, RestoreError, fingerprint};
+use super::{HashingWriter, PreparedSnapshot, RestoreError, RestoreSource, RestoreTarget, SnapshotStatus, fingerprint};
 use crate::encryption::DecryptionKeys;
 
 const APPLIED: LastApplied = LastApplied { index: Index::new(3), term: Term::new(2) };
@@ -92,9 +92,15 @@ fn restored(file: &Path, dir: &Path, bump: u64) -> super::RestoreSummary {
 fn restore(file: &Path, dir: &Path, bump: u64) -> Result<super::RestoreSummary, RestoreError> {
     let members = members();
     let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(7) };
-    let owner = RestoreTarget { identity, is_new_cluster: true, members: &members, applied: APPLIED, ttl_seconds_min: 1 };
+    let owner =
+        RestoreTarget { identity, is_new_cluster: true, members: &members, applied: APPLIED, ttl_seconds_min: 1 };
     let options = MvccOptions::new(dir.join("index"), 100);
-    RestoreSource::open(file, false, &DecryptionKeys::default())?.restore(&owner, bump, (dir, &dir.join("store")), options)
+    RestoreSource::open(file, false, &DecryptionKeys::default())?.restore(
+        &owner,
+        bump,
+        (dir, &dir.join("store")),
+        options,
+    )
 }
 
 /// Reads everything that clients can read from a store.
@@ -182,7 +188,10 @@ fn revisions_that_are_nearly_used_up_are_refused() {
     txn.finish();
     writer.commit(APPLIED).unwrap();
     let refused = restore(&saved(&copy, to.path()), again.path(), 0).unwrap_err();
-    assert!(matches!(refused, RestoreError::RevisionsExhausted { revision } if revision == Revision::RESTORED_MAX.next()), "{refused}");
+    assert!(
+        matches!(refused, RestoreError::RevisionsExhausted { revision } if revision == Revision::RESTORED_MAX.next()),
+        "{refused}"
+    );
 }
 
 #[test]
@@ -227,5 +236,8 @@ fn what_is_no_snapshot_is_refused() {
     assert!(opened(&whole[..whole.len() - 32], true).is_none());
     assert!(matches!(opened(&whole[..5_000], true), Some(RestoreError::File(_))));
     assert!(matches!(opened(b"", false), Some(RestoreError::File(_))));
-    assert!(matches!(RestoreSource::open(&dir.path().join("none"), false, &DecryptionKeys::default()).err(), Some(RestoreError::Open(_))));
+    assert!(matches!(
+        RestoreSource::open(&dir.path().join("none"), false, &DecryptionKeys::default()).err(),
+        Some(RestoreError::Open(_))
+    ));
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kuorum_base::warn;
 use kuorum_proto::{raftpb, snappb};
-use kuorum_state::cluster::{MemberChange, Member, MemberId, Members};
+use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_wal::{EntryKind, Index, LogEntry, SkippedItem, Term};
 use prost::Message;
 use serde::Deserialize;

@@ -84,7 +84,12 @@ enum FailureStage {
 }
 
 impl<'a> PathBuilder<'a> {
-    pub(super) fn new(roots: &'a CertificatePool, intermediates: &'a CertificatePool, side: TlsSide, now_unix_s: i64) -> PathBuilder<'a> {
+    pub(super) fn new(
+        roots: &'a CertificatePool,
+        intermediates: &'a CertificatePool,
+        side: TlsSide,
+        now_unix_s: i64,
+    ) -> PathBuilder<'a> {
         PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
     }
 
@@ -117,7 +122,8 @@ impl<'a> PathBuilder<'a> {
             }
             let checked = check_signature(path, issuer).map_err(|refusal| (FailureStage::Signature, refusal));
             let checked = checked.and_then(|()| {
-                check_signer(issuer, role, path.len() - 1, self.now_unix_s).map_err(|refusal| (FailureStage::Signer, refusal))
+                check_signer(issuer, role, path.len() - 1, self.now_unix_s)
+                    .map_err(|refusal| (FailureStage::Signer, refusal))
             });
             path.push(issuer);
             let is_valid = match (checked, role) {
@@ -154,7 +160,9 @@ impl<'a> PathBuilder<'a> {
             return Err(TlsRefusal::bad(format!("{} is not made for {holders}", describe_last(&path[..=at]))));
         }
         if !policies::are_valid(path) {
-            return Err(TlsRefusal::bad("its chain requires a certificate policy, and has none that is valid throughout"));
+            return Err(TlsRefusal::bad(
+                "its chain requires a certificate policy, and has none that is valid throughout",
+            ));
         }
         for (at, ca) in path.iter().enumerate() {
             let Some(constraints) = &ca.extensions.name_constraints else { continue };

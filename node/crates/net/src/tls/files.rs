@@ -9,8 +9,8 @@ use kuorum_config::{CertificateFiles, SecurityConfig};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
-use super::pem::{PemBlock, Pem};
 use super::crl::CrlSet;
+use super::pem::{Pem, PemBlock};
 use super::{Certificate, PrivateKey};
 
 const CERTIFICATE: &str = "CERTIFICATE";
@@ -97,7 +97,10 @@ impl TlsFiles {
             }
         }
         if certificates.is_empty() || (unparsable == Unparsable::Refused && !flaws.is_empty()) {
-            return Err(with_path(path, &flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate"))));
+            return Err(with_path(
+                path,
+                &flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate")),
+            ));
         }
         flaws.iter().for_each(|flaw| warn(flaw));
         Ok(certificates)

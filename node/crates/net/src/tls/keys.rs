@@ -19,7 +19,7 @@ use x509_cert::der::oid::db::{rfc5912, rfc8410};
 use x509_cert::der::{Tag, Tagged as _};
 use x509_cert::spki::AlgorithmIdentifierRef;
 
-use super::pem::{PemBlock, Pem};
+use super::pem::{Pem, PemBlock};
 use super::signature::{Algorithm, Hash, PublicKey, SCHEMES};
 use super::{Certificate, asn1, ring};
 
@@ -159,7 +159,8 @@ impl SigningKey for RustCryptoKey {
             | (PrivateKey::P521(_), Algorithm::Ecdsa(Hash::Sha512)) => true,
             _ => false,
         };
-        let (scheme, algorithm) = SCHEMES.into_iter().find(|(scheme, candidate)| offered.contains(scheme) && fits(*candidate))?;
+        let (scheme, algorithm) =
+            SCHEMES.into_iter().find(|(scheme, candidate)| offered.contains(scheme) && fits(*candidate))?;
         Some(Box::new(RustCryptoSigner { key: Arc::clone(&self.0), scheme, algorithm }))
     }
 

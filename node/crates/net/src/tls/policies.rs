@@ -80,7 +80,11 @@ pub(super) fn are_valid(chain: &[&Certificate]) -> bool {
 }
 
 /// The policies that are valid below a certificate. `wildcard` is anyPolicy, unless that is inhibited.
-fn next_level(expected: BTreeSet<Oid>, policies: &CertificatePolicies, wildcard: Option<&Oid>) -> Option<BTreeSet<Oid>> {
+fn next_level(
+    expected: BTreeSet<Oid>,
+    policies: &CertificatePolicies,
+    wildcard: Option<&Oid>,
+) -> Option<BTreeSet<Oid>> {
     let any = ANY_POLICY.as_bytes();
     let is_valid = |policy: &&Oid| *policy != any && (expected.contains(*policy) || expected.contains(any));
     let mut level: BTreeSet<Oid> = policies.asserted.iter().filter(is_valid).cloned().collect();

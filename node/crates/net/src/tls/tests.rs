@@ -30,7 +30,8 @@ struct LeafSpec {
     serial: u64,
 }
 
-const VALID: LeafSpec = LeafSpec { name: "fine", usage: ExtendedKeyUsagePurpose::ClientAuth, until_year: 4000, serial: 7 };
+const VALID: LeafSpec =
+    LeafSpec { name: "fine", usage: ExtendedKeyUsagePurpose::ClientAuth, until_year: 4000, serial: 7 };
 
 impl TestCa {
     fn new(dir: &Path, name: &str) -> TestCa {
@@ -281,7 +282,8 @@ fn each_ca_revokes_its_own_certificates() {
     let revoked = [(&one, VALID.serial), (&other, 99)].map(|(by, serial)| by.crl(serial).pem().unwrap());
     std::fs::write(&lists, revoked.concat()).unwrap();
     let (own, authorities, revoked) = (Some(one.server()), Some(authorities), Some(lists));
-    let called = TlsCredentials::load(&SecurityConfig { own, authorities, revoked, ..SecurityConfig::default() }).unwrap();
+    let called =
+        TlsCredentials::load(&SecurityConfig { own, authorities, revoked, ..SecurityConfig::default() }).unwrap();
     assert!(handshake(&caller(&one, Some(one.signs(VALID))), &called).unwrap_err().contains("revoked"));
     assert!(handshake(&caller(&one, Some(other.signs(VALID))), &called).is_ok());
     assert!(handshake(&caller(&one, Some(other.signs(LeafSpec { serial: 99, ..VALID }))), &called).is_err());
@@ -356,7 +358,8 @@ fn a_self_signed_certificate_is_saved_and_reused() {
         let rules = SecurityConfig { self_signed, believes_anyone: true, ..SecurityConfig::default() };
         TlsCredentials::load(&rules).unwrap()
     };
-    let shown = |credentials: &TlsCredentials| credentials.0.loaded.read().own.as_ref().unwrap().certified.cert[0].clone();
+    let shown =
+        |credentials: &TlsCredentials| credentials.0.loaded.read().own.as_ref().unwrap().certified.cert[0].clone();
     let first = made(1);
     assert!(handshake(&made(1), &first).is_ok());
     assert_ne!(shown(&first), shown(&made(1)), "nothing is on disk yet");

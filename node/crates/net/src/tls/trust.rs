@@ -11,9 +11,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion, SignatureScheme};
 
 use super::chain::{CertificatePool, PathBuilder, TlsSide};
-use super::files::{TlsFiles, Unparsable, TlsWarnings};
-use super::refusal::{Alert, TlsRefusal};
 use super::crl::CrlSet;
+use super::files::{TlsFiles, TlsWarnings, Unparsable};
+use super::refusal::{Alert, TlsRefusal};
 use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
 use super::{Certificate, ClientCertificate};
 
@@ -41,11 +41,18 @@ pub(super) struct TrustPolicy {
 impl TrustPolicy {
     /// # Errors
     /// A message that names the file, and what is wrong with it.
-    pub(super) fn new(contents: &TlsFiles, settings: &SecurityConfig, warnings: &mut TlsWarnings) -> Result<TrustPolicy, String> {
+    pub(super) fn new(
+        contents: &TlsFiles,
+        settings: &SecurityConfig,
+        warnings: &mut TlsWarnings,
+    ) -> Result<TrustPolicy, String> {
         let is_served = settings.own.is_some() || settings.self_signed.is_some();
         let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
-        let roots =
-            settings.authorities.as_ref().map(|path| contents.ca_certificates(path, unparsable, warnings)).transpose()?;
+        let roots = settings
+            .authorities
+            .as_ref()
+            .map(|path| contents.ca_certificates(path, unparsable, warnings))
+            .transpose()?;
         let mut seen = HashSet::new();
         let mut subjects: Vec<&[u8]> = roots.iter().flatten().map(|root| &root.subject.der[..]).collect();
         subjects.retain(|subject| seen.insert(*subject));
@@ -206,7 +213,9 @@ impl ServerVerifier {
         match leaf.names().match_host(host) {
             true => Ok(()),
             // The message is Go's.
-            false => Err(TlsRefusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts()))),
+            false => {
+                Err(TlsRefusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts())))
+            }
         }
     }
 }

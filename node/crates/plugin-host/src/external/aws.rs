@@ -110,8 +110,7 @@ impl AwsConfig {
 
     /// Resolves the key source without sending a request. `entry` holds this table. The error is a sentence.
     pub(super) fn signer(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<SigV4Signer, String> {
-        let region =
-            self.region.clone().or_else(|| env("AWS_REGION")).or_else(|| env("AWS_DEFAULT_REGION"));
+        let region = self.region.clone().or_else(|| env("AWS_REGION")).or_else(|| env("AWS_DEFAULT_REGION"));
         let region = region.ok_or("its credentials have no aws.region, and AWS_REGION is not set")?;
         let temporary = |issuer| TemporaryKeys::new(issuer, entry, env).map(Box::new).map(SigningKeySource::Temporary);
         let key = match self.source()? {
@@ -128,7 +127,10 @@ impl AwsConfig {
             KeySource::WebIdentity => temporary(KeyIssuer::sts(self, &region, env)?)?,
             KeySource::Container => temporary(KeyIssuer::container(self, env)?)?,
         };
-        Ok(SigV4Signer { scope: CredentialScope { region, service: self.service.clone().unwrap_or_else(|| "s3".to_owned()) }, key })
+        Ok(SigV4Signer {
+            scope: CredentialScope { region, service: self.service.clone().unwrap_or_else(|| "s3".to_owned()) },
+            key,
+        })
     }
 }
 

@@ -13,10 +13,10 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, AsSendBody, Proxy, ProxyProtocol, http};
 
-use super::read_ahead::PIECES_MAX;
-use super::https;
 use super::base_url::{BaseUrl, RequestTarget};
+use super::https;
 use super::proxy::AbsoluteForm;
+use super::read_ahead::PIECES_MAX;
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -103,7 +103,9 @@ impl CredentialsFile {
     pub(super) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
         let SharedFile { path, read: loaded } = &*self.0;
         let mut loaded = loaded.lock();
-        if let Some(version) = fs::metadata(path).ok().map(|now| FileVersion::of(&now)).filter(|now| *now != loaded.version) {
+        if let Some(version) =
+            fs::metadata(path).ok().map(|now| FileVersion::of(&now)).filter(|now| *now != loaded.version)
+        {
             match read(path) {
                 Ok(read) => *loaded = read,
                 Err(error) if loaded.refused.as_ref() != Some(&version) => {
@@ -139,7 +141,8 @@ fn read(path: &Path) -> Result<LoadedFile, String> {
     let mut bytes = Vec::new();
     let text = file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).and_then(|_| files::text::decode(&bytes));
     let text = text.map_err(|error| describe(error.to_string()))?;
-    let entries: BTreeMap<String, Credential> = toml::from_str(&text).map_err(|error| describe(describe_toml_error(&text, &error)))?;
+    let entries: BTreeMap<String, Credential> =
+        toml::from_str(&text).map_err(|error| describe(describe_toml_error(&text, &error)))?;
     entries
         .iter()
         .try_for_each(|(name, entry)| entry.validate().map_err(|problem| describe(format!("[{name}]: {problem}"))))?;
@@ -217,8 +220,9 @@ impl Credential {
 
     /// The value of the header `Authorization`, for `bearer` and `basic`.
     pub(super) fn authorization(&self) -> Option<String> {
-        let basic =
-            |BasicAuth { user, password }: &BasicAuth| format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        let basic = |BasicAuth { user, password }: &BasicAuth| {
+            format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
+        };
         self.bearer.as_ref().map(|token| format!("Bearer {token}")).or_else(|| self.basic.as_ref().map(basic))
     }
 }

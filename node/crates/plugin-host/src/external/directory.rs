@@ -244,7 +244,13 @@ fn is_stale(directory: BorrowedFd<'_>, temp: &str) -> bool {
 }
 
 /// Adds the files below a directory. `path` is its own, with a slash at the end, or empty.
-fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, listing: &mut BoundedListing) -> FsResult<()> {
+fn list_below(
+    directory: &OwnedFd,
+    path: &str,
+    under: &str,
+    depth: usize,
+    listing: &mut BoundedListing,
+) -> FsResult<()> {
     for entry in Dir::read_from(directory).map_err(of_errno)? {
         let entry = entry.map_err(of_errno)?;
         // A name that plugins cannot use is not one of their files.
@@ -262,7 +268,13 @@ fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, listin
         };
         match FileType::from_raw_mode(found.st_mode) {
             FileType::Directory if depth > 1 => {
-                list_below(&open_subdirectory(directory.as_fd(), name)?, &format!("{path}/"), under, depth - 1, listing)?;
+                list_below(
+                    &open_subdirectory(directory.as_fd(), name)?,
+                    &format!("{path}/"),
+                    under,
+                    depth - 1,
+                    listing,
+                )?;
             }
             FileType::RegularFile if path.starts_with(under) => {
                 let modified_ms = u64::try_from(found.st_mtime).unwrap_or_default().saturating_mul(1000);

@@ -13,11 +13,11 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 
 use super::aws::SigV4Signer;
-use super::client::{HttpClient, HttpRoute, HttpFailure};
-use super::credentials::{Credential, CredentialsFile};
 use super::base_url::{BaseUrl, RequestTarget};
+use super::client::{HttpClient, HttpFailure, HttpRoute};
+use super::credentials::{Credential, CredentialsFile};
 use super::sigv4::UnsignedRequest;
-use super::{proxy, env_var};
+use super::{env_var, proxy};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// The request timeout, unless the credentials set one. A part of a backup has some megabytes.
@@ -70,10 +70,12 @@ impl GrantedServer {
     /// Sends a request and waits for the response.
     pub(crate) fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
         let target = self.check(request)?;
-        let session = self.session().map_err(|text| HttpFailure { lacks_credentials: true, ..HttpFailure::denied(text) })?;
+        let session =
+            self.session().map_err(|text| HttpFailure { lacks_credentials: true, ..HttpFailure::denied(text) })?;
         let Request { method, headers, body, .. } = request;
         let authority = self.base_url.authority();
-        let added = session.headers(&UnsignedRequest { method, authority: &authority, target: &target, headers, body })?;
+        let added =
+            session.headers(&UnsignedRequest { method, authority: &authority, target: &target, headers, body })?;
         let mut response = session.client.send(method, &target, &[&headers[..], &added].concat(), body)?;
         session.signer.iter().for_each(|signer| signer.observe(&response));
         // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
@@ -246,7 +248,9 @@ mod tests {
         }
         assert_eq!(server.send(&request("GET", "/a", &[])).unwrap_err().error, HttpError::Connect);
         let open = BaseUrl::parse("http://example.com").unwrap();
-        assert!(GrantedServer::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone"));
+        assert!(
+            GrantedServer::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone")
+        );
     }
 
     #[test]

@@ -34,7 +34,12 @@ pub(super) struct UnsignedRequest<'a> {
 
 impl AccessKey {
     /// Returns the SigV4 headers for a request. They are valid for some minutes from `unix_ms` on.
-    pub(super) fn sign(&self, scope: &CredentialScope, request: &UnsignedRequest<'_>, unix_ms: u64) -> Vec<(String, String)> {
+    pub(super) fn sign(
+        &self,
+        scope: &CredentialScope,
+        request: &UnsignedRequest<'_>,
+        unix_ms: u64,
+    ) -> Vec<(String, String)> {
         let timestamp = amz_date(unix_ms);
         let day = &timestamp[..8];
         let content = hex(&Sha256::digest(request.body));
@@ -44,7 +49,9 @@ impl AccessKey {
 
         let host = ("host".to_owned(), request.authority.to_owned());
         let mut signed: Vec<(String, String)> = request.headers.iter().chain(&added).chain([&host]).cloned().collect();
-        signed.iter_mut().for_each(|(name, value)| (*name, *value) = (name.to_ascii_lowercase(), collapse_spaces(value)));
+        signed
+            .iter_mut()
+            .for_each(|(name, value)| (*name, *value) = (name.to_ascii_lowercase(), collapse_spaces(value)));
         signed.sort();
         let names = signed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(";");
         let lines: String = signed.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
@@ -58,7 +65,8 @@ impl AccessKey {
         let key = [region, service, "aws4_request"].iter().fold(first, |key, part| mac(&key, part));
         let signature = hex(&mac(&key, &text));
         let id = &self.id;
-        let authorization = format!("{ALGORITHM} Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
+        let authorization =
+            format!("{ALGORITHM} Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
         added.push(("authorization".to_owned(), authorization));
         added
     }

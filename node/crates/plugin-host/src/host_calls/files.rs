@@ -3,8 +3,8 @@
 use wasmtime::component::Resource;
 
 use crate::bindings::kuorum::policy::files::{Entry, FsError, Host, HostWriter};
-use crate::instance::HostState;
 use crate::external::GrantedDirectory;
+use crate::instance::HostState;
 
 /// A file that is being written. `None` once it is committed.
 #[expect(unreachable_pub, reason = "the generated code exports it again, from a module that nobody else sees")]

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::bytes_of;
 use crate::bindings::kuorum::policy::log::{Host, Level};
 use crate::engine;
-use crate::instance::{RevisionShared, HostState};
+use crate::instance::{HostState, RevisionShared};
 
 const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
@@ -87,7 +87,9 @@ impl Host for HostState {
         let fields: Vec<(String, String)> = fields
             .iter()
             .take(FIELDS_MAX)
-            .map(|(name, value)| (safe_field_name(&sanitize(cut(name, &mut bytes_left))), sanitize(cut(value, &mut bytes_left))))
+            .map(|(name, value)| {
+                (safe_field_name(&sanitize(cut(name, &mut bytes_left))), sanitize(cut(value, &mut bytes_left)))
+            })
             .collect();
         if let Some(listener) = listener {
             let fields = fields.iter().map(|(name, value)| format!(" {name}={value}"));

@@ -24,7 +24,13 @@ pub(crate) struct UserMetrics(Mutex<HashMap<(String, Labels), CustomSeries>>);
 
 impl UserMetrics {
     /// Updates a series, creating it if the limit allows. Returns false if the series is refused.
-    fn record(&self, kind: CustomMetricKind, plugin: &str, key: (String, Labels), update: impl FnOnce(&CustomSeries)) -> bool {
+    fn record(
+        &self,
+        kind: CustomMetricKind,
+        plugin: &str,
+        key: (String, Labels),
+        update: impl FnOnce(&CustomSeries),
+    ) -> bool {
         let mut table = self.0.lock();
         if let Some(series) = table.get(&key) {
             update(series);

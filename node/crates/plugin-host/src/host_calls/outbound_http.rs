@@ -2,8 +2,8 @@
 
 use super::bytes_of;
 use crate::bindings::kuorum::policy::outbound_http::{Host, HttpError, Request, Response};
-use crate::instance::{CallKind, HostState};
 use crate::external::HttpFailure;
+use crate::instance::{CallKind, HostState};
 
 impl Host for HostState {
     fn send(&mut self, request: Request) -> wasmtime::Result<Result<Response, HttpError>> {

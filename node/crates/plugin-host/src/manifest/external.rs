@@ -1,6 +1,6 @@
 //! The servers and directories that a manifest requests, and the check that grants match them.
 
-use kuorum_base::bounds::GRANTS_MAX;
+use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Deserialize;
 
@@ -13,7 +13,7 @@ const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 /// A server that a plugin requests. The operator's grant decides the fields that are missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RequestedServer {
+pub(crate) struct RequestedServer {
     /// The name that the plugin uses in its requests.
     pub(crate) name: String,
     pub(crate) methods: Vec<String>,
@@ -39,8 +39,8 @@ pub struct RequestedDirectory {
 impl Manifest {
     pub(super) fn check_external(&self) -> Result<(), String> {
         for (table, count) in [("http", self.http.len()), ("files", self.files.len())] {
-            if count > GRANTS_MAX {
-                return Err(format!("there are {count} tables [[{table}]], {GRANTS_MAX} at most"));
+            if count > EXTERNAL_GRANTS_MAX {
+                return Err(format!("there are {count} tables [[{table}]], {EXTERNAL_GRANTS_MAX} at most"));
             }
         }
         self.http.iter().try_for_each(RequestedServer::check)?;
@@ -111,7 +111,8 @@ impl RequestedServer {
 
     /// Checks that a granted URL meets the manifest's constraints.
     fn admits(&self, base_url: &BaseUrl) -> Result<(), String> {
-        let describe = |what: &str, requested: &str| Err(format!("the server {:?} must have the {what} {requested}", self.name));
+        let describe =
+            |what: &str, requested: &str| Err(format!("the server {:?} must have the {what} {requested}", self.name));
         match self {
             RequestedServer { scheme: Some(scheme), .. } if scheme != base_url.scheme() => describe("scheme", scheme),
             RequestedServer { host: Some(host), .. } if !is_host(host, base_url) => describe("host", host),

@@ -26,7 +26,10 @@ impl TestPlugin {
     /// A plugin that matches puts below "/a/", and allows them.
     pub(crate) fn new(name: &'static str) -> TestPlugin {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
-        TestPlugin { manifest: vec![("admission", format!("{{{admission}}}"))], ..TestPlugin::of("admission-check", name) }
+        TestPlugin {
+            manifest: vec![("admission", format!("{{{admission}}}"))],
+            ..TestPlugin::of("admission-check", name)
+        }
     }
 
     /// A plugin that plans nothing.

@@ -115,11 +115,15 @@ fn a_slow_start_moves_off_the_io_worker() {
             (i32.store (i32.const 1028) (i32.add (i32.load (i32.const 1028)) (i32.const 1)))
             (br_if $again (i32.lt_u (i32.load (i32.const 1028)) (i32.const 10000000))))",
     );
-    let guest = TestPlugin::new("two-faced").validate("(i32.store (i32.const 1024) (i32.const 1))").check("unreachable");
+    let guest =
+        TestPlugin::new("two-faced").validate("(i32.store (i32.const 1024) (i32.const 1))").check("unreachable");
     for slow in [&endless, &long] {
         let prepared = test.prepare(&guest.clone().configure(slow)).unwrap();
         assert!(prepared.may_take_long(), "seen when it was prepared");
-        assert!(matches!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::Trapped { .. })), "the first one");
+        assert!(
+            matches!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::Trapped { .. })),
+            "the first one"
+        );
         for _ in 0..10 {
             let began = engine::now();
             assert_eq!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::StartsSlowly));
@@ -176,7 +180,8 @@ fn function_types_with_subtypes_are_refused() {
 
 /// Prepares a component that is given as text. Returns the refusal.
 fn prepare_text(test: &TestHost, text: &str) -> String {
-    let revision = PluginSource { component: wat::parse_str(text).unwrap().into(), ..TestPlugin::new("text").revision() };
+    let revision =
+        PluginSource { component: wat::parse_str(text).unwrap().into(), ..TestPlugin::new("text").revision() };
     test.host.prepare(&revision).err().expect("the plugin was taken").to_string()
 }
 

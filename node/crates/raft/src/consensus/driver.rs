@@ -31,13 +31,13 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, Ready, StateRole};
 use slog::{Discard, Logger, o};
 
-use self::elections::{ApplyProgress, ElectionJitter, LeaderTransfer, EarlyElection};
+use self::elections::{ApplyProgress, EarlyElection, ElectionJitter, LeaderTransfer};
 use self::messages::Contradictions;
-use self::snapshots::{PendingInstall, InflightSnapshot};
+use self::snapshots::{InflightSnapshot, PendingInstall};
 use super::convert;
-use crate::consensus::effects::{WalAppend, CommittedEntry, Effects};
+use crate::consensus::effects::{CommittedEntry, Effects, WalAppend};
 use crate::consensus::event::RaftEvent;
-use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Proposal, Proposals};
+use crate::consensus::proposals::{Declined, EntryPosition, Proposal, ProposalPayload, Proposals};
 use crate::consensus::read_index::PendingReads;
 use crate::consensus::tail::LogTail;
 
@@ -182,7 +182,9 @@ impl Submission {
     /// The Raft entry for the command.
     fn entry(&self) -> Entry {
         let (kind, data) = match self {
-            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => (payload.kind, &payload.data),
+            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
+                (payload.kind, &payload.data)
+            }
             Submission::Internal(data) => (EntryKind::Normal, data),
         };
         convert::to_entry(LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() })
@@ -190,7 +192,9 @@ impl Submission {
 
     fn bytes(&self) -> usize {
         match self {
-            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => payload.data.len(),
+            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
+                payload.data.len()
+            }
             Submission::Internal(data) => data.len(),
         }
     }
@@ -334,7 +338,9 @@ impl RaftDriver {
         let mut submissions = Vec::new();
         for event in events.drain(..) {
             match event {
-                RaftEvent::Propose(proposal) => submissions.push(Submission::Local(proposal, self.now_ticks + self.request_ticks())),
+                RaftEvent::Propose(proposal) => {
+                    submissions.push(Submission::Local(proposal, self.now_ticks + self.request_ticks()))
+                }
                 RaftEvent::ProposeInTerm { data, term } => {
                     if self.is_leader() && self.term() == term {
                         submissions.push(Submission::Internal(data));
@@ -453,7 +459,8 @@ impl RaftDriver {
         } else {
             self.options.snapshot_entries
         };
-        let due = applied >= self.compaction_requested + step || (is_large && grew && applied > self.compaction_requested);
+        let due =
+            applied >= self.compaction_requested + step || (is_large && grew && applied > self.compaction_requested);
         if due {
             self.compaction_requested = applied;
             self.compaction_held_bytes = held_bytes;
@@ -542,7 +549,9 @@ impl RaftDriver {
                     }
                     self.proposals.add_appended(position, proposal.waiter, expires_ticks, &mut self.effects);
                 }
-                Submission::Forwarded { from, payload } => self.effects.add_placement(from, payload.request_id, Ok(position)),
+                Submission::Forwarded { from, payload } => {
+                    self.effects.add_placement(from, payload.request_id, Ok(position))
+                }
                 Submission::Internal(_) => {}
             }
         }
@@ -559,7 +568,9 @@ impl RaftDriver {
                     Some(refusal) => self.effects.answers.push((proposal.waiter, Err(refusal))),
                     None => to_forward.push((proposal, expires_ticks)),
                 },
-                Submission::Forwarded { from, payload } => self.effects.add_placement(from, payload.request_id, Err(declined)),
+                Submission::Forwarded { from, payload } => {
+                    self.effects.add_placement(from, payload.request_id, Err(declined))
+                }
                 Submission::Internal(_) => {}
             }
         }
@@ -596,8 +607,11 @@ impl RaftDriver {
 
     fn request_read_index(&mut self) {
         let raft = &self.node.raft;
-        let can_request =
-            if self.is_leader() { raft.commit_to_current_term() && self.may_confirm_reads() } else { raft.leader_id != 0 };
+        let can_request = if self.is_leader() {
+            raft.commit_to_current_term() && self.may_confirm_reads()
+        } else {
+            raft.leader_id != 0
+        };
         if !can_request {
             return;
         }
@@ -655,7 +669,8 @@ impl RaftDriver {
         let messages = ready.take_messages().into_iter().map(|message| self.repair_append(message)).collect();
         self.send(messages);
         // These include the messages of a leader that was deposed in this round.
-        let persisted = ready.take_persisted_messages().into_iter().map(|message| self.repair_append(message)).collect();
+        let persisted =
+            ready.take_persisted_messages().into_iter().map(|message| self.repair_append(message)).collect();
         if let Some(mark) = mark {
             self.install(number, mark, &entries, hard_state);
             self.node.advance_append_async(ready);

@@ -8,9 +8,9 @@ use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 
-use crate::consensus::pending::Waiter;
 use crate::consensus::evicted::WalReadRequest;
-use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Placement};
+use crate::consensus::pending::Waiter;
+use crate::consensus::proposals::{Declined, EntryPosition, Placement, ProposalPayload};
 
 #[derive(Default)]
 pub struct Effects {

@@ -7,7 +7,7 @@ use kuorum_wal::{Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::Message;
 
 use crate::consensus::pending::Waiter;
-use crate::consensus::proposals::{ProposalPayload, Placement, Proposal};
+use crate::consensus::proposals::{Placement, Proposal, ProposalPayload};
 
 #[derive(Debug)]
 pub enum RaftEvent {

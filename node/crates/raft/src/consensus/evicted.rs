@@ -128,7 +128,8 @@ impl WalReadRequest {
         let is_valid = |entry: &LogEntry| {
             // --force-new-cluster replaces ConfChanges with empty entries. The WAL then has both, with the same term.
             let is_change = entry.kind != EntryKind::Normal;
-            term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.conf_changes.contains(&entry.index)
+            term_of(&self.terms, entry.index) == Some(entry.term)
+                && is_change == self.conf_changes.contains(&entry.index)
         };
         log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
             warn!(

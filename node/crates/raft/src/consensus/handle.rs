@@ -13,10 +13,10 @@ use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 
-use crate::consensus::pending::{self, PendingResult, Waiter};
 use crate::consensus::driver::DriverStatus;
 use crate::consensus::event::RaftEvent;
-use crate::consensus::proposals::{ProposalPayload, Proposal};
+use crate::consensus::pending::{self, PendingResult, Waiter};
+use crate::consensus::proposals::{Proposal, ProposalPayload};
 
 /// The Raft status in atomics. The raft and apply threads write it, and all threads read it.
 #[derive(Default)]

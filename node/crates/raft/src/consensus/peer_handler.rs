@@ -7,12 +7,12 @@ use kuorum_base::fatal;
 use kuorum_base::inbox::Inbox;
 use kuorum_state::cluster::MemberId;
 
-use crate::snapshot_transfer;
 use crate::consensus::event::RaftEvent;
 use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
+use crate::snapshot_transfer;
 use crate::transport::handshake::RefusalReason;
-use crate::transport::{self, TransferConnection, FrameKind};
+use crate::transport::{self, FrameKind, TransferConnection};
 
 /// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
 const REMOVAL_REPORTS_MAX: u32 = 40;

@@ -198,7 +198,8 @@ impl PendingTable {
     fn expire(&mut self, checks_max: u32) {
         self.checks = self.checks.wrapping_add(1);
         for entry in &mut self.entries {
-            if matches!(entry.slot, SlotState::Waiting(_)) && self.checks.wrapping_sub(entry.since_checks) > checks_max {
+            if matches!(entry.slot, SlotState::Waiting(_)) && self.checks.wrapping_sub(entry.since_checks) > checks_max
+            {
                 entry.slot.answer(Err(Refusal::Timeout));
             }
         }

@@ -15,8 +15,8 @@ use kuorum_state::command;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
-use crate::consensus::pending::Waiter;
 use crate::consensus::effects::{Effects, ForwardedProposals};
+use crate::consensus::pending::Waiter;
 
 /// Held and forwarded proposals past which more are refused. The inbox takes as many from clients in one round.
 const UNAPPENDED_MAX: usize = 16_384;
@@ -90,7 +90,9 @@ impl Placement {
     /// Whether the next proposal's outcome continues this placement, so that it can be added.
     pub(super) fn is_followed_by(&self, outcome: &Result<EntryPosition, Declined>) -> bool {
         match (self.outcome, outcome) {
-            (Ok(first), Ok(next)) => first.term == next.term && first.index + self.request_ids.len() as u64 == next.index,
+            (Ok(first), Ok(next)) => {
+                first.term == next.term && first.index + self.request_ids.len() as u64 == next.index
+            }
             (Err(declined), Err(next)) => declined == *next,
             (Ok(_), Err(_)) | (Err(_), Ok(_)) => false,
         }
@@ -130,7 +132,13 @@ impl Proposals {
     }
 
     /// Records that the waiter's proposal was appended to the local log at this position.
-    pub(super) fn add_appended(&mut self, position: EntryPosition, waiter: Waiter, deadline_ticks: u64, effects: &mut Effects) {
+    pub(super) fn add_appended(
+        &mut self,
+        position: EntryPosition,
+        waiter: Waiter,
+        deadline_ticks: u64,
+        effects: &mut Effects,
+    ) {
         // Proposals at or past this index are from an earlier term, and were truncated since.
         while let Some(cut) = self.in_log.pop_back_if(|last| last.index >= position.index) {
             effects.fail_proposal(cut.waiter, Refusal::LeaderChanged);
@@ -225,12 +233,16 @@ impl Proposals {
             }
             Err(declined) => {
                 for request_id in &placement.request_ids {
-                    let Some(ForwardedProposal { payload, waiter, deadline_ticks, .. }) = self.take_sent(*request_id) else { continue };
+                    let Some(ForwardedProposal { payload, waiter, deadline_ticks, .. }) = self.take_sent(*request_id)
+                    else {
+                        continue;
+                    };
                     match declined.refusal() {
                         Some(refusal) => effects.answers.push((waiter, Err(refusal))),
                         None => {
                             self.unappended_bytes += payload.data.len();
-                            self.held.push_back(HeldProposal { proposal: Proposal { payload, waiter }, deadline_ticks });
+                            self.held
+                                .push_back(HeldProposal { proposal: Proposal { payload, waiter }, deadline_ticks });
                         }
                     }
                 }

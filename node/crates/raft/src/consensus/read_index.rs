@@ -10,8 +10,8 @@ use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 use raft::ReadState;
 
-use crate::consensus::pending::Waiter;
 use crate::consensus::effects::Effects;
+use crate::consensus::pending::Waiter;
 
 /// The reads that wait for a read index.
 #[derive(Default)]
@@ -76,7 +76,9 @@ impl PendingReads {
                 continue;
             };
             // The round is complete already, or was abandoned.
-            let Some(position) = self.inflight.iter().position(|round| round.counters.contains(&counter)) else { continue };
+            let Some(position) = self.inflight.iter().position(|round| round.counters.contains(&counter)) else {
+                continue;
+            };
             let round = self.inflight.remove(position);
             effects.reads.extend(round.waiters.into_iter().map(|(waiter, _)| (Index::new(state.index), waiter)));
         }

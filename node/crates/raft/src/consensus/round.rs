@@ -27,14 +27,14 @@ use kuorum_wal::Index;
 use raft::eraftpb::Message;
 
 use crate::apply_thread;
-use crate::consensus::pending::{ResultBatch, Waiter};
-use crate::consensus::driver::{RaftDriver, DriverStatus};
-use crate::consensus::effects::{WalAppend, CommittedEntry, Effects, ForwardedProposals, SendSnapshot};
+use crate::consensus::driver::{DriverStatus, RaftDriver};
+use crate::consensus::effects::{CommittedEntry, Effects, ForwardedProposals, SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
-use crate::consensus::handle::SharedStatus;
-use crate::consensus::wal_writer::WalJob;
 use crate::consensus::evicted::WalReadRequest;
+use crate::consensus::handle::SharedStatus;
+use crate::consensus::pending::{ResultBatch, Waiter};
 use crate::consensus::proposals::{Declined, Placement};
+use crate::consensus::wal_writer::WalJob;
 use crate::consensus::wire;
 use crate::transport::{FrameKind, PeerStream};
 
@@ -174,11 +174,7 @@ impl<O: RaftIo> RaftRound<O> {
         let RoundParts { driver, shared, sync_requests, io, .. } = &mut self.parts;
         shared.set_pending(driver.pending());
         let (applied, status) = (shared.applied(), driver.status());
-        assert!(
-            applied <= status.committed,
-            "entry {applied} is applied, and only {} are committed",
-            status.committed
-        );
+        assert!(applied <= status.committed, "entry {applied} is applied, and only {} are committed", status.committed);
         let has_changed = shared.publish(status);
         if driver.wants_store_sync(shared.applied()) {
             // If the channel is full, a sync request is pending already and serves for both.
@@ -230,7 +226,12 @@ impl<O: RaftIo> RaftRound<O> {
 
     /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported: Raft detects
     /// the loss at the next one. A report would resend the earlier messages, which may still be queued.
-    fn send(&mut self, messages: &[Message], forwards: Vec<ForwardedProposals>, placements: Vec<(MemberId, Placement)>) {
+    fn send(
+        &mut self,
+        messages: &[Message],
+        forwards: Vec<ForwardedProposals>,
+        placements: Vec<(MemberId, Placement)>,
+    ) {
         let RoundParts { io, inbox, .. } = &mut self.parts;
         for message in messages {
             io.before_send(message);

@@ -24,15 +24,15 @@ use kuorum_wal::{Log, LogError, Reader};
 use raft::eraftpb::{Message, MessageType};
 
 use crate::apply_thread;
-use crate::snapshot_transfer;
-use crate::consensus::pending::ResultBatch;
-use crate::consensus::driver::{RaftDriver, DriverStatus};
-use crate::consensus::effects::{WalAppend, SendSnapshot};
+use crate::consensus::driver::{DriverStatus, RaftDriver};
+use crate::consensus::effects::{SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
-use crate::consensus::handle::SharedStatus;
-use crate::consensus::wal_writer::{self, DISK_FULL_RETRY, WalJob, WalWriter};
 use crate::consensus::evicted::WalReadRequest;
+use crate::consensus::handle::SharedStatus;
+use crate::consensus::pending::ResultBatch;
 use crate::consensus::round::{self, FrameRoute, RaftIo, RaftRound};
+use crate::consensus::wal_writer::{self, DISK_FULL_RETRY, WalJob, WalWriter};
+use crate::snapshot_transfer;
 use crate::transport::Peers;
 
 /// A heartbeat without a response for this long counts as lost.
@@ -77,7 +77,20 @@ impl RaftThreads {
 pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
     // The driver bounds this queue in bytes. A bounded channel would block the raft thread.
     let (jobs, job_receiver) = crossbeam_channel::unbounded();
-    let RunnerParts { driver, inbox, log, apply, delivery, shared, header_fields, peers, snapshots, tick, free_space, sync_requests } = parts;
+    let RunnerParts {
+        driver,
+        inbox,
+        log,
+        apply,
+        delivery,
+        shared,
+        header_fields,
+        peers,
+        snapshots,
+        tick,
+        free_space,
+        sync_requests,
+    } = parts;
     let wal_reads = start_wal_reader(log.reader(), Arc::clone(&inbox))?;
     let (writer, stopping) = (WalWriter::new(log, free_space), Arc::new(AtomicBool::new(false)));
     let wal = std::thread::Builder::new().name("wal".into()).spawn({
@@ -117,9 +130,9 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
 fn start_wal_reader(mut log: Reader, inbox: Arc<Inbox<RaftEvent>>) -> std::io::Result<Sender<WalReadRequest>> {
     // At most one read is in flight.
     let (wal_reads, asked) = crossbeam_channel::unbounded::<WalReadRequest>();
-    std::thread::Builder::new()
-        .name("reread".into())
-        .spawn(move || asked.iter().for_each(|request| inbox.push(RaftEvent::EntriesFetched(request.read(&mut log)))))?;
+    std::thread::Builder::new().name("reread".into()).spawn(move || {
+        asked.iter().for_each(|request| inbox.push(RaftEvent::EntriesFetched(request.read(&mut log))))
+    })?;
     Ok(wal_reads)
 }
 

@@ -12,7 +12,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::convert;
-use crate::consensus::evicted::{WalReadRequest, EvictedEntries};
+use crate::consensus::evicted::{EvictedEntries, WalReadRequest};
 
 /// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
 const ENTRY_BYTES: u64 = 256;

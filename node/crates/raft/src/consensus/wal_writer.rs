@@ -12,7 +12,7 @@ use kuorum_state::admission::space::FreeSpace;
 use kuorum_wal::{AppendStats, Log, LogError};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::consensus::effects::{WalAppend, LogCompaction};
+use crate::consensus::effects::{LogCompaction, WalAppend};
 
 /// The payload size at which a group commit is closed. A larger write is no faster, and takes memory.
 const JOINED_BYTES_MAX: usize = 8 << 20;

@@ -20,7 +20,7 @@ use kuorum_state::cluster::MemberChange;
 use kuorum_wal::{EntryKind, Index, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Placement};
+use crate::consensus::proposals::{Declined, EntryPosition, Placement, ProposalPayload};
 
 /// The position that is encoded for declined proposals.
 const NO_POSITION: EntryPosition = EntryPosition { index: Index::new(0), term: Term::new(0) };

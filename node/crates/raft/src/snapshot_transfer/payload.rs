@@ -8,7 +8,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use kuorum_state::cluster;
-use kuorum_store::storage::{Record, Keyspace};
+use kuorum_store::storage::{Keyspace, Record};
 use kuorum_wal::{Index, SnapshotMark, Term};
 
 /// Members that a header may list: far more than a cluster has.
@@ -89,7 +89,8 @@ pub(super) fn decode_size(keyspace: Keyspace, records: &[Record]) -> Option<u64>
 pub(super) fn decode_records(mut bytes: &[u8]) -> Result<(Keyspace, Vec<Record>), &'static str> {
     const TRUNCATED: &str = "rows cut short";
     let code = bytes.try_get_u8().map_err(|_| TRUNCATED)?;
-    let keyspace = Keyspace::ALL.into_iter().find(|keyspace| *keyspace as u8 == code).ok_or("rows of an unknown space")?;
+    let keyspace =
+        Keyspace::ALL.into_iter().find(|keyspace| *keyspace as u8 == code).ok_or("rows of an unknown space")?;
     let mut records = Vec::new();
     while bytes.has_remaining() {
         let mut part = || {

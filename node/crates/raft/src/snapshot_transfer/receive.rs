@@ -10,16 +10,16 @@ use std::time::Duration;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
-use kuorum_state::cluster::{self, MemberIdentity, MemberId};
+use kuorum_state::cluster::{self, MemberId, MemberIdentity};
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
-use kuorum_store::storage::{Record, Keyspace, StorageError};
+use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
 
 use super::payload::{self, SnapshotHeader};
 use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
-use crate::transport::{TransferConnection, FrameKind};
+use crate::transport::{FrameKind, TransferConnection};
 
 /// How long the sender may be silent while it reads its store.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,7 +70,14 @@ impl SnapshotReceiver {
         shared: Arc<SharedStatus>,
         inbox: Arc<Inbox<RaftEvent>>,
     ) -> SnapshotReceiver {
-        SnapshotReceiver(Arc::new(ReceiverInner { dir, identity, compaction_records_max, shared, inbox, state: Mutex::default() }))
+        SnapshotReceiver(Arc::new(ReceiverInner {
+            dir,
+            identity,
+            compaction_records_max,
+            shared,
+            inbox,
+            state: Mutex::default(),
+        }))
     }
 
     /// Takes the received snapshot at this index.
@@ -138,7 +145,8 @@ impl SnapshotReceiver {
         let options = MvccOptions::new(self.0.dir.join(checkpoint_name(&name)), self.0.compaction_records_max);
         let identity = self.0.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
-        let mut records = RecordStream { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, checksum: 0 };
+        let mut records =
+            RecordStream { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, checksum: 0 };
         let made = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
         let made = made.and_then(|made| match made.2 {
             applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(made),
@@ -165,8 +173,9 @@ impl SnapshotReceiver {
     fn take_obsolete(&self) -> Option<ReceivedSnapshot> {
         let applied = self.0.shared.applied();
         let received = &mut self.0.state.lock().received;
-        let is_surplus =
-            |position: usize, snapshot: &ReceivedSnapshot| snapshot.mark.index <= applied || position + SNAPSHOTS_KEPT < received.len();
+        let is_surplus = |position: usize, snapshot: &ReceivedSnapshot| {
+            snapshot.mark.index <= applied || position + SNAPSHOTS_KEPT < received.len()
+        };
         let position = received.iter().enumerate().position(|(position, snapshot)| is_surplus(position, snapshot))?;
         received.remove(position)
     }
@@ -232,12 +241,14 @@ impl RecordStream<'_> {
             match kind {
                 FrameKind::Rows => {
                     self.checksum = crc32c::crc32c_append(self.checksum, payload);
-                    let (keyspace, records) = payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
+                    let (keyspace, records) =
+                        payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
                     let needed_bytes = payload::decode_size(keyspace, &records).unwrap_or(payload.len() as u64);
                     check_free_space(self.dir, needed_bytes).map_err(failed)?;
                     let own = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
                     let before = records.len();
-                    self.waiting.extend(records.into_iter().filter(|record| !own(record)).map(|record| (keyspace, record)));
+                    self.waiting
+                        .extend(records.into_iter().filter(|record| !own(record)).map(|record| (keyspace, record)));
                     // Counted but not imported: this member keeps its own identity record.
                     self.count += (before - self.waiting.len()) as u64;
                 }
@@ -285,7 +296,9 @@ mod tests {
         let taken = receiver.take(Index::new(10)).unwrap();
         // The published applied index is still lower, but the snapshot's directory is in use.
         assert!(
-            receiver.is_redundant(Index::new(10)) && receiver.is_redundant(Index::new(9)) && !receiver.is_redundant(Index::new(11))
+            receiver.is_redundant(Index::new(10))
+                && receiver.is_redundant(Index::new(9))
+                && !receiver.is_redundant(Index::new(11))
         );
         assert!(receiver.take(Index::new(10)).is_none());
         drop(taken);
@@ -296,7 +309,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let shared = Arc::new(SharedStatus::new(Index::new(5), 0));
-        let receiver = SnapshotReceiver::new(dir.path().to_owned(), identity, 10, Arc::clone(&shared), Arc::new(Inbox::new()));
+        let receiver =
+            SnapshotReceiver::new(dir.path().to_owned(), identity, 10, Arc::clone(&shared), Arc::new(Inbox::new()));
         for index in 10..20 {
             receiver.0.state.lock().received.push_back(snapshot(dir.path(), index));
         }

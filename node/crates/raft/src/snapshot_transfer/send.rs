@@ -16,7 +16,7 @@ use super::payload::{self, SnapshotHeader};
 use crate::consensus::effects::SendSnapshot;
 use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
-use crate::transport::{TransferConnection, FrameKind, Peers};
+use crate::transport::{FrameKind, Peers, TransferConnection};
 
 /// Bytes of records in one frame, or one larger record.
 const FRAME_BYTES: usize = 256 << 10;
@@ -47,7 +47,12 @@ struct SenderInner {
 }
 
 impl SnapshotSender {
-    pub fn new(store: CurrentStore, peers: Peers, shared: Arc<SharedStatus>, inbox: Arc<Inbox<RaftEvent>>) -> SnapshotSender {
+    pub fn new(
+        store: CurrentStore,
+        peers: Peers,
+        shared: Arc<SharedStatus>,
+        inbox: Arc<Inbox<RaftEvent>>,
+    ) -> SnapshotSender {
         SnapshotSender(Arc::new(SenderInner { store, peers, shared, inbox, transfer: Mutex::default() }))
     }
 
@@ -159,7 +164,12 @@ impl SnapshotSender {
     }
 
     /// Sends the header, the records and the end frame. Returns the bytes of the records.
-    fn send_records(&self, connection: &mut TransferConnection, header: &SnapshotHeader, export: StoreExport) -> io::Result<u64> {
+    fn send_records(
+        &self,
+        connection: &mut TransferConnection,
+        header: &SnapshotHeader,
+        export: StoreExport,
+    ) -> io::Result<u64> {
         connection.send(FrameKind::Head, |out| header.encode(out))?;
         let mut throttle = TransferThrottle::begin();
         // The record with the size counts too.
@@ -201,7 +211,12 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-fn flush(connection: &mut TransferConnection, frame: &mut Vec<u8>, checksum: &mut u32, throttle: &mut TransferThrottle) -> io::Result<()> {
+fn flush(
+    connection: &mut TransferConnection,
+    frame: &mut Vec<u8>,
+    checksum: &mut u32,
+    throttle: &mut TransferThrottle,
+) -> io::Result<()> {
     if frame.is_empty() {
         return Ok(());
     }

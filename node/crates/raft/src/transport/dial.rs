@@ -82,7 +82,9 @@ impl ResolvedPeer {
             return Ok(vec![ResolvedPeer { address: PeerAddress::File(parsed.host().into()), host }]);
         }
         let addresses = (parsed.host(), parsed.port()).to_socket_addrs().map_err(|error| error.to_string())?;
-        Ok(addresses.map(|address| ResolvedPeer { address: PeerAddress::Network(address), host: host.clone() }).collect())
+        Ok(addresses
+            .map(|address| ResolvedPeer { address: PeerAddress::Network(address), host: host.clone() })
+            .collect())
     }
 }
 

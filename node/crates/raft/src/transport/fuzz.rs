@@ -3,16 +3,24 @@
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::frame::{self, FrameKind, FrameReader};
-use super::handshake::{self, Handshake, RefusalReason, PeerStream};
+use super::handshake::{self, Handshake, PeerStream, RefusalReason};
 
 /// Makes a seed of each payload, and one of a handshake and its refusal.
 pub fn seeds(payloads: Vec<(FrameKind, Vec<u8>)>) -> Vec<Vec<u8>> {
     let (cluster, from, to) = (ClusterId(1), MemberId(2), MemberId(3));
-    let handshake =
-        Handshake { stream: PeerStream::Messages, cluster, from, to, data_dir: 4, peer_urls: vec!["http://a:1".into()] };
+    let handshake = Handshake {
+        stream: PeerStream::Messages,
+        cluster,
+        from,
+        to,
+        data_dir: 4,
+        peer_urls: vec!["http://a:1".into()],
+    };
     let mut seeds = vec![Vec::new(); payloads.len() + 1];
     frame::write(&mut seeds[0], FrameKind::Hello, |out| handshake.encode(out));
-    frame::write(&mut seeds[0], FrameKind::Refused, |out| handshake::encode_refusal(RefusalReason::Removed, "removed", out));
+    frame::write(&mut seeds[0], FrameKind::Refused, |out| {
+        handshake::encode_refusal(RefusalReason::Removed, "removed", out)
+    });
     for (seed, (kind, payload)) in seeds[1..].iter_mut().zip(payloads) {
         frame::write(seed, kind, |out| out.extend(payload));
     }

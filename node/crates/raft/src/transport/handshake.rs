@@ -61,7 +61,8 @@ pub enum RefusalReason {
     Protocol,
 }
 
-const REASONS: [RefusalReason; 4] = [RefusalReason::Stranger, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
+const REASONS: [RefusalReason; 4] =
+    [RefusalReason::Stranger, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
 
 impl Handshake {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {

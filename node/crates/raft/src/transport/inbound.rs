@@ -9,11 +9,11 @@ use kuorum_base::warn;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::transfer::TransferConnection;
 use super::frame::{self, FRAME_BYTES_MAX, FrameKind, FrameReader};
-use super::handshake::{self, HANDSHAKE_BYTES_MAX, Handshake, MAGIC, RefusalReason, PeerStream};
-use super::socket::{SocketCloser, PeerSocket};
-use super::{IO_TIMEOUT, PeerHandler, PeersInner, Peers};
+use super::handshake::{self, HANDSHAKE_BYTES_MAX, Handshake, MAGIC, PeerStream, RefusalReason};
+use super::socket::{PeerSocket, SocketCloser};
+use super::transfer::TransferConnection;
+use super::{IO_TIMEOUT, PeerHandler, Peers, PeersInner};
 
 /// Connections that may wait for their handshake: fewer than the peer URL accepts. A silent one is closed after
 /// [`HANDSHAKE_TIMEOUT`], or when this many newer ones have come.
@@ -108,7 +108,9 @@ impl InboundConnections {
         reader.frame_bytes_max = HANDSHAKE_BYTES_MAX;
         let (kind, payload) = reader.next()?;
         let checked = match kind {
-            FrameKind::Hello => Handshake::decode(payload).and_then(|hello| self.peers()?.admit(&hello).map(|()| hello)),
+            FrameKind::Hello => {
+                Handshake::decode(payload).and_then(|hello| self.peers()?.admit(&hello).map(|()| hello))
+            }
             _ => Err((RefusalReason::Protocol, "the first frame is no greeting".to_owned())),
         };
         let mut answer = Vec::new();

@@ -16,10 +16,10 @@ use kuorum_base::{info, metrics, warn};
 use parking_lot::{Condvar, Mutex};
 
 use super::PeerHandler;
-use super::dial::{DialParams, DialError, ResolvedPeer};
+use super::dial::{DialError, DialParams, ResolvedPeer};
 use super::frame::{self, FrameKind, FrameReader};
 use super::handshake::PeerStream;
-use super::socket::{SocketCloser, PeerSocket};
+use super::socket::{PeerSocket, SocketCloser};
 
 /// Bytes that may be queued. Beyond it frames are dropped, and Raft probes until the peer keeps up again.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -340,7 +340,12 @@ impl Dialer {
     }
 
     /// Dials the peer's last address, or else its URLs in rotation, and performs the handshake.
-    fn dial(&mut self, last_peer: Option<&ResolvedPeer>, attempt: usize, failed: usize) -> Result<(PeerSocket, ResolvedPeer), DialError> {
+    fn dial(
+        &mut self,
+        last_peer: Option<&ResolvedPeer>,
+        attempt: usize,
+        failed: usize,
+    ) -> Result<(PeerSocket, ResolvedPeer), DialError> {
         let (connection, peer) = match last_peer {
             Some(peer) => (self.params.dial_resolved(peer)?, peer.clone()),
             None => {
@@ -359,7 +364,9 @@ impl Dialer {
         queue.connection = Some(connection.closer());
         queue.since = Some(now());
         drop(queue);
-        if let Some(peer_metrics) = self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages) {
+        if let Some(peer_metrics) =
+            self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages)
+        {
             peer_metrics.active.set(1.0);
         }
         info!(

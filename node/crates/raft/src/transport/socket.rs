@@ -56,7 +56,11 @@ impl PeerSocket {
     ///
     /// # Errors
     /// When either side does not trust the other's certificate, or the other side is not a Kuorum member.
-    pub(super) fn connect_tls(tcp: TcpStream, credentials: &TlsCredentials, host: ServerName<'static>) -> io::Result<PeerSocket> {
+    pub(super) fn connect_tls(
+        tcp: TcpStream,
+        credentials: &TlsCredentials,
+        host: ServerName<'static>,
+    ) -> io::Result<PeerSocket> {
         let mut tls = ClientConnection::new(credentials.for_outgoing(&[PROTOCOL]), host).map_err(io::Error::other)?;
         while tls.is_handshaking() {
             tls.complete_io(&mut &tcp).map_err(explain_error)?;
@@ -161,7 +165,9 @@ fn send(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
 fn explain_error(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => NO_MEMBER.to_owned(),
-        Some(Error::AlertReceived(alert)) => format!("the member there refuses the connection: {}", tls::alert_message(*alert)),
+        Some(Error::AlertReceived(alert)) => {
+            format!("the member there refuses the connection: {}", tls::alert_message(*alert))
+        }
         Some(Error::InvalidMessage(_)) => "no TLS is spoken there; correct the URL to http://".to_owned(),
         _ => return tls::explain(error),
     };

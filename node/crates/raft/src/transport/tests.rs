@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Mutex;
 
-use kuorum_state::cluster::{MemberChange, ClusterId, Member};
+use kuorum_state::cluster::{ClusterId, Member, MemberChange};
 
 use super::*;
 
@@ -141,7 +141,8 @@ fn listener() -> (TcpListener, String) {
 fn pair(clusters: [u64; 2], data_dir: u64) -> [TestPeer; 2] {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
     let members = Members::new(vec![member(1, &first_url, 0), member(2, &second_url, 7)]);
-    let ends = [TestPeer::new(clusters[0], 1, 6, first, &members), TestPeer::new(clusters[1], 2, data_dir, second, &members)];
+    let ends =
+        [TestPeer::new(clusters[0], 1, 6, first, &members), TestPeer::new(clusters[1], 2, data_dir, second, &members)];
     for end in &ends {
         end.peers.sync_members().unwrap();
     }
@@ -327,7 +328,9 @@ fn a_guests_refusal_is_not_trusted() {
     let _connection = handshake(&first, 99, &url);
     for connection in stranger.incoming().take(2) {
         let mut refusal = Vec::new();
-        frame::write(&mut refusal, FrameKind::Refused, |out| handshake::encode_refusal(RefusalReason::Wiped, "go away", out));
+        frame::write(&mut refusal, FrameKind::Refused, |out| {
+            handshake::encode_refusal(RefusalReason::Wiped, "go away", out)
+        });
         connection.unwrap().write_all(&refusal).unwrap();
     }
     let id = MemberId(99);

@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op};
 
-use crate::auth::{KeyAccess, Author, AuthError, KeyRights, AuthState};
+use crate::auth::{AuthError, AuthState, Author, KeyAccess, KeyRights};
 use crate::lease::{LeaseId, Leases};
 
 /// The authorization of one request. The user is looked up at the first key. A request without keys needs no permission.

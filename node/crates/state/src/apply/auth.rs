@@ -9,7 +9,7 @@ use super::{Applier, ApplyError, Reply};
 use crate::admission::permission::PermissionCheck;
 use crate::auth::change::AuthChange;
 use crate::auth::token::SimpleTokens;
-use crate::auth::{KeyAccess, Auth, Author, RECORD_PREFIX, AuthError, RecordChange, AuthState, AuthWriter};
+use crate::auth::{Auth, AuthError, AuthState, AuthWriter, Author, KeyAccess, RECORD_PREFIX, RecordChange};
 use crate::command::Command;
 use crate::lease::LeaseId;
 use crate::refusal::Refusal;
@@ -75,7 +75,12 @@ impl Applier {
     }
 
     /// Applies the RBAC change in the entry at `index`.
-    pub(super) fn apply_auth_change(&mut self, change: AuthChange, author: &Author, index: Index) -> Result<Reply, ApplyError> {
+    pub(super) fn apply_auth_change(
+        &mut self,
+        change: AuthChange,
+        author: &Author,
+        index: Index,
+    ) -> Result<Reply, ApplyError> {
         let changed = self.auth_state.writer.change(&change, author).map_err(Refusal::from)?;
         for record in changed.records {
             self.save_record(record);
@@ -83,7 +88,9 @@ impl Applier {
         let Some(tokens) = &self.auth_state.tokens else { return Ok(Reply::Auth(None)) };
         tokens.invalidate(&changed.invalidated);
         match change {
-            AuthChange::Authenticate(login) => Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name)))),
+            AuthChange::Authenticate(login) => {
+                Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name))))
+            }
             _ => Ok(Reply::Auth(None)),
         }
     }
@@ -264,7 +271,10 @@ mod tests {
         };
         let Ok(Reply::Auth(Some(token))) = member.apply(login(), &ann) else { panic!("no token") };
         assert_eq!(token, format!("abc.{}", member.applied.index));
-        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, TokenUse::Refresh), TokenStatus::User("ann".into()));
+        assert_eq!(
+            member.tokens.user_of(&token, member.applied.index, 1, TokenUse::Refresh),
+            TokenStatus::User("ann".into())
+        );
         let password =
             kuorum_proto::etcdserverpb::AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
         member.change(AuthChange::SetPassword(password), &root);

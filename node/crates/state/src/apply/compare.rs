@@ -9,9 +9,9 @@ use std::ops::ControlFlow;
 
 use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, compare, request_op};
 use kuorum_store::mvcc::WriteTxn;
-use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
 use kuorum_store::mvcc::key_index::FieldBounds;
 use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
 
 use crate::apply::ApplyError;
 use crate::refusal::Refusal;

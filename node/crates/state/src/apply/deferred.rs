@@ -12,9 +12,9 @@ use kuorum_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, response_op,
 };
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::query::{PreviousVersion, RangeResult, RangeQuery};
+use kuorum_store::mvcc::query::{PreviousVersion, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{ReadBudget, BatchView, ReadError, WriteTxn};
+use kuorum_store::mvcc::{BatchView, ReadBudget, ReadError, WriteTxn};
 
 use crate::apply::{Reply, header};
 
@@ -208,7 +208,7 @@ mod tests {
     use crate::alarm::Alarms;
     use crate::apply::Applier;
     use crate::cluster::Members;
-    use crate::command::{Command, AdmissionStamp};
+    use crate::command::{AdmissionStamp, Command};
     use crate::lease::Leases;
     use crate::policy::plugins::PluginRegistry;
 

@@ -162,7 +162,8 @@ impl RunBuffer {
             (next.entries, next.is_in_wal) = (Vec::new(), true);
         }
         // The wall clock may be set back, which also begins a new run.
-        let joins = (self.run_start_ms..self.run_start_ms + RUN_MS).contains(&next.at_ms) || self.runs.len() >= RUNS_MAX;
+        let joins =
+            (self.run_start_ms..self.run_start_ms + RUN_MS).contains(&next.at_ms) || self.runs.len() >= RUNS_MAX;
         match self.runs.last_mut() {
             Some(last) if joins && last.through == next.after => {
                 last.entries.extend(next.entries);
@@ -199,7 +200,12 @@ mod tests {
         let mut batch = tap.begin(Index::new(*indexes.start()) - 1);
         for index in indexes.clone() {
             let data = vec![0; bytes].into();
-            batch.begin_entry(&LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data });
+            batch.begin_entry(&LogEntry {
+                term: Term::new(1),
+                index: Index::new(index),
+                kind: EntryKind::Normal,
+                data,
+            });
             tap.finish_entry(&mut batch, &if index % 2 == 0 { Ok(Reply::Empty) } else { Err(Refusal::NoSpace) });
         }
         tap.add(batch, Index::new(*indexes.end()), Revision(indexes.end().cast_signed()));

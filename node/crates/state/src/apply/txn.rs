@@ -13,7 +13,7 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::limits::WriteSet;
-use kuorum_store::mvcc::query::{self, RangeResult, RangeQuery};
+use kuorum_store::mvcc::query::{self, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
 use kuorum_store::storage::StorageError;
@@ -245,7 +245,11 @@ pub(super) fn check_put_limits(txn: &WriteTxn<'_>, request: &PutRequest) -> Resu
 }
 
 /// Collects what the branches taken put and delete.
-fn collect_writes<'a, 'b>(request: &'a TxnRequest, path: &mut impl Iterator<Item = &'b bool>, write_set: &mut WriteSet<'a>) {
+fn collect_writes<'a, 'b>(
+    request: &'a TxnRequest,
+    path: &mut impl Iterator<Item = &'b bool>,
+    write_set: &mut WriteSet<'a>,
+) {
     let succeeded = *path.next().expect("one entry for each transaction of the branches taken");
     for operation in branch(request, succeeded) {
         match &operation.request {

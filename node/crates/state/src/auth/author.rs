@@ -1,7 +1,7 @@
 //! The user behind a request, and that user's rights.
 
 use super::permission::Permissions;
-use super::{ROOT, AuthError, AuthState};
+use super::{AuthError, AuthState, ROOT};
 
 /// The user behind a request, as recorded in its Raft entry. The default is anonymous.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -16,7 +16,9 @@ use kuorum_proto::etcdserverpb::{
 
 use super::role::Role;
 use super::user::User;
-use super::{Author, NAME_BYTES_MAX, ROLE_PREFIX, ROOT, AuthError, RecordChange, STATE_KEY, AuthState, USER_PREFIX, record_key};
+use super::{
+    AuthError, AuthState, Author, NAME_BYTES_MAX, ROLE_PREFIX, ROOT, RecordChange, STATE_KEY, USER_PREFIX, record_key,
+};
 
 /// A change of users or roles, or a login. The messages are etcd's, and never hold a password in plain text.
 #[derive(Clone, PartialEq, Debug)]
@@ -178,7 +180,10 @@ impl AuthState {
         }
         self.is_enabled = true;
         // As in etcd, the auth revision is not raised.
-        Ok(AuthOutcome { records: vec![(STATE_KEY.to_vec(), Some(self.state_record()))], invalidated: InvalidatedTokens::Nobody })
+        Ok(AuthOutcome {
+            records: vec![(STATE_KEY.to_vec(), Some(self.state_record()))],
+            invalidated: InvalidatedTokens::Nobody,
+        })
     }
 
     fn disable(&mut self) -> AuthOutcome {

@@ -31,7 +31,8 @@ fn overlong_names_are_refused() {
 
 #[test]
 fn corrupt_records_are_detected() {
-    let record = |name: &'static [u8], value: &'static [u8]| vec![(Bytes::from_static(name), Bytes::from_static(value))];
+    let record =
+        |name: &'static [u8], value: &'static [u8]| vec![(Bytes::from_static(name), Bytes::from_static(value))];
     for corrupt in [record(b"auth-state", b"1"), record(b"auth-user/a", b"\xff"), record(b"auth-other", b"")] {
         assert_eq!(AuthState::from_records(corrupt), None);
     }
@@ -60,8 +61,9 @@ fn users_share_the_permissions_of_a_role_and_see_its_changes() {
     for change in &changes {
         state.change(change).unwrap();
     }
-    let end_in_memory =
-        |user: &str| state.users[user].permissions().keys(KeyAccess::Read).containing_end(b"b").unwrap().unwrap().as_ptr();
+    let end_in_memory = |user: &str| {
+        state.users[user].permissions().keys(KeyAccess::Read).containing_end(b"b").unwrap().unwrap().as_ptr()
+    };
     assert_eq!(end_in_memory("ann"), end_in_memory("bob"));
     let reads = |state: &AuthState, end: &[u8]| state.users["bob"].permissions().permits(KeyAccess::Read, b"a", end);
     assert!(reads(&state, b"c") && !reads(&state, b"d"));

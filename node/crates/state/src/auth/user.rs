@@ -5,7 +5,7 @@ use kuorum_proto::authpb::{self, UserAddOptions};
 use prost::Message as _;
 
 use super::permission::Permissions;
-use super::{ROOT, AuthError};
+use super::{AuthError, ROOT};
 
 #[derive(Clone, Debug)]
 pub(crate) struct User {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::change::{AuthChange, AuthOutcome};
-use super::{Author, AuthError, AuthState};
+use super::{AuthError, AuthState, Author};
 
 /// The state is changing. No auth revision comes near this number.
 const CHANGING: u64 = u64::MAX;

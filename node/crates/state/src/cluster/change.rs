@@ -83,7 +83,10 @@ impl MemberChange {
     /// The member that the change is about.
     pub fn id(&self) -> MemberId {
         match self {
-            MemberChange::Add { id, .. } | MemberChange::Promote(id) | MemberChange::Remove(id) | MemberChange::Update { id, .. } => *id,
+            MemberChange::Add { id, .. }
+            | MemberChange::Promote(id)
+            | MemberChange::Remove(id)
+            | MemberChange::Update { id, .. } => *id,
         }
     }
 
@@ -98,9 +101,12 @@ impl MemberChange {
             }
             MemberChange::Promote(_) => Some(ChangeContext { id, is_promote: true, ..ChangeContext::default() }),
             MemberChange::Remove(_) => None,
-            MemberChange::Update { peer_urls, .. } => {
-                Some(ChangeContext { id, peer_urls: Some(peer_urls.clone()), is_update: true, ..ChangeContext::default() })
-            }
+            MemberChange::Update { peer_urls, .. } => Some(ChangeContext {
+                id,
+                peer_urls: Some(peer_urls.clone()),
+                is_update: true,
+                ..ChangeContext::default()
+            }),
         };
         let kind = match context {
             Some(_) => ConfChangeType::ConfChangeAddNode,
@@ -267,7 +273,10 @@ mod tests {
         };
         let decoded = MemberChange::decode(&context(learner, ConfChangeType::ConfChangeAddLearnerNode)).unwrap();
         let peer_urls = vec!["http://a:1".to_owned()];
-        assert_eq!(decoded, MemberChange::Add { id: MemberId(7), peer_urls, is_learner: true, learners_max: usize::MAX });
+        assert_eq!(
+            decoded,
+            MemberChange::Add { id: MemberId(7), peer_urls, is_learner: true, learners_max: usize::MAX }
+        );
         let promote = br#"{"id":7,"peerURLs":null,"isPromote":true}"#;
         let decoded = MemberChange::decode(&context(promote, ConfChangeType::ConfChangeAddNode)).unwrap();
         assert_eq!(decoded, MemberChange::Promote(MemberId(7)));

@@ -189,7 +189,13 @@ pub struct BuiltinBackupSchedule {
 
 impl BuiltinBackupSchedule {
     /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is sorted.
-    pub fn plan(&self, ages: BackupAges, retention: &RetentionClock, has_changes: bool, existing: &[ExistingBackup]) -> BackupPlan {
+    pub fn plan(
+        &self,
+        ages: BackupAges,
+        retention: &RetentionClock,
+        has_changes: bool,
+        existing: &[ExistingBackup],
+    ) -> BackupPlan {
         let is_full = existing.len() >= BACKUPS_MAX;
         let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
         let action = match tip(existing) {
@@ -289,7 +295,8 @@ fn bases<'a>(existing: &'a [ExistingBackup], backup: &'a ExistingBackup) -> impl
 mod tests {
     use super::*;
 
-    const SCHEDULE: BuiltinBackupSchedule = BuiltinBackupSchedule { full_interval_ms: 100, increment_interval_ms: 10, keep_ms: 500 };
+    const SCHEDULE: BuiltinBackupSchedule =
+        BuiltinBackupSchedule { full_interval_ms: 100, increment_interval_ms: 10, keep_ms: 500 };
 
     /// Reads backups such as `100 150<100 200v`: the time, the base, and `v` for a verified one.
     fn backups(texts: &str) -> Vec<ExistingBackup> {
@@ -297,7 +304,16 @@ mod tests {
             let (text, is_verified) = text.strip_suffix('v').map_or((text, false), |text| (text, true));
             let (id, base) = text.split_once('<').map_or((text, None), |(id, base)| (id, Some(base.to_owned())));
             let taken_ms = id.parse().unwrap();
-            ExistingBackup { id: id.to_owned(), base, revision: 1, index: 0, history: 0, taken_ms, bytes: 1, is_verified }
+            ExistingBackup {
+                id: id.to_owned(),
+                base,
+                revision: 1,
+                index: 0,
+                history: 0,
+                taken_ms,
+                bytes: 1,
+                is_verified,
+            }
         };
         texts.split_whitespace().map(backup).collect()
     }
@@ -330,7 +346,10 @@ mod tests {
         // An increment without its base is of no use.
         check(215, "210<110", BackupAction::Full, "");
         let old = backups("100");
-        assert_eq!(SCHEDULE.plan(ages(900, &old), &RetentionClock::default(), false, &old).action, BackupAction::Nothing);
+        assert_eq!(
+            SCHEDULE.plan(ages(900, &old), &RetentionClock::default(), false, &old).action,
+            BackupAction::Nothing
+        );
     }
 
     #[test]
@@ -355,9 +374,13 @@ mod tests {
 
     #[test]
     fn no_plugin_has_backups_taken_all_the_time() {
-        let plan = BackupPlan { action: BackupAction::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
+        let plan =
+            BackupPlan { action: BackupAction::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
         let action = |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), &RetentionClock::default()).action;
-        assert_eq!([99, 60_099, 60_100].map(action), [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]);
+        assert_eq!(
+            [99, 60_099, 60_100].map(action),
+            [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]
+        );
     }
 
     #[test]
@@ -381,7 +404,8 @@ mod tests {
     #[test]
     fn a_clock_that_jumps_deletes_nothing() {
         const DAY_MS: u64 = 86_400_000;
-        let schedule = BuiltinBackupSchedule { full_interval_ms: DAY_MS, increment_interval_ms: 600_000, keep_ms: 5 * DAY_MS };
+        let schedule =
+            BuiltinBackupSchedule { full_interval_ms: DAY_MS, increment_interval_ms: 600_000, keep_ms: 5 * DAY_MS };
         let days: Vec<String> = (100..=106).map(|day| format!("{:011}", day * DAY_MS)).collect();
         let existing = backups(&days.join(" "));
         let now_ms = 106 * DAY_MS - 3_600_000;
@@ -433,7 +457,8 @@ mod tests {
         assert_eq!(chain(&existing, &existing[BACKUPS_MAX - 1].id).unwrap().len(), BACKUPS_MAX);
         assert_eq!(deletable(&existing, &[existing[0].id.clone()]), Vec::<String>::new());
         // The number of backups per retention period is bounded, however short the intervals are.
-        let schedule = BuiltinBackupSchedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
+        let schedule =
+            BuiltinBackupSchedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
         let action =
             |now_ms, existing| schedule.plan(ages(now_ms, existing), &RetentionClock::default(), true, existing).action;
         assert_eq!(action(50_298, &existing), BackupAction::Nothing);

@@ -160,8 +160,12 @@ impl ChangeRate {
 mod tests {
     use super::*;
 
-    const BOUNDS: CompactionBounds =
-        CompactionBounds { compacted: Revision(10), applied: Revision(100), old: Some(Revision(80)), backup_floor: None };
+    const BOUNDS: CompactionBounds = CompactionBounds {
+        compacted: Revision(10),
+        applied: Revision(100),
+        old: Some(Revision(80)),
+        backup_floor: None,
+    };
 
     #[track_caller]
     fn check(bounds: CompactionBounds, requested: impl Into<Option<i64>>, to: impl Into<Option<i64>>, clamped: bool) {

@@ -29,7 +29,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 
 pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
-pub use error::{UnreadyVoter, PluginChangeError};
+pub use error::{PluginChangeError, UnreadyVoter};
 pub use signature::{TrustedKeys, keys_of_pem};
 
 use crate::cluster::{Member, MemberId};
@@ -106,7 +106,10 @@ pub struct RegistryState {
 
 impl RegistryState {
     /// Loads the state from its records. Returns `None` if one is corrupt.
-    pub(crate) fn from_records(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<RegistryState> {
+    pub(crate) fn from_records(
+        components: Option<&[u8]>,
+        plugins: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) -> Option<RegistryState> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
         let plugin = |(_, record): (Bytes, Bytes)| {
             let plugin = Plugin::decode(record).ok()?;
@@ -251,7 +254,11 @@ impl PluginRegistry {
     }
 
     /// Applies or refuses a change, deterministically. The caller writes the returned records.
-    pub(crate) fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
+    pub(crate) fn change(
+        &self,
+        command: &PluginCommand,
+        members: &[Member],
+    ) -> Result<AppliedChange, PluginChangeError> {
         let mut state = self.state.write();
         let changed = state.change(command, self.epoch.get(), members)?;
         self.chunk_bytes.store(state.chunk_bytes(), Ordering::Relaxed);

@@ -28,11 +28,11 @@ use kuorum_store::mvcc::revision::Revision;
 use self::unsynced::{BYTES_PER_TURN, SyncQueue};
 use crate::cluster::HeaderFields;
 use crate::watch::excerpt::{GroupChanges, PrevKvSource};
-use crate::watch::groups::{WatcherGroups, GroupPosition, trim};
+use crate::watch::groups::{GroupPosition, WatcherGroups, trim};
 use crate::watch::outbox::{EventOrigin, Outbox};
-use crate::watch::recent::{RecentChanges, CachedChange};
+use crate::watch::recent::{CachedChange, RecentChanges};
 use crate::watch::stream::WatchStream;
-use crate::watch::watcher::{SyncState, WatcherOptions, WatchId, WatchedKeys, Watcher};
+use crate::watch::watcher::{SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
 use crate::watch::{WatchOptions, encode};
 
 /// Events of fewer bytes are copied for each stream, and counted there.
@@ -159,7 +159,9 @@ impl WatchCore {
     pub(super) fn handle(&mut self, event: WatchInput) {
         match event {
             // The revision went up without changes, because they were too many to pass on.
-            WatchInput::Published { revision, compacted, changes } if changes.is_empty() && revision > self.revision => {
+            WatchInput::Published { revision, compacted, changes }
+                if changes.is_empty() && revision > self.revision =>
+            {
                 self.skip(revision, compacted);
             }
             WatchInput::Published { revision, compacted, changes } => self.publish(revision, compacted, changes),
@@ -241,7 +243,8 @@ impl WatchCore {
         }
         self.compacted = compacted;
         self.revision = revision;
-        let changes: Vec<Rc<CachedChange>> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
+        let changes: Vec<Rc<CachedChange>> =
+            changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
         let excerpts = self.synced.changes_by_group(&changes);
         for change in changes {
             self.recent.push(change);
@@ -458,7 +461,8 @@ impl WatchCore {
             SyncState::Unsynced { next: start }
         };
         let wants = WatcherOptions::from_wire(request);
-        let watcher = Watcher { stream: stream_id, id, watched, wants, created: self.revision, start, requested, state };
+        let watcher =
+            Watcher { stream: stream_id, id, watched, wants, created: self.revision, start, requested, state };
         self.watchers.insert(number, watcher);
     }
 
@@ -564,7 +568,7 @@ mod tests {
     use kuorum_store::mvcc::{LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
 
-    use super::unsynced::{REVISIONS_PER_TURN, RECORDS_PER_TURN};
+    use super::unsynced::{RECORDS_PER_TURN, REVISIONS_PER_TURN};
     use super::*;
     use crate::cluster::{ClusterId, MemberId};
     use crate::watch::model;

@@ -59,7 +59,13 @@ impl GroupChanges {
 
     /// Encodes the wanted changes from index `first` on. Takes whole revisions, up to about `bytes_max`. Returns an
     /// earlier encoding if one fits.
-    pub(super) fn events(&mut self, first: usize, wants: WatcherOptions, bytes_max: usize, past: PrevKvSource<'_>) -> EncodedEvents {
+    pub(super) fn events(
+        &mut self,
+        first: usize,
+        wants: WatcherOptions,
+        bytes_max: usize,
+        past: PrevKvSource<'_>,
+    ) -> EncodedEvents {
         let wants = WatcherOptions { fragments: false, ..wants };
         let mut lately = self.encoded.iter().rev().take(ENCODED_MAX);
         if let Some((_, events)) = lately.find(|(of, _)| *of == (first, wants)) {

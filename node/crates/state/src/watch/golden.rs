@@ -27,18 +27,18 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_proto::mvccpb::{KeyValue, event};
 use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::query::{RangeResult, RangeQuery, SortOrder, SortTarget};
+use kuorum_store::mvcc::query::{RangeQuery, RangeResult, SortOrder, SortTarget};
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, ReadError, Store, Usage};
 use kuorum_store::storage::{Keyspace, Storage};
 use kuorum_wal::{EntryKind, LogEntry, Term};
 use prost::Message as _;
 use tempfile::TempDir;
 
-use crate::admission::space::{FreeSpace, DiskUsage};
+use crate::admission::space::{DiskUsage, FreeSpace};
 use crate::admission::{Admitter, RequestLimits, WriteRequest};
 use crate::alarm::Alarms;
-use crate::apply::{self, Applier, EntryOrigin, Reply, DeferredReply};
-use crate::cluster::{MemberChange, ClusterId, HeaderFields, Member, MemberId, Members};
+use crate::apply::{self, Applier, DeferredReply, EntryOrigin, Reply};
+use crate::cluster::{ClusterId, HeaderFields, Member, MemberChange, MemberId, Members};
 use crate::command::{self, TXN_DEPTH_MAX, TXN_STACK_BYTES};
 use crate::lease::{LeaseId, Leases, Renewal};
 use crate::policy::plugins::{self, PluginRegistry};
@@ -408,7 +408,9 @@ impl ScriptRunner {
                 parts.watch.send_progress();
             }
             "catch-up" => while parts.watch.sync_watchers() {},
-            "catch-up-once" => return Ok(if parts.watch.sync_watchers() { "more is to do" } else { "rests" }.to_owned()),
+            "catch-up-once" => {
+                return Ok(if parts.watch.sync_watchers() { "more is to do" } else { "rests" }.to_owned());
+            }
             "close" => {
                 parts.watch.handle(WatchInput::Close { stream });
                 while parts.watch.forget_some() {}
@@ -716,7 +718,9 @@ fn show_range(answer: &RangeResult) -> String {
 fn show_error(error: &ReadError) -> String {
     match error {
         ReadError::Refused(refusal) => format!("refused: {refusal:?}"),
-        error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_)) => panic!("the store failed: {error}"),
+        error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_)) => {
+            panic!("the store failed: {error}")
+        }
     }
 }
 
@@ -724,7 +728,9 @@ fn show_reply(reply: &Reply) -> String {
     let at = |header: &Option<kuorum_proto::etcdserverpb::ResponseHeader>| header.unwrap_or_default().revision;
     match reply {
         Reply::Empty => "applied".to_owned(),
-        Reply::Deferred(deferred) => show_reply(&deferred.read(&mut kuorum_store::mvcc::ReadBudget::UNBOUNDED.clone()).unwrap()),
+        Reply::Deferred(deferred) => {
+            show_reply(&deferred.read(&mut kuorum_store::mvcc::ReadBudget::UNBOUNDED.clone()).unwrap())
+        }
         Reply::Put(put) => {
             let previous = put.prev_kv.as_ref().map(|kv| format!(", before: {}", show_kv(kv))).unwrap_or_default();
             format!("revision {}{previous}", at(&put.header))
@@ -867,7 +873,8 @@ fn nested_txn(depth: usize) -> TxnRequest {
 #[test]
 fn the_deepest_txn_is_admitted_and_applied() {
     let execute = || {
-        let limits = RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 2 * TXN_DEPTH_MAX, quota_bytes: None };
+        let limits =
+            RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 2 * TXN_DEPTH_MAX, quota_bytes: None };
         let admitter = Admitter::new(limits, DiskUsage::default(), FreeSpace::default(), &PluginRegistry::default());
         let request = admitter.decode_txn(nested_txn(TXN_DEPTH_MAX).encode_to_vec().into()).unwrap();
         let entry = admitter.admit_without_plugins(WriteRequest::Txn(request)).unwrap().into_entry(0).1;

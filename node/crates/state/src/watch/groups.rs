@@ -108,7 +108,9 @@ impl WatcherGroups {
     pub(super) fn changes_by_group(&self, changes: &[Rc<CachedChange>]) -> BTreeMap<u32, GroupChanges> {
         let mut changes_by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
         for change in changes {
-            self.matching(change.key(), &mut |group| changes_by_group.entry(group).or_default().push(Rc::clone(change)));
+            self.matching(change.key(), &mut |group| {
+                changes_by_group.entry(group).or_default().push(Rc::clone(change))
+            });
         }
         changes_by_group
     }

@@ -83,7 +83,8 @@ impl<T: Copy + Ord> IntervalTree<T> {
         // The priority is the same in every run, and no client can choose it.
         let mut hasher = DefaultHasher::new();
         hasher.write_u64(self.inserted);
-        let node = TreapNode { start, max_end: end.clone(), end, value, priority: hasher.finish(), left: None, right: None };
+        let node =
+            TreapNode { start, max_end: end.clone(), end, value, priority: hasher.finish(), left: None, right: None };
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 

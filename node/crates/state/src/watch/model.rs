@@ -9,7 +9,7 @@ use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create
 use kuorum_proto::mvccpb::{self, event::EventType};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, LastApplied, CommittedBatch, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, CommittedBatch, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use kuorum_base::budget::{Reservation, BudgetUse};
+use kuorum_base::budget::{BudgetUse, Reservation};
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::Mutex;
 
@@ -281,7 +281,11 @@ mod tests {
         let [greedy, late] = [(); 2].map(|()| Outbox::default());
         let part = GUARANTEED_BYTES / 2;
         let pushed = (0..10).take_while(|_| greedy.push(queued(part, None), &options)).count();
-        assert_eq!((pushed, options.budget.reserved_bytes()), (5, 2 * RESERVE_STEP_BYTES), "half the budget is for events");
+        assert_eq!(
+            (pushed, options.budget.reserved_bytes()),
+            (5, 2 * RESERVE_STEP_BYTES),
+            "half the budget is for events"
+        );
         assert!(late.push(queued(part, None), &options));
         assert!(!late.push(queued(part, None), &options));
         // The second client resumes only after it has read down to its guaranteed bytes.

@@ -8,12 +8,12 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use crate::mvcc::ReadError;
-use crate::mvcc::sink::RangeSink as _;
 use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::query::{BadRevision, RangeResult, RangeQuery};
 use crate::mvcc::revision::ChangeId;
 use crate::mvcc::selection::Selection;
+use crate::mvcc::sink::RangeSink as _;
 use crate::mvcc::store::{ScanExtent, Store, scan};
 use crate::storage::StorageView;
 

@@ -19,11 +19,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
-use crate::mvcc::store::{KvHash, StoreSizes, Store, RATIO_ONE};
+use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::store::{KvHash, RATIO_ONE, Store, StoreSizes};
 use crate::mvcc::{hash, long_scan};
-use crate::storage::{WriteBatch, Keyspace, StorageError, StorageView};
+use crate::storage::{Keyspace, StorageError, StorageView, WriteBatch};
 
 /// Free disk space needed to flush the memtables, including the journal.
 const FLUSH_SPACE_BYTES: u64 = 32 << 20;
@@ -73,7 +73,9 @@ impl Store {
             self.compacted()
         );
         let before = match self.sys_get(COMPACTION_RECORD)? {
-            Some(record) => CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?,
+            Some(record) => {
+                CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?
+            }
             None => CompactionState::NONE,
         };
         if to <= before.revision {
@@ -89,8 +91,13 @@ impl Store {
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
         self.0.is_compacting.store(true, Ordering::Release);
-        let mut pass =
-            CompactionPass { store: self, batch: self.0.storage.batch(), records: 0, done: CompactionStats::default(), pause };
+        let mut pass = CompactionPass {
+            store: self,
+            batch: self.0.storage.batch(),
+            records: 0,
+            done: CompactionStats::default(),
+            pause,
+        };
         pass.run(before.revision, to)?;
         let done = pass.finish(before, to)?;
         // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
@@ -147,7 +154,8 @@ impl CompactionPass<'_> {
         let bounds = (Bound::Included(&lowest[..]), Bound::Included(&highest[..]));
         // The pass never needs a record that it has removed, because older generations of a key come first.
         long_scan::visit(&self.store.0.storage, Keyspace::Rev, bounds, &mut |view, record_key, value| {
-            let (Some(id), Some(change_record)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value)) else {
+            let (Some(id), Some(change_record)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value))
+            else {
                 return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
             };
             if change_record.superseded_bytes > 0 && id.main > from {
@@ -222,7 +230,11 @@ impl CompactionPass<'_> {
 
     fn finish(mut self, before: CompactionState, to: Revision) -> Result<CompactionStats, StorageError> {
         let freed_bytes = before.freed_bytes + self.done.bytes_freed;
-        self.batch.put(Keyspace::Sys, Bytes::from_static(COMPACTION_RECORD), CompactionState { revision: to, freed_bytes }.encode());
+        self.batch.put(
+            Keyspace::Sys,
+            Bytes::from_static(COMPACTION_RECORD),
+            CompactionState { revision: to, freed_bytes }.encode(),
+        );
         self.flush()?;
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
         self.store.0.is_compacting.store(false, Ordering::Release);
@@ -235,7 +247,7 @@ mod tests {
     use super::*;
     use crate::mvcc::filter::CompactionFloor;
     use crate::mvcc::query::RangeQuery;
-    use crate::mvcc::{LastApplied, HistoryLimit, MvccOptions, StoreWriter};
+    use crate::mvcc::{HistoryLimit, LastApplied, MvccOptions, StoreWriter};
     use crate::storage::Storage;
 
     const CYCLES: i64 = 10_000;

@@ -5,8 +5,8 @@ use kuorum_base::clock::throttle;
 use crate::mvcc::LastApplied;
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::export::StoreExport;
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::record::{self, ValueRecord};
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
 use crate::storage::StorageError;
 

@@ -10,7 +10,7 @@ use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
 use crate::mvcc::{LastApplied, MvccOptions, startup};
-use crate::storage::{Record, Keyspace, Storage, StorageError, StorageView};
+use crate::storage::{Keyspace, Record, Storage, StorageError, StorageView};
 
 type RecordIter = Box<dyn Iterator<Item = Result<Record, StorageError>> + Send>;
 
@@ -33,7 +33,9 @@ impl Store {
         let view = self.0.storage.view_between_commits();
         let keyspaces = Keyspace::ALL.into_iter().map(|keyspace| (keyspace, view.all(keyspace))).collect();
         let state = match view.get(Keyspace::Sys, STATE_RECORD)? {
-            Some(record) => StoreState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the state record" })?,
+            Some(record) => {
+                StoreState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the state record" })?
+            }
             None => StoreState::EMPTY,
         };
         let compacted = match view.get(Keyspace::Sys, COMPACTED_RECORD)? {
@@ -62,7 +64,9 @@ impl StoreExport {
 
     /// All records. The caller may read slowly: the iterators keep no later writes in memory.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
-        let with_keyspace = |(keyspace, records): (Keyspace, RecordIter)| records.map(move |record| record.map(|record| (keyspace, record)));
+        let with_keyspace = |(keyspace, records): (Keyspace, RecordIter)| {
+            records.map(move |record| record.map(|record| (keyspace, record)))
+        };
         self.keyspaces.into_iter().flat_map(with_keyspace)
     }
 

@@ -27,7 +27,9 @@ impl CompactionFloor {
     /// Returns a factory of filters. Each filter reads the floor once, when its LSM compaction begins.
     pub fn filters(&self) -> FilterFactory {
         let floor = Arc::clone(&self.0);
-        Arc::new(move || Box::new(SupersededFilter { floor: floor.load(Ordering::Acquire), key: Vec::new(), is_superseded: false }))
+        Arc::new(move || {
+            Box::new(SupersededFilter { floor: floor.load(Ordering::Acquire), key: Vec::new(), is_superseded: false })
+        })
     }
 }
 

@@ -14,11 +14,11 @@ use prost::Message as _;
 use std::ops::Bound;
 use std::sync::LazyLock;
 
-use crate::mvcc::revision::{ChangeId, Revision};
+use crate::external_sort::ExternalSorter;
 use crate::mvcc::record::{self, VersionRecord};
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::StoreInner;
 use crate::mvcc::{compaction, long_scan};
-use crate::external_sort::ExternalSorter;
 use crate::storage::{Keyspace, StorageError};
 
 /// The hash starts with the name of etcd's bucket.
@@ -46,7 +46,9 @@ impl RecordCrc {
     fn decode(bytes: &[u8]) -> Option<RecordCrc> {
         let (crc, rest) = bytes.split_first_chunk()?;
         let (length, retention) = rest.split_first_chunk()?;
-        let retention = [Retention::Always, Retention::Visible, Retention::Superseded].into_iter().find(|known| [*known as u8] == retention)?;
+        let retention = [Retention::Always, Retention::Visible, Retention::Superseded]
+            .into_iter()
+            .find(|known| [*known as u8] == retention)?;
         Some(RecordCrc { crc: u32::from_le_bytes(*crc), length: u32::from_le_bytes(*length), retention })
     }
 }
@@ -70,37 +72,47 @@ pub enum HashPurpose {
 }
 
 /// Hashes the history up to `at`. The caller must check afterwards that no later compaction ran meanwhile.
-pub(super) fn hash(store: &StoreInner, compacted: Revision, at: Revision, purpose: HashPurpose) -> Result<u32, StorageError> {
+pub(super) fn hash(
+    store: &StoreInner,
+    compacted: Revision,
+    at: Revision,
+    purpose: HashPurpose,
+) -> Result<u32, StorageError> {
     let sort_error = |source| StorageError::Io { path: store.options.sort_dir().to_owned(), source };
     let mut parts = ExternalSorter::new(store.options.sort_dir());
     let mut any_visible = false;
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
     let mut record = Vec::new();
-    long_scan::visit(&store.storage, Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded), &mut |_, record_key, value| {
-        let corrupt = StorageError::CorruptRecord { what: "a version record is malformed" };
-        let Some((prefix, id)) = record::split_kv_key(record_key) else { return Err(corrupt) };
-        if id.main > at {
-            return Ok(());
-        }
-        let tombstone = record::is_tombstone(value);
-        let (visible, retained) = scan.classify(prefix, id, tombstone, compacted);
-        let tombstone_kept = purpose == HashPurpose::Compaction && tombstone && id.main == at;
-        any_visible |= visible || tombstone_kept;
-        let retention = match (id.main > compacted, visible, retained) {
-            (true, ..) => Retention::Always,
-            (false, true, _) => Retention::Visible,
-            (false, false, true) => Retention::Superseded,
-            (false, false, false) => return Ok(()),
-        };
-        if tombstone && id.main == compacted {
-            return Ok(());
-        }
-        let Some(version) = VersionRecord::decode(value) else { return Err(corrupt) };
-        encode(&mut record, record::unescape(prefix).into(), id, version);
-        let length = u32::try_from(record.len()).map_err(|_| corrupt)?;
-        let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
-        parts.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
-    })?;
+    long_scan::visit(
+        &store.storage,
+        Keyspace::Kv,
+        (Bound::Unbounded, Bound::Unbounded),
+        &mut |_, record_key, value| {
+            let corrupt = StorageError::CorruptRecord { what: "a version record is malformed" };
+            let Some((prefix, id)) = record::split_kv_key(record_key) else { return Err(corrupt) };
+            if id.main > at {
+                return Ok(());
+            }
+            let tombstone = record::is_tombstone(value);
+            let (visible, retained) = scan.classify(prefix, id, tombstone, compacted);
+            let tombstone_kept = purpose == HashPurpose::Compaction && tombstone && id.main == at;
+            any_visible |= visible || tombstone_kept;
+            let retention = match (id.main > compacted, visible, retained) {
+                (true, ..) => Retention::Always,
+                (false, true, _) => Retention::Visible,
+                (false, false, true) => Retention::Superseded,
+                (false, false, false) => return Ok(()),
+            };
+            if tombstone && id.main == compacted {
+                return Ok(());
+            }
+            let Some(version) = VersionRecord::decode(value) else { return Err(corrupt) };
+            encode(&mut record, record::unescape(prefix).into(), id, version);
+            let length = u32::try_from(record.len()).map_err(|_| corrupt)?;
+            let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
+            parts.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
+        },
+    )?;
     let parts = parts.finish().map_err(sort_error)?;
     let mut records = parts.records().map_err(sort_error)?;
     let mut hash = crc32c::crc32c(SEED);

@@ -8,14 +8,16 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::record::{self, ChangeRecord};
-use crate::mvcc::store::{ScanExtent, INDEX_KEYS_MAX, StoreInner, PublishedState, KeyStates, found, record_at, scan, emit};
+use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::sink::{KeyValueRef, RangeSink};
+use crate::mvcc::store::{
+    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, emit, found, record_at, scan,
+};
 use crate::storage::{Keyspace, StorageError, StorageView};
 
 /// The typical size of a change record.
@@ -78,7 +80,8 @@ impl HistoricalRead<'_> {
     ) -> Result<usize, ReadError> {
         let view = inner.storage.view();
         if let Some(limit) = self.page()
-            && let Some(ChangesSince { count, first_deleted }) = count_from_changes(&view, self.keys, self.at, now, budget)?
+            && let Some(ChangesSince { count, first_deleted }) =
+                count_from_changes(&view, self.keys, self.at, now, budget)?
         {
             let known = now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|gone| *key < gone));
             self.read_page((inner, &view), known, limit.min(count), budget, sink)?;
@@ -150,7 +153,8 @@ fn count_from_changes(
     for found in view.scan(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
         let (_, value) = found?;
         budget.charge(value.len())?;
-        let change_record = ChangeRecord::decode(&value).ok_or(StorageError::CorruptRecord { what: "a change record is malformed" })?;
+        let change_record =
+            ChangeRecord::decode(&value).ok_or(StorageError::CorruptRecord { what: "a change record is malformed" })?;
         records += 1;
         if records > now.break_even_changes {
             return Ok(None);

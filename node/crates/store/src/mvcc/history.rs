@@ -7,8 +7,8 @@ use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::ReadError;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind, PreviousVersion};
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::storage::{Keyspace, StorageError, StorageView};
 
@@ -95,7 +95,8 @@ fn read(
 
 fn load(view: &StorageView, id: ChangeId, change_record: ChangeRecord) -> Result<Option<Change>, StorageError> {
     let superseded_bytes = change_record.superseded_bytes;
-    let previous = if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
+    let previous =
+        if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
     let key = change_record.key;
     if change_record.tombstone {
         let kv = KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() };

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::record;
-use crate::mvcc::store::{StoreInner, NO_VALUE};
-use crate::storage::{Record, Keyspace, StorageError};
+use crate::mvcc::store::{NO_VALUE, StoreInner};
+use crate::storage::{Keyspace, Record, StorageError};
 
 /// Consecutive cache misses before an iterator is opened. Opening one costs about two lookups.
 const MISSES_BEFORE_SCAN: u32 = 3;

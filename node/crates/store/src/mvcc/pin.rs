@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::sink::RangeSink;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::query::{BadRevision, RangeQuery};
+use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::sink::RangeSink;
 use crate::mvcc::store::{ScanExtent, Store, scan};
 
 /// The pinned revisions.

@@ -5,9 +5,9 @@ use std::cmp::Ordering;
 
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::sink::KeyValueRef;
-use crate::mvcc::query::{RangeResult, RangeQuery, SortOrder, SortTarget};
+use crate::mvcc::query::{RangeQuery, RangeResult, SortOrder, SortTarget};
 use crate::mvcc::revision::Revision;
+use crate::mvcc::sink::KeyValueRef;
 
 impl RangeQuery {
     /// How many keys the result needs, in key order. `None` for all, because filters and sorting come before the

@@ -6,9 +6,9 @@
 use std::ops::{Bound, Range};
 
 use crate::mvcc::key_index::{KeyIndex, KeyState};
+use crate::mvcc::record::{self, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::record::{self, PutMetadata, ChangeRecord};
-use crate::storage::{Record, Keyspace, StorageError, StorageView};
+use crate::storage::{Keyspace, Record, StorageError, StorageView};
 
 /// The memory of a chunk. Small in tests, so that they have many chunks.
 const CHUNK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
@@ -50,14 +50,17 @@ pub(super) fn replay(
 
 impl ReplayChunk {
     /// Returns `None` when a put's record lacks the key's metadata.
-    fn read(records: &mut impl Iterator<Item = Result<Record, StorageError>>) -> Result<Option<ReplayChunk>, StorageError> {
+    fn read(
+        records: &mut impl Iterator<Item = Result<Record, StorageError>>,
+    ) -> Result<Option<ReplayChunk>, StorageError> {
         let mut chunk = ReplayChunk::default();
         while chunk.keys.len() + size_of_val(&chunk.changes[..]) < CHUNK_BYTES {
             let Some((record_key, value)) = records.next().transpose()? else {
                 chunk.is_last = true;
                 break;
             };
-            let (Some(modified), Some(change)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
+            let (Some(modified), Some(change)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value))
+            else {
                 return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
             };
             let state = match change.put {

@@ -6,10 +6,10 @@ use std::ops::ControlFlow;
 
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::sink::{KeyValueRef, RangeSink};
+use crate::mvcc::query::{RangeQuery, RangeResult, SortTarget};
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::query::{RangeResult, RangeQuery, SortTarget};
 use crate::mvcc::revision::Revision;
+use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::{ReadError, range};
 
 /// The memory overhead of a key-value, including the allocations of its key and value.
@@ -38,7 +38,12 @@ impl<'a> Selection<'a> {
     ///
     /// # Errors
     /// Returns `ResultTooLarge` when the result exceeds the budget.
-    pub(super) fn finish(self, count: usize, current: Revision, budget: &mut ReadBudget) -> Result<RangeResult, ReadError> {
+    pub(super) fn finish(
+        self,
+        count: usize,
+        current: Revision,
+        budget: &mut ReadBudget,
+    ) -> Result<RangeResult, ReadError> {
         budget.result_bytes = self.bytes_max.checked_sub(self.bytes).ok_or(ReadError::ResultTooLarge)?;
         Ok(range::finish(self.query, self.kvs, count, current))
     }

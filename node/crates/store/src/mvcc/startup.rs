@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::files::unsynced::UnsyncedBytes;
-use kuorum_base::files::{removal, disk_reserve};
+use kuorum_base::files::{disk_reserve, removal};
 use kuorum_base::warn;
 use parking_lot::RwLock;
 
@@ -22,10 +22,10 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex, KeyIndexBuilder, KeyState};
 use crate::mvcc::limits::UsageCache;
 use crate::mvcc::pin::RevisionPins;
+use crate::mvcc::record::{self, VersionRecord};
 use crate::mvcc::replay::replay;
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::record::{self, VersionRecord};
-use crate::mvcc::store::{StoreInner, PublishedState, Store, RATIO_ONE};
+use crate::mvcc::store::{PublishedState, RATIO_ONE, Store, StoreInner};
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
 use crate::mvcc::{LastApplied, MvccOptions};
@@ -107,15 +107,19 @@ pub fn open_with(
     }
     let retained_from = revision_record(RETAINED_RECORD, "the record of retained changes")?.unwrap_or(Revision(0));
     let done = match view.get(Keyspace::Sys, COMPACTION_RECORD)? {
-        Some(record) => CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?,
+        Some(record) => {
+            CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?
+        }
         None => CompactionState::NONE,
     };
-    let (index, checkpointed) = load_index(&view, checkpointed, &options.checkpoint_path, state.revision, retained_from)?;
+    let (index, checkpointed) =
+        load_index(&view, checkpointed, &options.checkpoint_path, state.revision, retained_from)?;
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
     floor.raise(done.revision.0);
     let changes = AtomicU64::new(state.revision.0.abs_diff(checkpointed.0));
-    let checkpoint = IndexCheckpoint { path: options.checkpoint_path.clone(), revision: AtomicI64::new(checkpointed.0), changes };
+    let checkpoint =
+        IndexCheckpoint { path: options.checkpoint_path.clone(), revision: AtomicI64::new(checkpointed.0), changes };
     let store = Store(Arc::new(StoreInner {
         storage,
         published: RwLock::new(PublishedState {
@@ -174,8 +178,8 @@ fn scan_index(view: &StorageView, revision: Revision) -> Result<KeyIndex, Storag
     let mut decided: Vec<u8> = Vec::new();
     for found in view.scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded)) {
         let (record_key, value) = found?;
-        let (prefix, id) =
-            record::split_kv_key(&record_key).ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
+        let (prefix, id) = record::split_kv_key(&record_key)
+            .ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
         if id.main > revision || decided == prefix {
             continue;
         }
@@ -197,7 +201,9 @@ fn state_of(id: ChangeId, key_bytes: usize, record: &Bytes) -> Result<KeyState, 
             let record_bytes = u32::try_from(key_bytes + record.len()).unwrap_or(u32::MAX);
             Ok(KeyState { modified: id, created, version, lease, record_bytes })
         }
-        Some(VersionRecord::Tombstone) | None => Err(StorageError::CorruptRecord { what: "a version record is malformed" }),
+        Some(VersionRecord::Tombstone) | None => {
+            Err(StorageError::CorruptRecord { what: "a version record is malformed" })
+        }
     }
 }
 
@@ -256,7 +262,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::record::{PutMetadata, ChangeRecord};
+    use crate::mvcc::record::{ChangeRecord, PutMetadata};
 
     /// Writes a new version of the key "k" without the state record, as a crash may leave it.
     fn put_change(storage: &Storage, main: i64, version: i64) {

@@ -13,19 +13,19 @@ use kuorum_proto::mvccpb::KeyValue;
 use parking_lot::RwLock;
 
 use crate::mvcc::filter::CompactionFloor;
-use crate::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use crate::mvcc::hash;
+use crate::mvcc::historical_read::HistoricalRead;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::{KeyRange, prefix_end};
-use crate::mvcc::limits::{self, UsageCache, PrefixLimits, WriteSet, OverLimit};
+use crate::mvcc::limits::{self, OverLimit, PrefixLimits, UsageCache, WriteSet};
 use crate::mvcc::loader::ValueLoader;
-use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::historical_read::HistoricalRead;
 use crate::mvcc::pin::{RevisionPin, RevisionPins};
-use crate::mvcc::query::{BadRevision, RangeResult, RangeQuery};
-use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
+use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::record;
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::selection::Selection;
+use crate::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use crate::mvcc::startup::IndexCheckpoint;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
@@ -237,12 +237,18 @@ impl Store {
         sink: &mut dyn RangeSink,
     ) -> Result<RangeSummary, ReadError> {
         let limit = plain_limit(query);
-        let read = self.read(query, ReadParams { at: None, limit, is_pinned: false, is_counted: true }, budget, sink)?;
+        let read =
+            self.read(query, ReadParams { at: None, limit, is_pinned: false, is_counted: true }, budget, sink)?;
         Ok(plain_summary(query, &read, read.current))
     }
 
     /// Like [`Store::visit_within`], but does not count the keys past the limit. `sink` may get one key more than the limit.
-    pub fn visit_uncounted(&self, query: &RangeQuery, budget: &mut ReadBudget, sink: &mut dyn RangeSink) -> Result<RangeSummary, ReadError> {
+    pub fn visit_uncounted(
+        &self,
+        query: &RangeQuery,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
+    ) -> Result<RangeSummary, ReadError> {
         let limit = plain_limit(query).map(|limit| limit.saturating_add(1));
         let params = ReadParams { at: None, limit, is_pinned: false, is_counted: false };
         let read = self.read(query, params, budget, sink)?;
@@ -250,7 +256,11 @@ impl Store {
     }
 
     /// Like [`Store::visit_within`], without a budget. The pin keeps the keys readable until it is dropped.
-    pub fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn RangeSink) -> Result<(RevisionPin, RangeSummary), ReadError> {
+    pub fn visit_and_pin(
+        &self,
+        query: &RangeQuery,
+        sink: &mut dyn RangeSink,
+    ) -> Result<(RevisionPin, RangeSummary), ReadError> {
         let (pin, current) = self.pin(query.revision)?;
         let params = ReadParams {
             at: Some(ChangeId::end_of(pin.at())),
@@ -357,7 +367,13 @@ impl Store {
     }
 
     /// Passes index keys to `sink`. Returns false when a record is gone, which only a compaction past a newer write causes.
-    fn load(&self, states: &KeyStates, values: bool, budget: &mut ReadBudget, sink: &mut dyn RangeSink) -> Result<bool, ReadError> {
+    fn load(
+        &self,
+        states: &KeyStates,
+        values: bool,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
+    ) -> Result<bool, ReadError> {
         let mut loader = ValueLoader::new(&self.0);
         for (key, state) in states.iter() {
             let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
@@ -622,13 +638,14 @@ pub(super) fn scan(
     while let Some(record) = records.next() {
         let (record_key, value) = record?;
         budget.charge(record_key.len() + value.len())?;
-        let (prefix, id) =
-            record::split_kv_key(&record_key).ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
+        let (prefix, id) = record::split_kv_key(&record_key)
+            .ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
         if id > at || decided == prefix {
             steps += 1 + value.len() / STEP_BYTES;
             if steps >= STEPS_MAX {
                 let prefix = prefix.to_vec();
-                let next = if decided == prefix { record::after_versions(prefix) } else { record::version_key(prefix, at) };
+                let next =
+                    if decided == prefix { record::after_versions(prefix) } else { record::version_key(prefix, at) };
                 records = view.scan(Keyspace::Kv, (Bound::Included(&next), to));
                 steps = 0;
             }
@@ -665,10 +682,16 @@ fn version_at(view: &StorageView, key: &[u8], at: Revision) -> Result<Option<Key
 }
 
 /// The record of one key as of a change. `None` if the key did not exist then.
-pub(super) fn record_at(view: &StorageView, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
+pub(super) fn record_at(
+    view: &StorageView,
+    key: &[u8],
+    at: ChangeId,
+) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
     let from = record::kv_key(key, at);
     let prefix = record::kv_prefix(key);
-    let Some(found) = view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else { return Ok(None) };
+    let Some(found) = view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else {
+        return Ok(None);
+    };
     let (record_key, value) = found?;
     Ok(match record::split_kv_key(&record_key) {
         Some((found, id)) if found == prefix && !record::is_tombstone(&value) => Some((id, value)),
@@ -676,8 +699,14 @@ pub(super) fn record_at(view: &StorageView, key: &[u8], at: ChangeId) -> Result<
     })
 }
 
-pub(super) fn found<'a>(key: &'a [u8], id: ChangeId, record: &'a [u8], values: bool) -> Result<KeyValueRef<'a>, StorageError> {
-    let record = record::value_record(record).ok_or(StorageError::CorruptRecord { what: "a version record is malformed" })?;
+pub(super) fn found<'a>(
+    key: &'a [u8],
+    id: ChangeId,
+    record: &'a [u8],
+    values: bool,
+) -> Result<KeyValueRef<'a>, StorageError> {
+    let record =
+        record::value_record(record).ok_or(StorageError::CorruptRecord { what: "a version record is malformed" })?;
     let (value, lease) = if values { (record.value, record.lease) } else { (&[][..], 0) };
     Ok(KeyValueRef { key, created: record.created, modified: id.main, version: record.version, lease, value })
 }

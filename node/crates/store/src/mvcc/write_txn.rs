@@ -5,16 +5,16 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::sink::KeyValueRef;
+use crate::mvcc::batch_view::BatchView;
 use crate::mvcc::key_index::{FieldBounds, KeyState};
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::limits::{UsageSource, WriteSet, OverLimit};
+use crate::mvcc::limits::{OverLimit, UsageSource, WriteSet};
 use crate::mvcc::loader::ValueLoader;
-use crate::mvcc::batch_view::BatchView;
 use crate::mvcc::overlay::OverlayPut;
 use crate::mvcc::query::{Change, ChangeKind, PreviousVersion};
+use crate::mvcc::record::{self, ChangeRecord, PutMetadata, VersionRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::record::{self, PutMetadata, ChangeRecord, VersionRecord};
+use crate::mvcc::sink::KeyValueRef;
 use crate::mvcc::store::key_value;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::writer::StoreWriter;
@@ -256,7 +256,12 @@ impl<'a> WriteTxn<'a> {
         self.write(key, id, VersionRecord::Tombstone.encode(), None, Some(*before));
         self.count_usage(key, Some(before), None);
         let kv = KeyValue { key: key.clone(), mod_revision: id.main.0, ..KeyValue::default() };
-        self.writer.push_change(Change { id, kind: ChangeKind::Delete, kv, previous: PreviousVersion::Unread(before.record_bytes) });
+        self.writer.push_change(Change {
+            id,
+            kind: ChangeKind::Delete,
+            kv,
+            previous: PreviousVersion::Unread(before.record_bytes),
+        });
         self.writer.store.0.values.remove(key);
     }
 
@@ -278,7 +283,8 @@ impl<'a> WriteTxn<'a> {
         let record_key = record::kv_key(key, id);
         let record_bytes = u32::try_from(record_key.len() + record.len()).expect("a request is smaller than 4 GiB");
         let superseded_bytes = before.map_or(0, |state| state.record_bytes);
-        let change_record = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
+        let change_record =
+            ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
         self.writer.write((record_key, record), (record::rev_key(id).to_vec(), change_record.encode()));
         record_bytes
     }

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kuorum_base::position::{Index, Term};
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_base::position::{Index, Term};
 
 use crate::mvcc::LastApplied;
-use crate::mvcc::limits::{UsageCache, PrefixLimits, BatchUsage};
 use crate::mvcc::batch_view::BatchView;
+use crate::mvcc::limits::{BatchUsage, PrefixLimits, UsageCache};
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
-use crate::storage::{WriteBatch, Keyspace, StorageError};
+use crate::storage::{Keyspace, StorageError, WriteBatch};
 
 /// Names of records in the `sys` keyspace.
 pub(super) const STATE_RECORD: &[u8] = b"state";

@@ -251,7 +251,8 @@ mod tests {
     fn read_all(path: &Path) -> Result<(), StorageError> {
         let storage = Storage::open(path, CompactionFloor::new().filters())?;
         let view = storage.view();
-        let last = view.get(Keyspace::Sys, b"last")?.map_or(0, |record| u32::from_be_bytes(record[..].try_into().unwrap()));
+        let last =
+            view.get(Keyspace::Sys, b"last")?.map_or(0, |record| u32::from_be_bytes(record[..].try_into().unwrap()));
         for keyspace in [Keyspace::Kv, Keyspace::Rev] {
             let mut expected = 1_u32;
             for record in view.scan(keyspace, (Bound::Unbounded, Bound::Unbounded)) {

@@ -21,7 +21,11 @@ pub(super) fn by_keyspace(
 ) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
     move |keyspace| {
         let make_filter = (keyspace == "kv").then(|| Arc::clone(&make_filter));
-        Some(Arc::new(HookFactory { make_filter, pace: pace.clone(), rewriting: AssertUnwindSafe(Arc::clone(&rewriting)) }))
+        Some(Arc::new(HookFactory {
+            make_filter,
+            pace: pace.clone(),
+            rewriting: AssertUnwindSafe(Arc::clone(&rewriting)),
+        }))
     }
 }
 
@@ -39,7 +43,13 @@ impl Factory for HookFactory {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let rule = self.make_filter.as_ref().map(|make| make());
-        Box::new(CompactionHook { rule, pace: self.pace.clone(), rewriting: Arc::clone(&self.rewriting), records: 0, bytes: 0 })
+        Box::new(CompactionHook {
+            rule,
+            pace: self.pace.clone(),
+            rewriting: Arc::clone(&self.rewriting),
+            records: 0,
+            bytes: 0,
+        })
     }
 }
 

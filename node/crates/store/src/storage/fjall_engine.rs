@@ -17,14 +17,16 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::{FileLimits, disk_reserve};
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
 
-use super::error::{StorageError, engine_error};
 use super::engine_thread::{self, EngineThread};
+use super::error::{StorageError, engine_error};
+use super::major_compaction::RewriteThrottle;
 use super::memtables::Memtables;
 use super::merging::{self, MergeThread};
-use super::major_compaction::RewriteThrottle;
 use super::tables::{self, Tables};
 use super::write_back::WriteBack;
-use super::{BLOCK_CACHE_BYTES, KeyBounds, FilterFactory, Record, Keyspace, corruption, filters, flusher, foreign, has_entries};
+use super::{
+    BLOCK_CACHE_BYTES, FilterFactory, KeyBounds, Keyspace, Record, corruption, filters, flusher, foreign, has_entries,
+};
 
 /// The journal size at which fjall forces a flush. This is the least that it allows, since a start reads all journals.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
@@ -106,7 +108,8 @@ impl FjallEngine {
             options()
                 .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0))))
         };
-        let kv = database.keyspace("kv", || options().compaction_strategy(merging::worker_strategy())).map_err(failed)?;
+        let kv =
+            database.keyspace("kv", || options().compaction_strategy(merging::worker_strategy())).map_err(failed)?;
         let rev = database.keyspace("rev", unfiltered).map_err(failed)?;
         let sys = database.keyspace("sys", options).map_err(failed)?;
         let memtables = Arc::<Memtables>::default();

@@ -17,10 +17,10 @@ use kuorum_base::files::disk_reserve;
 use lsm_tree::merge::Merger;
 use lsm_tree::{AbstractTree as _, AnyTree};
 
-use super::sealing;
 use super::engine_thread::EngineThread;
-use super::memtables::Memtables;
 use super::major_compaction::RewriteThrottle;
+use super::memtables::Memtables;
+use super::sealing;
 use super::write_back::WritePacer;
 
 /// The poll interval, and the backoff after a failed flush.
@@ -64,7 +64,9 @@ pub(super) fn start(flusher: Flusher) -> std::io::Result<EngineThread> {
 fn run(flusher: &Flusher, stopped: &Receiver<()>) {
     let mut pause = POLL_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        flusher.pace.set_unpaced(flusher.keyspaces.iter().any(|keyspace| keyspace.tree.l0_run_count() > L0_TABLES_MANY));
+        flusher
+            .pace
+            .set_unpaced(flusher.keyspaces.iter().any(|keyspace| keyspace.tree.l0_run_count() > L0_TABLES_MANY));
         let outcome = (0..SYS).try_for_each(|number| flusher.poll(number)).and_then(|()| flusher.poll_sys());
         if let Err(error) = &outcome
             && pause == POLL_INTERVAL
@@ -175,7 +177,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use crate::storage::tests::Noise;
-    use crate::storage::{Engine, FilterFactory, RecordFilter, Keyspace, Storage};
+    use crate::storage::{Engine, FilterFactory, Keyspace, RecordFilter, Storage};
 
     use super::*;
 

@@ -147,7 +147,10 @@ mod tests {
         for wrong in [0, flushed, 1 << 63] {
             journal[at..at + 8].copy_from_slice(&wrong.to_le_bytes());
             fs::write(store.join("0.jnl"), &journal).unwrap();
-            assert!(Storage::open(&store, CompactionFloor::new().filters()).is_err_and(|error| error.is_corruption()), "{wrong}");
+            assert!(
+                Storage::open(&store, CompactionFloor::new().filters()).is_err_and(|error| error.is_corruption()),
+                "{wrong}"
+            );
         }
     }
 }

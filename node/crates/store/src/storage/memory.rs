@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Engine, KeyBounds, FilterFactory, Record, Keyspace, Storage, StorageError};
+use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_RECORDS: usize = 16;
@@ -211,7 +211,10 @@ impl MemoryScan {
         {
             return None;
         }
-        Some(self.records.range::<[u8], _>((self.low.as_ref().map(AsRef::as_ref), self.high.as_ref().map(AsRef::as_ref))))
+        Some(
+            self.records
+                .range::<[u8], _>((self.low.as_ref().map(AsRef::as_ref), self.high.as_ref().map(AsRef::as_ref))),
+        )
     }
 }
 
@@ -245,7 +248,11 @@ mod tests {
     }
 
     fn keys(storage: &Storage) -> Vec<Bytes> {
-        storage.view().scan(Keyspace::Sys, (Bound::Unbounded, Bound::Unbounded)).map(|record| record.unwrap().0).collect()
+        storage
+            .view()
+            .scan(Keyspace::Sys, (Bound::Unbounded, Bound::Unbounded))
+            .map(|record| record.unwrap().0)
+            .collect()
     }
 
     #[test]

@@ -56,7 +56,8 @@ impl Memtables {
         self.track(trees.clone());
         let tracked = &*self.0.lock();
         let unflushed = trees.enumerate().map(|(number, tree)| {
-            let retired = tracked.retired.iter().rev().filter(|(of, _)| *of == number).take(tree.sealed_memtable_count());
+            let retired =
+                tracked.retired.iter().rev().filter(|(of, _)| *of == number).take(tree.sealed_memtable_count());
             retired.map(|(_, memtable)| memtable.size()).sum::<u64>() + tree.active_memtable().size()
         });
         unflushed.sum()

@@ -18,9 +18,9 @@ use lsm_tree::AbstractTree as _;
 use lsm_tree::compaction::CompactionStrategy as _;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::engine_thread::EngineThread;
 use super::error::{StorageError, engine_error};
 use super::flusher;
-use super::engine_thread::EngineThread;
 
 /// How often the thread checks for new tables.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,7 +57,8 @@ impl MergeThread {
     /// When the thread can't be spawned.
     pub(super) fn start(database: Database, keyspace: Keyspace) -> std::io::Result<MergeThread> {
         let is_needed = keyspace.config.compaction_strategy.get_config() == worker_strategy().get_config();
-        let shared = Arc::new(MergeState { database, keyspace, merge_lock: Mutex::new(()), has_failed: AtomicBool::new(false) });
+        let shared =
+            Arc::new(MergeState { database, keyspace, merge_lock: Mutex::new(()), has_failed: AtomicBool::new(false) });
         let own = Arc::clone(&shared);
         let thread = is_needed.then(|| EngineThread::start("merge", move |stopped| own.run(stopped))).transpose()?;
         Ok(MergeThread { thread, shared })
@@ -71,8 +72,7 @@ impl MergeThread {
     /// Merges until there are few L0 tables, and then pauses the thread until the guard is dropped.
     pub(super) fn pause_merges(&self) -> MutexGuard<'_, ()> {
         let merge_lock = self.shared.merge_lock.lock();
-        let are_many =
-            || !self.worker_merges() && self.shared.keyspace.tree.l0_run_count() > flusher::L0_TABLES_FEW;
+        let are_many = || !self.worker_merges() && self.shared.keyspace.tree.l0_run_count() > flusher::L0_TABLES_FEW;
         (0..MERGES_BEFORE_MAX).take_while(|_| are_many()).for_each(|_| self.shared.merge());
         merge_lock
     }
@@ -106,7 +106,8 @@ impl MergeState {
 
     /// False on a disk that another process has filled. Client writes are refused well before that.
     fn has_free_space(&self) -> bool {
-        disk_reserve::free_bytes(self.keyspace.path()) > FREE_BYTES_MIN.max(disk_reserve::reserved_bytes() / 2).min(self.keyspace.disk_space())
+        disk_reserve::free_bytes(self.keyspace.path())
+            > FREE_BYTES_MIN.max(disk_reserve::reserved_bytes() / 2).min(self.keyspace.disk_space())
     }
 
     /// Runs the most urgent merge, if there is one.

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kuorum_base::files::{FileLimits, removal, disk_reserve};
+use kuorum_base::files::{FileLimits, disk_reserve, removal};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
@@ -46,7 +46,8 @@ impl Tables {
         let mut are_left = false;
         for (seen, tree) in all.iter_mut().zip(trees) {
             let oldest = seen.track(tree).saturating_sub(tree.version_free_list_len() as u64);
-            let is_deletable = |(version, _): &mut (u64, Table)| *version < oldest && (is_low_on_space || !removal::is_busy());
+            let is_deletable =
+                |(version, _): &mut (u64, Table)| *version < oldest && (is_low_on_space || !removal::is_busy());
             seen.replaced.extract_if(.., is_deletable).for_each(|(_, table)| release(table));
             are_left |= seen.replaced.iter().any(|(version, _)| *version < oldest);
         }

@@ -1,7 +1,7 @@
 //! Test cases for quota plugins.
 
 use kuorum_plugin_host::quota::{Alarm, Input, MemberUsage, PrefixUsage};
-use kuorum_plugin_host::{ManifestKey, Manifest};
+use kuorum_plugin_host::{Manifest, ManifestKey};
 use serde::{Deserialize, Deserializer};
 
 use super::{CtxCase, QUOTA_BYTES};

@@ -298,7 +298,9 @@ fn number(text: &str) -> Option<i128> {
 fn whole(text: &str) -> Option<i128> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Quoted text is not validated yet.
-    if !digits.starts_with(|character: char| character.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
+    if !digits.starts_with(|character: char| character.is_ascii_digit())
+        || serde_json::from_str::<&RawValue>(text).is_err()
+    {
         return None;
     }
     let (digits, exponent) = digits.split_once(['e', 'E']).unwrap_or((digits, "0"));

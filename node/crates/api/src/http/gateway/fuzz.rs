@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 
 use super::to_json::JsonWriter;
-use super::{ROUTES, messages_of, from_json};
+use super::{ROUTES, from_json, messages_of};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let put =

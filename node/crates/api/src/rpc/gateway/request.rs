@@ -14,8 +14,8 @@ use tonic::Status;
 use crate::http::gateway::from_json;
 use crate::rpc::call::Call;
 use crate::rpc::error::RpcError;
-use crate::rpc::reply;
 use crate::rpc::partial::{PartialRequest, PartialRequests};
+use crate::rpc::reply;
 use crate::service::caller::Caller;
 use crate::service::thread_pool::ThreadPool;
 

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::error_body;
 use crate::http::gateway;
-use crate::http::gateway::to_json::{MalformedMessage, JsonWriter};
+use crate::http::gateway::to_json::{JsonWriter, MalformedMessage};
 use crate::rpc::reply::{BodyChunk, HEADER_BYTES, ReplyBody};
 use crate::service::encoded::counted;
 
@@ -46,9 +46,23 @@ pub(super) struct JsonResponse {
 }
 
 impl JsonResponse {
-    pub(super) fn new(reply: ReplyBody, message: MessageDescriptor, budget: Budget, permit: OwnedSemaphorePermit) -> JsonResponse {
+    pub(super) fn new(
+        reply: ReplyBody,
+        message: MessageDescriptor,
+        budget: Budget,
+        permit: OwnedSemaphorePermit,
+    ) -> JsonResponse {
         let header = Vec::new();
-        JsonResponse { reply, message, budget, in_lines: false, header, writer: None, reservation: None, _permit: permit }
+        JsonResponse {
+            reply,
+            message,
+            budget,
+            in_lines: false,
+            header,
+            writer: None,
+            reservation: None,
+            _permit: permit,
+        }
     }
 
     /// Responds with a single message.

@@ -31,11 +31,11 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::request::JSON_SIZE_FACTOR;
 use super::incoming::CountedSocket;
+use super::request::JSON_SIZE_FACTOR;
 use crate::rpc::client::ClientState;
-use crate::rpc::reply;
 use crate::rpc::io_workers::ApiContext;
+use crate::rpc::reply;
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

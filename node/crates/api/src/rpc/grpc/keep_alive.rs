@@ -20,10 +20,10 @@ use kuorum_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kuorum_state::refusal::Refusal;
 
 use super::Body;
-use super::streams::{AbortFuture, Step, ResponseSteps, abort, decoded, refuse, respond};
+use super::streams::{AbortFuture, ResponseSteps, Step, abort, decoded, refuse, respond};
 use crate::rpc::call::{Call, CallRecorder};
 use crate::rpc::error::RpcError;
-use crate::rpc::reply::{StreamAccount, BodyChunk, ReplyBody, put_framed};
+use crate::rpc::reply::{BodyChunk, ReplyBody, StreamAccount, put_framed};
 use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::lease::{TTL_EXPIRED, keep_alive};

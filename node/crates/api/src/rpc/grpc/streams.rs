@@ -24,11 +24,11 @@ use super::{Body, close, within};
 use crate::rpc::call::{Call, CallRecorder};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
-use crate::rpc::reply::{self, StreamAccount, BodyChunk, MessageBatch, ReplyBody, UnaryResponse as _};
+use crate::rpc::reply::{self, BodyChunk, MessageBatch, ReplyBody, StreamAccount, UnaryResponse as _};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::health::HealthWatch;
-use crate::service::plugin::{PluginTail, LoadProgress, ComponentUpload};
+use crate::service::plugin::{ComponentUpload, LoadProgress, PluginTail};
 use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
@@ -84,7 +84,10 @@ pub(super) fn abort(call: &Call) -> AbortFuture {
 }
 
 /// The next message of a stream, decoded; `None` when the client has sent its last.
-async fn next<Q: Message + Name + Default>(messages: &mut Body, recorder: &CallRecorder) -> Result<Option<Q>, RpcError> {
+async fn next<Q: Message + Name + Default>(
+    messages: &mut Body,
+    recorder: &CallRecorder,
+) -> Result<Option<Q>, RpcError> {
     let Some(message) = messages.next().await? else { return Ok(None) };
     // Copied, since a long-lived watch would otherwise keep the connection's buffers alive.
     decoded(Bytes::copy_from_slice(&message), recorder).map(Some)

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
-use kuorum_state::cluster::{MemberChange, Member, MemberId};
+use kuorum_state::cluster::{Member, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
-use super::{propose_change, check_add, checked_urls, connected, quorum};
+use super::{check_add, checked_urls, connected, propose_change, quorum};
 use crate::service::Node;
 
 /// Why a member was not replaced.

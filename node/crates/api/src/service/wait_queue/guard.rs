@@ -18,7 +18,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::{LocalClient, WaitQueue, QueueKey, created_at, found, revision_of};
+use super::{LocalClient, QueueKey, WaitQueue, created_at, found, revision_of};
 use crate::service::{status, users};
 
 /// Retries of a deletion, and the pause before each. Together they outlast several Raft elections.
@@ -64,9 +64,12 @@ impl LocalClient {
         let entered = tokio::spawn(async move {
             let response = client.txn(txn).await?;
             let existing = if response.succeeded { None } else { found(&response, 0) };
-            let create_revision = existing.map_or(revision_of(response.header.as_ref()), |existing| existing.create_revision);
-            let cleaner =
-                LocalClient { caller: users::for_cleanup(&client.node, &client.caller), node: Arc::clone(&client.node) };
+            let create_revision =
+                existing.map_or(revision_of(response.header.as_ref()), |existing| existing.create_revision);
+            let cleaner = LocalClient {
+                caller: users::for_cleanup(&client.node, &client.caller),
+                node: Arc::clone(&client.node),
+            };
             let stage = if response.succeeded { GuardStage::Created } else { GuardStage::Kept };
             Ok((QueueGuard { cleaner, queue, candidate: QueueKey { key, create_revision }, stage }, response))
         });

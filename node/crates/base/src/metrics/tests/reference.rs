@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::metrics::{ServerIdentity, Metrics, TransferDirection};
+use crate::metrics::{Metrics, ServerIdentity, TransferDirection};
 
 const HEAD: &str = "# Metrics reference
 
@@ -38,7 +38,11 @@ fn full_scrape() -> String {
     metrics.set_identity(&ServerIdentity { server_version: "a", cluster_version: "a", server_id: "a", quota_bytes: 0 });
     let _handles = (
         (metrics.client_requests("a", "a"), metrics.client_buffer(), metrics.audit_lines_lost(), metrics.backups()),
-        (metrics.peer("a", "b"), metrics.transfers(TransferDirection::Outgoing, "b"), metrics.transfers(TransferDirection::Incoming, "b")),
+        (
+            metrics.peer("a", "b"),
+            metrics.transfers(TransferDirection::Outgoing, "b"),
+            metrics.transfers(TransferDirection::Incoming, "b"),
+        ),
         (metrics.policies(), metrics.plugin("a"), metrics.plans("a")),
     );
     metrics.count_learner_refused("a");

@@ -6,7 +6,7 @@ use kuorum_wal::Index;
 use sha2::{Digest as _, Sha256};
 
 use super::super::block::{self, Block, FRAME_BYTES};
-use super::super::target::{Download, UploadReceipt, TargetError, Upload};
+use super::super::target::{Download, TargetError, Upload, UploadReceipt};
 use super::*;
 
 /// The size of a block before its entries.
@@ -38,7 +38,8 @@ impl Download for &[u8] {
 pub(super) fn written(header: IncrementHeader, blocks: &[Block]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut out = UploadWriter::new(Box::new(MemoryUpload(&mut bytes)), &|_| true);
-    let all = write_header(&mut out, header).and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
+    let all = write_header(&mut out, header)
+        .and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
     all.and_then(|()| write_trailer(&mut out)).expect("writing to memory can't fail");
     out.finish().expect("writing to memory can't fail");
     bytes
@@ -59,13 +60,18 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Block { after: Index::new(after), through: Index::new(after + 3), revision: Revision(5), at_ms: 1_000, entries }
     };
     let member_hash = Some(MemberHash { revision: Revision(5), compacted: Revision(-1), hash: 9 });
-    vec![written(IncrementHeader { cluster: 7, member_hash }, &[block(4), block(7)]), written(IncrementHeader { cluster: 7, member_hash: None }, &[])]
+    vec![
+        written(IncrementHeader { cluster: 7, member_hash }, &[block(4), block(7)]),
+        written(IncrementHeader { cluster: 7, member_hash: None }, &[]),
+    ]
 }
 
 /// An accepted file must survive a round trip.
 pub fn check(input: &[u8]) -> bool {
     let check_file = |file: &[u8]| {
-        read(file).map(|(header, blocks)| assert_eq!(read(&written(header, &blocks)).ok(), Some((header, blocks)))).is_ok()
+        read(file)
+            .map(|(header, blocks)| assert_eq!(read(&written(header, &blocks)).ok(), Some((header, blocks))))
+            .is_ok()
     };
     let (magic, frames) = input.split_at(MAGIC.len().min(input.len()));
     let file = [magic, &with_checksums(frames, true), &[0; 4]].concat();

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use kuorum_plugin_host::{Compiler, PluginFailure, PluginHost, MemoryKv, PluginSource, PreparedPlugin, Urgency, testing};
+use kuorum_plugin_host::{
+    Compiler, MemoryKv, PluginFailure, PluginHost, PluginSource, PreparedPlugin, Urgency, testing,
+};
 
 use crate::backup::target::{ObjectMeta, TargetError};
 use crate::backup::{PluginTarget, Target};
@@ -15,7 +17,8 @@ struct TestHost {
 impl TestHost {
     fn new() -> TestHost {
         let dir = tempfile::tempdir().unwrap();
-        let host = PluginHost::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(MemoryKv::default())).unwrap();
+        let host =
+            PluginHost::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(MemoryKv::default())).unwrap();
         TestHost { host, _dir: dir }
     }
 }

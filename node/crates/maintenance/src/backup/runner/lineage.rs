@@ -10,7 +10,7 @@ use kuorum_base::warn;
 use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 use kuorum_wal::Index;
 
-use super::{READ_INDEX_TIMEOUT, BackupRunner};
+use super::{BackupRunner, READ_INDEX_TIMEOUT};
 use crate::backup::origin::BackupOrigin;
 use crate::backup::writer::BackupError;
 

@@ -8,10 +8,10 @@ use kuorum_wal::Index;
 
 use super::BackupRunner;
 use crate::backup::gap::{BackupGap, gaps};
-use crate::backup::state::{LostBackups, BackupRef};
 use crate::backup::selection::ChosenTarget;
-use crate::backup::writer::BackupError;
+use crate::backup::state::{BackupRef, LostBackups};
 use crate::backup::target::Target;
+use crate::backup::writer::BackupError;
 use crate::backup::{BackupId, restore};
 
 impl BackupRunner {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use kuorum_base::{info, warn};
 use kuorum_state::policy::backup::{BackupPlan, deletable};
 
-use super::{BackupRunner, BACKOFF_MS_MAX};
-use crate::backup::restore;
+use super::{BACKOFF_MS_MAX, BackupRunner};
 use crate::backup::id::BackupId;
+use crate::backup::restore;
 use crate::backup::target::{ListedObject, Target, TargetError};
 
 /// The backoff after a target refused to delete an old backup.

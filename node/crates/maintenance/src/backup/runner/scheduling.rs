@@ -6,7 +6,10 @@ use kuorum_state::policy::backup::{BackupAction, BackupAges, BackupPlan};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
-use crate::backup::{selection::ChosenTarget, planning::PlanInput, verification::verify_backoff_ms, spool::SPOOL_BYTES_MAX, writer::BackupError, turn};
+use crate::backup::{
+    planning::PlanInput, selection::ChosenTarget, spool::SPOOL_BYTES_MAX, turn, verification::verify_backoff_ms,
+    writer::BackupError,
+};
 
 /// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
 const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
@@ -118,7 +121,8 @@ impl BackupRunner {
         let (schedule, ages) = (&self.deps.schedule, self.ages());
         let recent_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due);
         // That member may keep taking increments while each full backup fails.
-        let is_full_late = *due == BackupAction::Full && ages.full_ms > schedule.full_interval_ms.saturating_add(recent_ms);
+        let is_full_late =
+            *due == BackupAction::Full && ages.full_ms > schedule.full_interval_ms.saturating_add(recent_ms);
         !is_full_late && ages.tip_ms < recent_ms
     }
 
@@ -129,7 +133,9 @@ impl BackupRunner {
             (BackupAction::Full, Some(_)) => full_ms,
             // Perhaps no other member takes backups.
             (BackupAction::Full, None) => full_ms.min(TURN_MS_MAX),
-            (BackupAction::Increment(_), _) => self.collector.spool.lock().bytes_after(Index::new(0)) / FULL_BYTES_PER_MS,
+            (BackupAction::Increment(_), _) => {
+                self.collector.spool.lock().bytes_after(Index::new(0)) / FULL_BYTES_PER_MS
+            }
             (BackupAction::Nothing, _) => 0,
         }
     }

@@ -4,7 +4,7 @@ use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info, metrics};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::{BackupRunner, BACKOFF_MS, BACKOFF_MS_MAX};
+use super::{BACKOFF_MS, BACKOFF_MS_MAX, BackupRunner};
 use crate::backup::{BackupRequest, TakenBackup, id::BackupKind, selection::ChosenTarget, writer::BackupError};
 
 /// A backup younger than this satisfies an operator's request, if nothing has changed since.
@@ -63,8 +63,9 @@ impl BackupRunner {
 
     /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is verified.
     fn check_listed(&mut self, chosen: &mut ChosenTarget, taken: TakenBackup) -> Result<TakenBackup, BackupError> {
-        let list_failed =
-            |failure| BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location));
+        let list_failed = |failure| {
+            BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location))
+        };
         self.list(chosen).map_err(list_failed)?;
         if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
             return Ok(taken);
@@ -124,6 +125,9 @@ mod tests {
 
     #[test]
     fn a_retry_hint_is_capped() {
-        assert_eq!([0, 30_000, u32::MAX].map(|hint_ms| delay_ms(BACKOFF_MS, hint_ms)), [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]);
+        assert_eq!(
+            [0, 30_000, u32::MAX].map(|hint_ms| delay_ms(BACKOFF_MS, hint_ms)),
+            [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]
+        );
     }
 }

@@ -7,12 +7,12 @@ use kuorum_base::{clock::unix_ms, info, warn};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use super::{READ_INDEX_TIMEOUT, BackupRunner, BackupDeps};
+use super::{BackupDeps, BackupRunner, READ_INDEX_TIMEOUT};
+use crate::backup::id::{BackupId, BackupKind};
 use crate::backup::increment::{IncrementHeader, MemberHash};
-use crate::backup::id::{BackupKind, BackupId};
+use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
-use crate::backup::target::{UploadReceipt, Target};
-use crate::backup::{TakenBackup, state::BackupRef, spool::SpoolRun};
+use crate::backup::{TakenBackup, spool::SpoolRun, state::BackupRef};
 use crate::snapshot::PreparedSnapshot;
 
 /// How long an increment waits for the entries up to the revision that it was hashed at.
@@ -86,7 +86,10 @@ impl BackupRunner {
         if let Some(Err(failure)) = before.map(|before| self.take_increment(target, &before, member_hash)) {
             warn!("the previous chain of backups ends early", reason = failure.to_string());
         }
-        let tip = BackupRef { id: BackupId { taken_ms, revision, kind: BackupKind::Full }.to_string(), raft_index: index.get() };
+        let tip = BackupRef {
+            id: BackupId { taken_ms, revision, kind: BackupKind::Full }.to_string(),
+            raft_index: index.get(),
+        };
         self.collector.collect();
         let tail = self.collector.spool.lock().tail_at(index);
         let origin = self.origin(tail);
@@ -111,7 +114,12 @@ impl BackupRunner {
         }
     }
 
-    fn take_increment(&mut self, target: &mut dyn Target, base: &BackupRef, member_hash: Option<MemberHash>) -> Result<TakenBackup, BackupError> {
+    fn take_increment(
+        &mut self,
+        target: &mut dyn Target,
+        base: &BackupRef,
+        member_hash: Option<MemberHash>,
+    ) -> Result<TakenBackup, BackupError> {
         let after = Index::new(base.raft_index);
         // If this member has all committed entries, the increment is valid up to this time, even without recent writes.
         let valid_until_ms = unix_ms();
@@ -165,7 +173,8 @@ impl BackupRunner {
         run: &SpoolRun,
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
-        let (head, origin) = (IncrementHeader { cluster: self.deps.facts.cluster_id.0, member_hash }, self.origin(run.end.tail));
+        let (head, origin) =
+            (IncrementHeader { cluster: self.deps.facts.cluster_id.0, member_hash }, self.origin(run.end.tail));
         self.write(target, &tip.id, |writer| writer.increment((base, tip), (head, &origin), run))
     }
 
@@ -176,7 +185,13 @@ impl BackupRunner {
     }
 
     /// Records that a backup is complete.
-    fn finish(&mut self, tip: BackupRef, kind: BackupKind, revision: Revision, stored: UploadReceipt) -> Result<TakenBackup, BackupError> {
+    fn finish(
+        &mut self,
+        tip: BackupRef,
+        kind: BackupKind,
+        revision: Revision,
+        stored: UploadReceipt,
+    ) -> Result<TakenBackup, BackupError> {
         self.state.finish(tip.clone(), kind == BackupKind::Full)?;
         Ok(TakenBackup { id: tip.id, kind, revision: revision.0, bytes: stored.bytes, location: stored.location })
     }

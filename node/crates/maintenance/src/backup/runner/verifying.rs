@@ -10,13 +10,13 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::BackupRunner;
+use crate::backup::id::{BackupId, BackupKind};
 use crate::backup::increment::MemberHash;
-use crate::backup::id::{BackupKind, BackupId};
 use crate::backup::selection::ChosenTarget;
-use crate::backup::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir, is_equal};
-use crate::backup::writer::BackupError;
 use crate::backup::target::{ListedObject, Target};
-use crate::backup::{restore, encrypted};
+use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
+use crate::backup::writer::BackupError;
+use crate::backup::{encrypted, restore};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
 const VERIFY_TIME_DIVISOR: u64 = 10;
@@ -78,11 +78,16 @@ impl BackupRunner {
         let route: Vec<ExistingBackup> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
         let download = ChainDownload::of(&route, self.now_ms());
         let interval_ms = self.deps.schedule.full_interval_ms;
-        if chosen.dir.is_none() && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms)) {
+        if chosen.dir.is_none()
+            && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms))
+        {
             return Ok(());
         }
         self.unverified = None;
-        if !verification::has_free_space(route.iter().map(|backup| backup.bytes), self.collector.admitter.disk_free_bytes()) {
+        if !verification::has_free_space(
+            route.iter().map(|backup| backup.bytes),
+            self.collector.admitter.disk_free_bytes(),
+        ) {
             warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
             return Ok(());
         }
@@ -137,7 +142,12 @@ impl BackupRunner {
         restored
     }
 
-    fn restore_in(&self, work_dir: &Path, chosen: &mut ChosenTarget, route: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
+    fn restore_in(
+        &self,
+        work_dir: &Path,
+        chosen: &mut ChosenTarget,
+        route: &[ExistingBackup],
+    ) -> Result<VerifyOutput, BackupError> {
         let newest = route.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
         let keys: String =
             route.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
@@ -154,7 +164,8 @@ impl BackupRunner {
 
     /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are removed.
     fn write_marker(&mut self, target: &mut dyn Target, restored: &VerifyOutput) -> Result<(), BackupError> {
-        let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }.to_string();
+        let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }
+            .to_string();
         let VerifyOutput { revision, compacted, hash, .. } = restored;
         let member = self.deps.facts.member_id;
         let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });

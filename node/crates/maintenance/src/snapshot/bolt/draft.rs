@@ -1,6 +1,6 @@
 //! A page under construction.
 
-use super::format::{ENTRY_BYTES, IS_BUCKET, PageKind, PAGE_HEADER_BYTES};
+use super::format::{ENTRY_BYTES, IS_BUCKET, PAGE_HEADER_BYTES, PageKind};
 use super::plan::pages_of;
 
 /// The entries of a leaf or a branch until the page is complete. The buffers are reused for the next page.
@@ -30,7 +30,11 @@ impl PageBuilder {
     pub(super) fn add(&mut self, key: &[u8], value: &[u8], content: EntryContent) {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        self.entries.push(PageEntry { key_bytes: length_u32(key.len()), value_bytes: length_u32(value.len()), content });
+        self.entries.push(PageEntry {
+            key_bytes: length_u32(key.len()),
+            value_bytes: length_u32(value.len()),
+            content,
+        });
     }
 
     pub(super) fn is_empty(&self) -> bool {

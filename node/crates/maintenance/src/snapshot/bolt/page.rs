@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::error::BoltReadError;
-use super::format::{ENTRY_BYTES, IS_BUCKET, PageKind, PAGE_HEADER_BYTES, u16_at, u32_at, u64_at};
+use super::format::{ENTRY_BYTES, IS_BUCKET, PAGE_HEADER_BYTES, PageKind, u16_at, u32_at, u64_at};
 
 /// A leaf or a branch. Its keys ascend. Its entries lie inside the page and do not overlap.
 #[derive(Clone, Debug)]
@@ -29,7 +29,12 @@ pub(super) struct PageHeader {
 impl PageHeader {
     /// Reads the header from the first bytes of a page. There must be at least [`PAGE_HEADER_BYTES`].
     pub(super) fn decode(bytes: &[u8]) -> PageHeader {
-        PageHeader { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), overflow: u32_at(bytes, 12) }
+        PageHeader {
+            id: u64_at(bytes, 0),
+            kind: u16_at(bytes, 8),
+            count: u16_at(bytes, 10),
+            overflow: u32_at(bytes, 12),
+        }
     }
 
     /// The number of pages, this one included.

@@ -8,10 +8,10 @@ use kuorum_base::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
 use super::error::BoltReadError;
-use super::format::{BUCKET_BYTES, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES, u64_at};
+use super::format::{BUCKET_BYTES, BoltHeader, HEADER_PAGES, PAGE_HEADER_BYTES, PageKind, u64_at};
 use super::hash::{HASH_BYTES, SECTOR_BYTES};
-use super::page::{PageHeader, BoltPage};
-use super::records::{BucketEntries, BoltRecord};
+use super::page::{BoltPage, PageHeader};
+use super::records::{BoltRecord, BucketEntries};
 use crate::encryption::Plaintext;
 
 /// How many levels a bucket's tree may have. A branch of etcd's has at least sixty children, so six levels hold 3
@@ -146,12 +146,14 @@ pub(crate) struct BoltBucket<'a> {
 impl<'a> BoltBucket<'a> {
     /// The records in key order, without nested buckets. Each record keeps its page in memory.
     pub(crate) fn records(&self) -> impl Iterator<Item = Result<BoltRecord, BoltReadError>> + use<'a> {
-        BucketEntries::of(self).filter_map(|entry| entry.map(|(record, is_bucket)| (!is_bucket).then_some(record)).transpose())
+        BucketEntries::of(self)
+            .filter_map(|entry| entry.map(|(record, is_bucket)| (!is_bucket).then_some(record)).transpose())
     }
 
     /// The names of the buckets inside this one.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = Result<Bytes, BoltReadError>> + use<'a> {
-        BucketEntries::of(self).filter_map(|entry| entry.map(|(record, is_bucket)| is_bucket.then_some(record.key)).transpose())
+        BucketEntries::of(self)
+            .filter_map(|entry| entry.map(|(record, is_bucket)| is_bucket.then_some(record.key)).transpose())
     }
 
     /// The value of a key.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::error::BoltReadError;
 use super::format::PageKind;
 use super::page::BoltPage;
-use super::reader::{BoltBucket, LEVELS_MAX, BoltReader, too_deep};
+use super::reader::{BoltBucket, BoltReader, LEVELS_MAX, too_deep};
 
 /// A key and its value in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]

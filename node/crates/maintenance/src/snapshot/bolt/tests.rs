@@ -9,10 +9,10 @@ use std::io::Write as _;
 use proptest::prelude::*;
 
 use super::draft::{EntryContent, PageBuilder};
-use super::format::{BUCKET_BYTES, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES};
+use super::format::{BUCKET_BYTES, BoltHeader, HEADER_PAGES, PAGE_HEADER_BYTES, PageKind};
 use super::page::BoltPage;
 use super::plan::PAGE_BYTES;
-use super::{BoltBucket, HashingWriter, FileLayout, BoltReadError, BoltReader, RecordSize, BoltWriteError, BoltWriter};
+use super::{BoltBucket, BoltReadError, BoltReader, BoltWriteError, BoltWriter, FileLayout, HashingWriter, RecordSize};
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 

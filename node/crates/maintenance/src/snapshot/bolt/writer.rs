@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use super::draft::{EntryContent, PageBuilder};
 use super::error::BoltWriteError;
-use super::format::{BUCKET_BYTES, HEADER_KIND, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES};
-use super::plan::{LeafFill, PAGE_BYTES, FileLayout, RecordSize};
+use super::format::{BUCKET_BYTES, BoltHeader, HEADER_KIND, HEADER_PAGES, PAGE_HEADER_BYTES, PageKind};
+use super::plan::{FileLayout, LeafFill, PAGE_BYTES, RecordSize};
 
 /// The longest key in bytes. bbolt refuses longer ones (`MaxKeySize`).
 const KEY_BYTES_MAX: usize = 32_768;

@@ -8,7 +8,7 @@ use kuorum_proto::raftpb::{ConfChange, ConfChangeType, ConfState, SnapshotMetada
 use kuorum_wal::{FileDisk, HardState, Log, LogOptions, Metadata, SnapshotMark};
 use serde_json::{Value, json};
 
-use super::super::bolt::{FileLayout, RecordSize, BoltWriter};
+use super::super::bolt::{BoltWriter, FileLayout, RecordSize};
 use super::super::{DATABASE_FILE, EtcdDataDir};
 use super::*;
 

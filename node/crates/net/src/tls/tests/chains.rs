@@ -120,7 +120,9 @@ fn no_corruption_of_a_certificate_panics_or_leaves_it_valid() {
     let roots = chain::CertificatePool::from_iter([Certificate::parse(&der_of(&root)).unwrap()]);
     let is_valid = |der: &[u8]| {
         let Ok(leaf) = Certificate::parse(der) else { return false };
-        chain::PathBuilder::new(&roots, &chain::CertificatePool::default(), chain::TlsSide::Client, 1_800_000_000).verify(&leaf).is_ok()
+        chain::PathBuilder::new(&roots, &chain::CertificatePool::default(), chain::TlsSide::Client, 1_800_000_000)
+            .verify(&leaf)
+            .is_ok()
     };
     assert!(is_valid(&der));
     for at in 0..der.len() {

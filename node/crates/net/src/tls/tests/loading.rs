@@ -26,7 +26,8 @@ fn utf16(text: &str) -> Vec<u8> {
 fn assert_usable(files: &CertificateFiles) {
     for is_tls13_off in [false, true] {
         let (own, authorities) = (Some(files.clone()), Some(files.certificate.clone()));
-        let both = TlsCredentials::load(&SecurityConfig { own, authorities, is_tls13_off, ..SecurityConfig::default() });
+        let both =
+            TlsCredentials::load(&SecurityConfig { own, authorities, is_tls13_off, ..SecurityConfig::default() });
         let both = both.unwrap();
         assert_eq!(handshake(&both, &both).err(), None, "{files:?}");
     }
@@ -95,9 +96,8 @@ fn no_block_of_a_ca_file_is_skipped_silently() {
 fn a_crl_is_read_in_every_form_and_never_in_part() {
     let dir = tempfile::tempdir().unwrap();
     let ca = TestCa::new(dir.path(), "ca");
-    let leaf = Certificate::parse(
-        &pem::Pem::parse(read(&ca.signs(VALID).certificate).as_bytes()).unwrap().blocks[0].der,
-    );
+    let leaf =
+        Certificate::parse(&pem::Pem::parse(read(&ca.signs(VALID).certificate).as_bytes()).unwrap().blocks[0].der);
     let is_revoked = |file: &[u8]| crl::CrlSet::parse(file).map(|list| list.contains(leaf.as_ref().unwrap()));
     let [listed, other] = [VALID.serial, 99].map(|serial| ca.crl(serial));
     let (listed_pem, other_pem) = (listed.pem().unwrap(), other.pem().unwrap());

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use super::{AwsConfig, NO_IMDS, element, required};
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 use crate::compile::one_line;
-use crate::external::client::{HttpClient, HttpRoute, HttpFailure};
-use crate::external::credentials::Credential;
 use crate::external::base_url::{BaseUrl, RequestTarget, percent_encode};
+use crate::external::client::{HttpClient, HttpFailure, HttpRoute};
+use crate::external::credentials::Credential;
 use crate::external::sigv4::AccessKey;
 use crate::external::{EnvLookup, proxy};
 
@@ -98,11 +98,12 @@ impl KeyIssuer {
             .or_else(|| relative.map(|path| format!("http://{ECS}/{}", path.trim_start_matches('/'))))
             .or_else(|| env("AWS_CONTAINER_CREDENTIALS_FULL_URI"))
             .ok_or("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set")?;
-        let file =
-            aws.token_file.clone().or_else(|| env("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
+        let file = aws.token_file.clone().or_else(|| env("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
         let text = || env("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(IssuerToken::None, IssuerToken::Text);
         let issuer = KeyIssuer::at(&url, IssuerProtocol::Container, file.map_or_else(text, IssuerToken::File))?;
-        match issuer.base_url.is_confidential() || issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address)) {
+        match issuer.base_url.is_confidential()
+            || issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address))
+        {
             true => Ok(issuer),
             false => Err(format!(
                 "{} must have https, or be on loopback or the agent of ECS or EKS; {NO_IMDS}",
@@ -112,7 +113,8 @@ impl KeyIssuer {
     }
 
     fn at(url: &str, protocol: IssuerProtocol, token: IssuerToken) -> Result<KeyIssuer, String> {
-        let (base_url, target) = BaseUrl::parse_request_url(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
+        let (base_url, target) =
+            BaseUrl::parse_request_url(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
         Ok(KeyIssuer { base_url, target, protocol, token })
     }
 

@@ -84,7 +84,9 @@ impl RaftDriver {
         self.node.raft.become_follower(term.get(), 0);
         self.draw_election_timeout();
         self.schedule_campaign(Some(member));
-        if let Some((_, request)) = self.early_election.vote_request.take_if(|(ticks, _)| *ticks + STAGGER_TICKS > self.now_ticks) {
+        if let Some((_, request)) =
+            self.early_election.vote_request.take_if(|(ticks, _)| *ticks + STAGGER_TICKS > self.now_ticks)
+        {
             self.step(request);
         }
         self.campaign_if_due();
@@ -111,7 +113,8 @@ impl RaftDriver {
         let voters = self.node.store().conf_state().get_voters();
         let me = self.options.member_id;
         let before_me = voters.iter().filter(|id| **id < me.0 && Some(MemberId(**id)) != gone).count() as u64;
-        self.early_election.campaign_ticks = voters.contains(&me.0).then_some(self.now_ticks + STAGGER_TICKS * before_me);
+        self.early_election.campaign_ticks =
+            voters.contains(&me.0).then_some(self.now_ticks + STAGGER_TICKS * before_me);
     }
 
     /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed the

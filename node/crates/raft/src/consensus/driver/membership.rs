@@ -8,7 +8,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_wal::Index;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
-use super::{RaftDriver, LEAVE_AFTER_TICKS};
+use super::{LEAVE_AFTER_TICKS, RaftDriver};
 use crate::consensus::pending::Waiter;
 
 impl RaftDriver {

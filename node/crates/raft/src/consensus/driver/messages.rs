@@ -73,7 +73,9 @@ impl RaftDriver {
             MessageType::MsgHeartbeat if message.term >= raft.term => self.is_commit_valid(message),
             // raft-rs reports term 0 for an entry that it lacks, so this append would match past the end of any log.
             MessageType::MsgAppend if message.index > 0 && message.log_term == 0 => false,
-            MessageType::MsgAppend if message.term >= raft.term => self.are_entries_valid(message) && self.has_capacity(message),
+            MessageType::MsgAppend if message.term >= raft.term => {
+                self.are_entries_valid(message) && self.has_capacity(message)
+            }
             MessageType::MsgAppendResponse => {
                 message.index <= last && message.reject_hint <= last && message.request_snapshot == 0
             }

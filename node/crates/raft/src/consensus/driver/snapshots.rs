@@ -8,7 +8,7 @@ use raft::{Progress, ProgressState, SnapshotStatus};
 
 use super::{RaftDriver, TAIL_BYTES_MAX};
 use crate::consensus::convert;
-use crate::consensus::effects::{WalAppend, CommittedEntry, LogCompaction, SendSnapshot};
+use crate::consensus::effects::{CommittedEntry, LogCompaction, SendSnapshot, WalAppend};
 
 /// Payload of one append message. raft-rs batches appends to one member without a bound.
 const APPEND_BYTES_MAX: usize = 4 << 20;
@@ -186,7 +186,8 @@ impl RaftDriver {
         let last = raft.raft_log.last_index();
         let progress = |to: &MemberId| raft.prs().get(to.0);
         let last_active = &self.last_active;
-        let is_active = |id: u64| last_active.get(&id).is_some_and(|last_active| now_ticks - last_active < timeout_ticks);
+        let is_active =
+            |id: u64| last_active.get(&id).is_some_and(|last_active| now_ticks - last_active < timeout_ticks);
         self.sending.retain(|to, sending| {
             // A few entries may be large.
             let is_large = held_bytes > TAIL_BYTES_MAX;

@@ -11,9 +11,9 @@ use kuorum_wal::SnapshotMark;
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
 
-use crate::consensus::pending::Waiter;
 use crate::consensus::effects::{ForwardedProposals, LogCompaction, SendSnapshot};
 use crate::consensus::evicted::WalReadRequest;
+use crate::consensus::pending::Waiter;
 use crate::consensus::proposals::Placement;
 
 const ME: u64 = 1;
@@ -194,7 +194,8 @@ impl DriverHarness {
     fn propose_change(&mut self, change: &MemberChange) -> Receiver<ProposalResult> {
         let (sender, receiver) = bounded(1);
         self.number += 1;
-        let payload = ProposalPayload { request_id: self.number, kind: EntryKind::ConfChange, data: change.encode(self.number) };
+        let payload =
+            ProposalPayload { request_id: self.number, kind: EntryKind::ConfChange, data: change.encode(self.number) };
         self.handle(RaftEvent::Propose(Proposal { payload, waiter: Waiter::Thread(sender) }));
         receiver
     }
@@ -662,7 +663,8 @@ fn members_campaign_one_after_the_other() {
         .appends
         .drain(..)
         .for_each(|append| driver.handle(&mut vec![RaftEvent::Persisted { number: append.number }], Index::new(0)));
-    let asks = |driver: &mut RaftDriver| kinds(&driver.effects().messages).contains(&(MessageType::MsgRequestPreVote, 1));
+    let asks =
+        |driver: &mut RaftDriver| kinds(&driver.effects().messages).contains(&(MessageType::MsgRequestPreVote, 1));
     driver.tick();
     assert!(!asks(&mut driver), "it is the turn of member 1");
     driver.tick();
@@ -996,7 +998,8 @@ fn log_compaction_stops_at_rafts_applied_index() {
     message.set_msg_type(MessageType::MsgTimeoutNow);
     (message.from, message.to, message.term) = (2, ME, 2);
     let reconfiguration = Reconfiguration::Voter(MemberId(4));
-    let reconfigured = RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) };
+    let reconfigured =
+        RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) };
     let durable = RaftEvent::StoreDurable { index: harness.applied };
     harness.driver.handle(&mut vec![reconfigured, durable, RaftEvent::Message(Box::new(message))], harness.applied);
     harness.execute();
@@ -1124,7 +1127,12 @@ fn a_proposal_of_a_new_term_is_not_mistaken_for_one_that_was_cut_off() {
 }
 
 fn add(id: u64) -> MemberChange {
-    MemberChange::Add { id: MemberId(id), peer_urls: vec![format!("http://m{id}:1")], is_learner: false, learners_max: 1 }
+    MemberChange::Add {
+        id: MemberId(id),
+        peer_urls: vec![format!("http://m{id}:1")],
+        is_learner: false,
+        learners_max: 1,
+    }
 }
 
 /// A leader that began as the sole voter and then added members 2 and 3. Member 2 acknowledges everything.
@@ -1233,8 +1241,12 @@ fn the_last_member_skips_read_index_once_shared_entries_are_applied() {
 #[test]
 fn a_member_with_a_learner_is_not_sole() {
     let mut harness = DriverHarness::leading();
-    let learner =
-        MemberChange::Add { id: MemberId(2), peer_urls: vec!["http://m2:1".to_owned()], is_learner: true, learners_max: 1 };
+    let learner = MemberChange::Add {
+        id: MemberId(2),
+        peer_urls: vec!["http://m2:1".to_owned()],
+        is_learner: true,
+        learners_max: 1,
+    };
     harness.propose_change(&learner);
     harness.apply_change(Reconfiguration::Learner(MemberId(2)));
     assert_eq!(harness.voters(), [ME]);

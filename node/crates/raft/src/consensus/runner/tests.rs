@@ -7,11 +7,11 @@ use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Applier;
 use kuorum_state::apply::CompactionQueue;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members};
-use kuorum_state::command::{Command, AdmissionStamp};
+use kuorum_state::command::{AdmissionStamp, Command};
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::refusal::Refusal;
@@ -24,11 +24,11 @@ use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Ter
 
 use super::*;
 use crate::apply_thread;
-use crate::consensus::pending::{Mailboxes, Waiter};
 use crate::consensus::driver::DriverOptions;
 use crate::consensus::handle::RaftHandle;
-use crate::consensus::peer_handler::{RaftPeerHandler, PeerRpcHandler};
-use crate::consensus::proposals::{ProposalPayload, Proposal};
+use crate::consensus::peer_handler::{PeerRpcHandler, RaftPeerHandler};
+use crate::consensus::pending::{Mailboxes, Waiter};
+use crate::consensus::proposals::{Proposal, ProposalPayload};
 use crate::consensus::tail::LogTail;
 use crate::transport::FrameKind;
 
@@ -79,7 +79,13 @@ impl TestNode {
         let members = Members::new(Vec::new());
         let compactions = CompactionQueue::new(store.compacted());
         let apply = apply_thread::ApplyQueue::new(apply_thread::ApplyParts {
-            applier: Applier::new(writer, Leases::new(1), Alarms::default(), members.clone(), PluginRegistry::default()),
+            applier: Applier::new(
+                writer,
+                Leases::new(1),
+                Alarms::default(),
+                members.clone(),
+                PluginRegistry::default(),
+            ),
             delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
             feed,
@@ -95,8 +101,15 @@ impl TestNode {
             slow_after: Duration::MAX,
         });
         let identity = MemberIdentity { cluster_id, member_id };
-        let snapshots = snapshot_transfer::SnapshotReceiver::new(PathBuf::new(), identity, 0, Arc::clone(&shared), Arc::clone(&inbox));
-        let handler = Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|| false)));
+        let snapshots = snapshot_transfer::SnapshotReceiver::new(
+            PathBuf::new(),
+            identity,
+            0,
+            Arc::clone(&shared),
+            Arc::clone(&inbox),
+        );
+        let handler =
+            Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|| false)));
         let peers = Peers::new(identity, crate::transport::LocalMember::for_tests(0, Vec::new()), members, handler);
         let metadata = Metadata { node_id: 1, cluster_id: 5, data_dir: 1 };
         let free_space = FreeSpace::default();

@@ -1,7 +1,7 @@
 //! The rules by which plugins change. A change that is refused has changed nothing.
 
 use bytes::Bytes;
-use kuorum_base::bounds::GRANTS_MAX;
+use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent, PluginComponents,
     PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, plugin_command,
@@ -11,9 +11,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     CHANGES_MAX, CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, COMPONENTS_KEY, CONFIG_BYTES_MAX,
-    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, UnreadyVoter, NAME_BYTES_MAX, PLUGINS_MAX, PluginChangeError, SHA256_BYTES,
-    SIGNATURE_BYTES, SOURCE_BYTES_MAX, RegistryState, UNUSED_COMPONENTS_MAX, chunk_count, chunk_key, is_complete, plugin_key,
-    revisions_of,
+    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, NAME_BYTES_MAX, PLUGINS_MAX, PluginChangeError, RegistryState,
+    SHA256_BYTES, SIGNATURE_BYTES, SOURCE_BYTES_MAX, UNUSED_COMPONENTS_MAX, UnreadyVoter, chunk_count, chunk_key,
+    is_complete, plugin_key, revisions_of,
 };
 use crate::cluster::Member;
 
@@ -95,7 +95,7 @@ pub fn check_load(load: &PluginLoad) -> Result<(), PluginChangeError> {
     let Some(outside) = &load.outside else { return Ok(()) };
     let texts = outside.http.iter().flat_map(|grant| [&grant.name, &grant.url, &grant.credentials]);
     let mut texts = texts.chain(outside.files.iter().flat_map(|grant| [&grant.name, &grant.directory]));
-    match outside.http.len().max(outside.files.len()) > GRANTS_MAX
+    match outside.http.len().max(outside.files.len()) > EXTERNAL_GRANTS_MAX
         || texts.any(|text| text.len() > GRANT_BYTES_MAX)
     {
         true => Err(PluginChangeError::OutsideTooLarge),
@@ -113,7 +113,8 @@ impl RegistryState {
     ) -> Result<AppliedChange, PluginChangeError> {
         use plugin_command::Change;
         let note = command.note.clone();
-        let mut changed = AppliedChange { outcome: ChangeOutcome::Done, epoch, records: Vec::new(), concerns_revisions: false, note };
+        let mut changed =
+            AppliedChange { outcome: ChangeOutcome::Done, epoch, records: Vec::new(), concerns_revisions: false, note };
         match command.change.as_ref().ok_or(PluginChangeError::Empty)? {
             Change::Chunk(chunk) => {
                 self.add_chunk(chunk, &mut changed)?;
@@ -201,7 +202,12 @@ impl RegistryState {
 
     // ---- revisions
 
-    fn load(&mut self, load: &PluginLoad, members: &[Member], changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
+    fn load(
+        &mut self,
+        load: &PluginLoad,
+        members: &[Member],
+        changed: &mut AppliedChange,
+    ) -> Result<(), PluginChangeError> {
         check_load(load)?;
         let component_bytes = self.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
         let known = self.plugins.get(&load.name);
@@ -260,7 +266,8 @@ impl RegistryState {
         let mut plugin = self.plugin(name)?;
         let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous];
         let target_revision = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
-        let revision = target_revision.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
+        let revision =
+            target_revision.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
         revision.acks.retain(|known| known.member_id != ack.member_id && is_member(known.member_id));
         revision.acks.push(ack.clone());
         revision.acks.sort_by_key(|ack| ack.member_id);
@@ -268,7 +275,12 @@ impl RegistryState {
         Ok(())
     }
 
-    fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
+    fn set_mode(
+        &mut self,
+        set_mode: &PluginSetMode,
+        members: &[Member],
+        changed: &mut AppliedChange,
+    ) -> Result<(), PluginChangeError> {
         let mode = PluginMode::try_from(set_mode.mode).map_err(|_| PluginChangeError::UnknownMode(set_mode.mode))?;
         let mut plugin = self.plugin(&set_mode.name)?;
         check_epoch(set_mode.expected_policy_epoch, changed.epoch)?;
@@ -455,7 +467,12 @@ fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<(), PluginChangeErro
 }
 
 /// Checks that every voter has prepared the revision. With `allow_missing` one voter is enough.
-fn check_ready(name: &str, revision: &PluginRevision, members: &[Member], allow_missing: bool) -> Result<(), PluginChangeError> {
+fn check_ready(
+    name: &str,
+    revision: &PluginRevision,
+    members: &[Member],
+    allow_missing: bool,
+) -> Result<(), PluginChangeError> {
     let voters = || members.iter().filter(|member| !member.is_learner);
     if let Some(ack) = voters().filter_map(|voter| ack_of(revision, voter)).find(|ack| !ack.unusable.is_empty()) {
         return Err(PluginChangeError::Unusable(ack.unusable.clone()));
@@ -485,7 +502,11 @@ mod tests {
         vec![character; SHA256_BYTES].into()
     }
 
-    fn execute(state: &mut RegistryState, change: plugin_command::Change, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
+    fn execute(
+        state: &mut RegistryState,
+        change: plugin_command::Change,
+        members: &[Member],
+    ) -> Result<AppliedChange, PluginChangeError> {
         state.change(&PluginCommand { change: Some(change), note: None }, 0, members)
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use kuorum_base::bounds::GRANTS_MAX;
+use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 
 use super::{
     CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, CONFIG_BYTES_MAX, FAILURE_BYTES_MAX, GRANT_BYTES_MAX,
@@ -94,12 +94,16 @@ impl fmt::Display for PluginChangeError {
                 write!(f, "an Ed25519 signature has {SIGNATURE_BYTES} bytes; this one has {bytes}")
             }
             PluginChangeError::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
-            PluginChangeError::SourceTooLarge => write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes"),
+            PluginChangeError::SourceTooLarge => {
+                write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes")
+            }
             PluginChangeError::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
-            PluginChangeError::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
+            PluginChangeError::GrantTooLarge => {
+                write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes")
+            }
             PluginChangeError::OutsideTooLarge => write!(
                 f,
-                "up to {GRANTS_MAX} servers and {GRANTS_MAX} directories can be granted, each in texts of \
+                "up to {EXTERNAL_GRANTS_MAX} servers and {EXTERNAL_GRANTS_MAX} directories can be granted, each in texts of \
                  up to {GRANT_BYTES_MAX} bytes"
             ),
             PluginChangeError::BadComponentSize(bytes) => {
@@ -111,8 +115,12 @@ impl fmt::Display for PluginChangeError {
                     "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
                 )
             }
-            PluginChangeError::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
-            PluginChangeError::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
+            PluginChangeError::FailureTooLarge => {
+                write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes")
+            }
+            PluginChangeError::UnknownMode(mode) => {
+                write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)")
+            }
             PluginChangeError::Empty => write!(f, "a change of the plugins that this version does not know"),
             PluginChangeError::NoPlugin(name) => write!(f, "there is no plugin {name}"),
             PluginChangeError::NoRevision { name, revision: 0 } => {

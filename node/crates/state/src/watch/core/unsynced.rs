@@ -231,8 +231,11 @@ impl WatchCore {
     /// Stored changes from `from` on that any of the watchers wants, and the revision after the last one covered.
     /// `None` when a compaction overtook the read. The next try then knows of it.
     fn history_since(&mut self, from: Revision, groups: &WatcherGroups) -> Result<Option<ChangeSpan>, ReadError> {
-        let limit =
-            HistoryLimit { revisions_max: REVISIONS_PER_TURN, bytes_max: BYTES_PER_TURN, records_max: RECORDS_PER_TURN };
+        let limit = HistoryLimit {
+            revisions_max: REVISIONS_PER_TURN,
+            bytes_max: BYTES_PER_TURN,
+            records_max: RECORDS_PER_TURN,
+        };
         let mut keep = |key: &[u8]| {
             let mut is_watched = false;
             groups.matching(key, &mut |_| is_watched = true);

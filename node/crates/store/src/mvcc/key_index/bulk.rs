@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::inner::{CHILDREN_MAX, InnerNode};
 use super::key_order::shortest_separator;
-use super::leaf::{LeafEntry, Leaf};
+use super::leaf::{Leaf, LeafEntry};
 use super::separators::Separators;
 use super::{KeyIndex, KeyState};
 use crate::mvcc::record;
@@ -109,7 +109,7 @@ fn group<C>(
 
 /// The error for a key that is not above the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct UnsortedKey {
+pub(crate) struct UnsortedKey {
     /// The number of the key in the input, counted from 0.
     pub(crate) key_number: usize,
 }

@@ -208,7 +208,7 @@ fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), Ch
 
 /// Why a checkpoint is not usable. An offset is the start of the header or of a block in the file.
 #[derive(Debug)]
-pub enum CheckpointError {
+pub(crate) enum CheckpointError {
     Io(io::Error),
     BadMagic,
     Version(u32),
@@ -228,10 +228,14 @@ impl fmt::Display for CheckpointError {
             CheckpointError::Version(version) => {
                 write!(f, "the index checkpoint has format {version}, and this build reads format {FORMAT_VERSION}")
             }
-            CheckpointError::Truncated { offset } => write!(f, "the index checkpoint is truncated after offset {offset}"),
+            CheckpointError::Truncated { offset } => {
+                write!(f, "the index checkpoint is truncated after offset {offset}")
+            }
             CheckpointError::Corrupt { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
             CheckpointError::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
-            CheckpointError::OutOfOrder { offset } => write!(f, "the index checkpoint has unsorted keys at offset {offset}"),
+            CheckpointError::OutOfOrder { offset } => {
+                write!(f, "the index checkpoint has unsorted keys at offset {offset}")
+            }
             CheckpointError::Count { declared, found } => {
                 write!(f, "the index checkpoint declares {declared} keys and holds {found}")
             }
@@ -380,7 +384,10 @@ mod tests {
     fn malformed_leaves_are_refused() {
         let good = block_of(&["b", "d"]);
         for end in 1..good.len() {
-            assert!(matches!(load_error(&crafted(2, &[&good[..end]])), CheckpointError::Malformed { offset: 40 }), "{end}");
+            assert!(
+                matches!(load_error(&crafted(2, &[&good[..end]])), CheckpointError::Malformed { offset: 40 }),
+                "{end}"
+            );
         }
         for key in ["a", "c", "d"] {
             assert!(matches!(load_error(&crafted(3, &[&good, &block_of(&[key])])), CheckpointError::OutOfOrder { .. }));

@@ -15,9 +15,9 @@ use std::sync::OnceLock;
 
 use super::field_bounds::FieldBounds;
 use super::key_order::shortest_separator;
-use super::leaf::{LeafEntry, Leaf};
+use super::leaf::{Leaf, LeafEntry};
 use super::separators::Separators;
-use super::state::{SizedState, KeyState};
+use super::state::{KeyState, SizedState};
 use crate::mvcc::usage::Usage;
 
 /// The most children of a node. Two levels of inner nodes then hold 16,000 leaves, which is about 2 million keys. The
@@ -384,7 +384,8 @@ impl InnerNode {
         match (&mut self.children, right.children) {
             (NodeChildren::Leaves(left), NodeChildren::Leaves(right)) => left.extend(right),
             (NodeChildren::Branches(left), NodeChildren::Branches(right)) => left.extend(right),
-            (NodeChildren::Leaves(_), NodeChildren::Branches(_)) | (NodeChildren::Branches(_), NodeChildren::Leaves(_)) => {
+            (NodeChildren::Leaves(_), NodeChildren::Branches(_))
+            | (NodeChildren::Branches(_), NodeChildren::Leaves(_)) => {
                 unreachable!("neighbours have the same height")
             }
         }

@@ -21,7 +21,7 @@ use std::sync::OnceLock;
 
 use super::field_bounds::FieldBounds;
 use super::key_order::{common_prefix_len, head, head_within};
-use super::state::{SizedState, KeyState, has_lease};
+use super::state::{KeyState, SizedState, has_lease};
 use super::varint;
 use crate::mvcc::record;
 

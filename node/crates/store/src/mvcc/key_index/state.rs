@@ -5,8 +5,8 @@
 //! takes 7 bytes, and an updated one 11.
 
 use super::varint::{self, VARINT_BYTES_MAX};
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::record::{self, PutMetadata};
+use crate::mvcc::revision::{ChangeId, Revision};
 
 /// The current version of a live key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -97,7 +97,8 @@ fn the_newer_header_counts_if_it_is_valid() {
     let keys = |file: &[u8]| records_of(&opened(file).root().unwrap()).remove(0).0;
     let header = |root, transaction| BoltHeader { page_bytes: 16_384, root, pages: 4, transaction }.encode();
     let mut file = assembled(16_384, &content("b"));
-    let header_range = |page: usize| page * 16_384 + PAGE_HEADER_BYTES..page * 16_384 + PAGE_HEADER_BYTES + BoltHeader::BYTES;
+    let header_range =
+        |page: usize| page * 16_384 + PAGE_HEADER_BYTES..page * 16_384 + PAGE_HEADER_BYTES + BoltHeader::BYTES;
     file[header_range(0)].copy_from_slice(&header(3, 8));
     assert_eq!(keys(&file), b"b");
     file[header_range(1)].copy_from_slice(&header(2, 9));
@@ -149,7 +150,10 @@ fn pages_that_lead_in_circles_are_refused() {
     let list = || (PageKind::Leaf, vec![bucket_at("a", 3)]);
     let file = |pages: Vec<(PageKind, Vec<Entry<'_>>)>| refusal(&assembled(4_096, &[vec![list()], pages].concat()));
     assert_eq!(file(vec![]), "page 2 leads to page 3, and the file has 3");
-    assert_eq!(file(vec![(PageKind::Branch, vec![child("a", 3)])]), "page 3 leads to page 3, which is referenced twice");
+    assert_eq!(
+        file(vec![(PageKind::Branch, vec![child("a", 3)])]),
+        "page 3 leads to page 3, which is referenced twice"
+    );
     assert_eq!(
         file(vec![(PageKind::Branch, vec![child("a", 4), child("b", 4)]), (PageKind::Leaf, vec![])]),
         "page 3 leads to page 4, which is referenced twice"

@@ -23,21 +23,21 @@ struct EmptyWal {
 }
 
 impl EmptyWal {
-    fn on(disk: Arc<dyn Disk>, dir: Option<TempDir>) -> EmptyWal {
+    fn on(disk: Arc<dyn Disk>, dir: Option<TempDir>) -> Self {
         let log =
             Log::create(disk, Metadata { node_id: 1, cluster_id: 1, data_dir: 0 }, OPTIONS).expect("the disk is empty");
-        EmptyWal { log, _dir: dir }
+        Self { log, _dir: dir }
     }
 
-    fn in_memory() -> EmptyWal {
-        EmptyWal::on(Arc::new(MemDisk::new()), None)
+    fn in_memory() -> Self {
+        Self::on(Arc::new(MemDisk::new()), None)
     }
 
     /// Uses the build directory, since the temporary directory may be a tmpfs.
-    fn in_files() -> EmptyWal {
+    fn in_files() -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
         let disk = FileDisk::open(dir.path()).expect("a new directory is nobody's");
-        EmptyWal::on(Arc::new(disk), Some(dir))
+        Self::on(Arc::new(disk), Some(dir))
     }
 }
 

@@ -46,7 +46,7 @@ pub struct Member {
 
 impl Member {
     /// Creates a store below the directory. `value_cache_bytes` overrides the default cache size.
-    pub fn new(dir: &Path, value_cache_bytes: Option<u64>) -> Member {
+    pub fn new(dir: &Path, value_cache_bytes: Option<u64>) -> Self {
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.join("store"), floor.filters()).expect("the directory takes a store");
         let mut options = MvccOptions::new(dir.join("index"), COMPACTION_RECORDS_MAX);
@@ -59,7 +59,7 @@ impl Member {
             Members::new(Vec::new()),
             PluginRegistry::default(),
         );
-        Member { store, applier, applied }
+        Self { store, applier, applied }
     }
 
     /// Applies committed entries as one batch.
@@ -95,8 +95,8 @@ impl Member {
 pub struct KeyIndex(key_index::KeyIndex);
 
 impl Default for KeyIndex {
-    fn default() -> KeyIndex {
-        KeyIndex(KeyIndexBuilder::new().finish())
+    fn default() -> Self {
+        Self(KeyIndexBuilder::new().finish())
     }
 }
 

@@ -160,7 +160,7 @@ impl RunningMember {
         handles: &SharedHandles,
         data: DataDir,
         rules: plugins::PluginSettings,
-    ) -> anyhow::Result<RunningMember> {
+    ) -> anyhow::Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, durability_wanted) = crossbeam_channel::bounded(1);
         let (members_changed, removed) = raft::members_changed(handles);
@@ -187,7 +187,7 @@ impl RunningMember {
         let background = background::start(config, handles, &node, &stopped)?;
         let backups = backups::start(config, handles, &stopped)?;
         plugins::start(handles, plugin_changes, rules, stopped)?;
-        Ok(RunningMember { node, store, raft, backups, background, removed, stop, _lock: data.lock })
+        Ok(Self { node, store, raft, backups, background, removed, stop, _lock: data.lock })
     }
 
     /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.

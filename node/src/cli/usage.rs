@@ -24,7 +24,7 @@ impl fmt::Display for UsageError {
 impl std::error::Error for UsageError {}
 
 impl From<clap::Error> for UsageError {
-    fn from(mut error: clap::Error) -> UsageError {
+    fn from(mut error: clap::Error) -> Self {
         let typed = match error.kind() {
             ErrorKind::UnknownArgument => ContextKind::InvalidArg,
             ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
@@ -40,7 +40,7 @@ impl From<clap::Error> for UsageError {
         // The paragraphs after the first hold clap's tips and the usage.
         let text = error.to_string();
         let lines: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-        UsageError(format!("{}{hint}", lines.join(" ").trim_start_matches("error: ")))
+        Self(format!("{}{hint}", lines.join(" ").trim_start_matches("error: ")))
     }
 }
 

@@ -34,7 +34,7 @@ struct CurrentFile {
 
 impl CurrentFile {
     fn checksum(&self) -> u32 {
-        let CurrentFile { store, index, term, voters, learners, crc32c: _ } = self;
+        let Self { store, index, term, voters, learners, crc32c: _ } = self;
         crc32c::crc32c(format!("{store} {index} {term} {voters:?} {learners:?}").as_bytes())
     }
 

@@ -91,7 +91,7 @@ pub(super) fn remove_wal(wal_dir: &Path) -> std::io::Result<()> {
 
 impl DataDir {
     /// Opens or creates the directory. A failed first start leaves nothing behind.
-    pub(super) fn open(config: &Config) -> anyhow::Result<DataDir> {
+    pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
         let path = &config.member.data_dir;
         let member_dir = path.join("member");
         let [is_created, is_wal_created] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
@@ -102,7 +102,7 @@ impl DataDir {
         // Keeps the lock during the cleanup below.
         let held = lock.try_clone().with_context(|| member_dir.display().to_string())?;
         let is_first_start = fs::read_dir(&member_dir)?.count() == 1;
-        let opened = DataDir::open_locked(config, lock);
+        let opened = Self::open_locked(config, lock);
         if is_first_start && opened.is_err() {
             // Best effort: the next start copes with leftovers.
             let wal_dir = config.member.wal_dir();
@@ -119,7 +119,7 @@ impl DataDir {
         opened
     }
 
-    fn open_locked(config: &Config, lock: File) -> anyhow::Result<DataDir> {
+    fn open_locked(config: &Config, lock: File) -> anyhow::Result<Self> {
         let path = config.member.data_dir.clone();
         let member_dir = path.join("member");
         let config = &discovery::with_members(config, &member_dir)?;
@@ -173,19 +173,7 @@ impl DataDir {
         check_own_urls(config, wal_identity, &members)?;
         check_wal_covers_store(&recovered, applied, &store_dir)?;
         let id = recovered.metadata.data_dir;
-        Ok(DataDir {
-            path,
-            identity: wal_identity,
-            id,
-            log,
-            recovered,
-            store,
-            store_name,
-            writer,
-            applied,
-            members,
-            lock,
-        })
+        Ok(Self { path, identity: wal_identity, id, log, recovered, store, store_name, writer, applied, members, lock })
     }
 }
 
@@ -443,12 +431,12 @@ struct CheckpointReader {
 }
 
 impl CheckpointReader {
-    fn start(path: PathBuf) -> anyhow::Result<CheckpointReader> {
+    fn start(path: PathBuf) -> anyhow::Result<Self> {
         let read_path = path.clone();
         let thread = std::thread::Builder::new()
             .name("index-read".into())
             .spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
-        Ok(CheckpointReader { path, thread: thread.context("starting a thread")? })
+        Ok(Self { path, thread: thread.context("starting a thread")? })
     }
 }
 

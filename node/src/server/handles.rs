@@ -86,7 +86,7 @@ impl SharedHandles {
         data: &DataDir,
         (credentials, logins): (TlsCredentials, TokenProvider),
         started: Instant,
-    ) -> anyhow::Result<SharedHandles> {
+    ) -> anyhow::Result<Self> {
         let state = ReplicatedState::new(config, data, logins)?;
         let loaded_plugins = LoadedPlugins::default();
         // Before the registry is filled, so that the loaded plugins see its content.
@@ -98,7 +98,7 @@ impl SharedHandles {
         let opening = RefusedOptions { applied: data.applied.index, syncs: config.member.fsync };
         let wal = data.log.reader();
         let tap = backup::tap(&member_dir.join(backups::DIR), &wal, opening, data.store.revision());
-        Ok(SharedHandles {
+        Ok(Self {
             started,
             member_dir,
             facts: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
@@ -118,14 +118,14 @@ impl SharedHandles {
 
 impl ReplicatedState {
     /// Wraps the opened store. Leases, alarms, plugins and auth are empty until they are recovered from it.
-    fn new(config: &Config, data: &DataDir, logins: TokenProvider) -> anyhow::Result<ReplicatedState> {
+    fn new(config: &Config, data: &DataDir, logins: TokenProvider) -> anyhow::Result<Self> {
         let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
         let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
         let leases = match config.gates.lease_checkpoint {
             true => Leases::with_checkpoints(ttl_seconds_min, LEASE_CHECKPOINT_INTERVAL_MS),
             false => Leases::new(ttl_seconds_min),
         };
-        Ok(ReplicatedState {
+        Ok(Self {
             store: CurrentStore::new(data.store.clone()),
             leases,
             alarms: Alarms::default(),
@@ -138,7 +138,7 @@ impl ReplicatedState {
 }
 
 impl SpaceLimits {
-    fn new(config: &Config, data: &DataDir, registry: &PluginRegistry) -> SpaceLimits {
+    fn new(config: &Config, data: &DataDir, registry: &PluginRegistry) -> Self {
         let limits = RequestLimits {
             request_bytes_max: config.limits.request_bytes_max,
             txn_operations_max: config.limits.txn_ops_max,
@@ -147,6 +147,6 @@ impl SpaceLimits {
         let (sizes, free_space) = (space::DiskUsage::default(), space::FreeSpace::default());
         sizes.set_allocated_bytes(data.store.sizes().allocated_bytes);
         let admitter = Admitter::new(limits, sizes.clone(), free_space.clone(), registry);
-        SpaceLimits { limits, sizes, free_space, admitter }
+        Self { limits, sizes, free_space, admitter }
     }
 }

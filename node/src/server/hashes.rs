@@ -37,13 +37,8 @@ pub(super) struct PeerHashClient {
 }
 
 impl PeerHashClient {
-    pub(super) fn new(
-        members: Members,
-        own: MemberId,
-        cluster: ClusterId,
-        credentials: TlsCredentials,
-    ) -> PeerHashClient {
-        PeerHashClient { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
+    pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> Self {
+        Self { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
     }
 }
 

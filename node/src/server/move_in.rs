@@ -56,8 +56,8 @@ pub(super) struct DirMove {
 
 impl DirMove {
     /// A move from the directories of one configuration to those of the other.
-    pub(super) fn new(from: &Config, to: &Config) -> DirMove {
-        DirMove {
+    pub(super) fn new(from: &Config, to: &Config) -> Self {
+        Self {
             from: from.member.data_dir.join("member"),
             from_wal: from.member.wal_dir(),
             to: to.member.data_dir.join("member"),

@@ -20,10 +20,10 @@ pub(super) struct PluginSettings {
 }
 
 impl PluginSettings {
-    pub(super) fn read(config: &PluginConfig) -> anyhow::Result<PluginSettings> {
+    pub(super) fn read(config: &PluginConfig) -> anyhow::Result<Self> {
         let PluginConfig { trusted_keys, credentials, directories } = config;
         let outside = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
-        Ok(PluginSettings { trusted_keys: trusted_keys::read(trusted_keys)?, outside })
+        Ok(Self { trusted_keys: trusted_keys::read(trusted_keys)?, outside })
     }
 }
 
@@ -35,9 +35,9 @@ pub(super) struct PluginChanges {
 }
 
 impl PluginChanges {
-    pub(super) fn new() -> PluginChanges {
+    pub(super) fn new() -> Self {
         let (wake, woken) = crossbeam_channel::bounded(1);
-        PluginChanges { requests: Arc::new(watch::Sender::new(())), wake, woken }
+        Self { requests: Arc::new(watch::Sender::new(())), wake, woken }
     }
 
     /// Subscribes requests that wait for a plugin.

@@ -47,7 +47,7 @@ pub(super) struct RaftLinks {
 }
 
 impl RaftLinks {
-    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> anyhow::Result<RaftLinks> {
+    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> anyhow::Result<Self> {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
         let snapshots_in = snapshot_transfer::SnapshotReceiver::new(
@@ -66,7 +66,7 @@ impl RaftLinks {
         let own = LocalMember { data_dir: data.id, urls, credentials };
         let peers = Peers::new(data.identity, own, data.members.clone(), Arc::new(inlet));
         peers.sync_members()?;
-        Ok(RaftLinks {
+        Ok(Self {
             handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
             reply_router: Mailboxes::new(rpc::workers()),
             inbox,

@@ -64,11 +64,11 @@ pub(super) struct InitialRaftState {
 
 impl InitialRaftState {
     /// The initial state of a new cluster, whose members come from the flags.
-    fn of_new_cluster(config: &Config) -> InitialRaftState {
+    fn of_new_cluster(config: &Config) -> Self {
         let members = Members::new(data_dir::members_from_flags(config));
         // One entry for each member, as in the Raft log of a new etcd cluster.
         let applied = LastApplied { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
-        InitialRaftState {
+        Self {
             identity: data_dir::identity_from_flags(config),
             is_new_cluster: true,
             others: None,

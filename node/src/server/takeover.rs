@@ -49,8 +49,8 @@ pub(super) struct DataLocation {
 }
 
 impl DataLocation {
-    fn of_flags(config: &Config) -> DataLocation {
-        DataLocation { config: config.clone(), _locks: Vec::new() }
+    fn of_flags(config: &Config) -> Self {
+        Self { config: config.clone(), _locks: Vec::new() }
     }
 }
 

@@ -54,8 +54,8 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    pub(super) fn new() -> Checker {
-        Checker {
+    pub(super) fn new() -> Self {
+        Self {
             history: History::new(),
             leaders: BTreeMap::new(),
             hashes: BTreeMap::new(),

@@ -93,8 +93,8 @@ enum ClientRequest {
 }
 
 impl SimClient {
-    pub(super) fn new(id: u64) -> SimClient {
-        SimClient { id, ..SimClient::default() }
+    pub(super) fn new(id: u64) -> Self {
+        Self { id, ..Self::default() }
     }
 
     pub(super) fn is_waiting(&self) -> bool {

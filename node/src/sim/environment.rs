@@ -56,14 +56,9 @@ enum OutgoingSnapshot {
 }
 
 impl SimEnvironment {
-    pub(super) fn new(
-        writer: WalWriter,
-        inbox: Arc<Inbox<RaftEvent>>,
-        store: CurrentStore,
-        members: Members,
-    ) -> SimEnvironment {
+    pub(super) fn new(writer: WalWriter, inbox: Arc<Inbox<RaftEvent>>, store: CurrentStore, members: Members) -> Self {
         let reader = writer.wal().reader();
-        SimEnvironment {
+        Self {
             writer,
             reader,
             jobs: VecDeque::new(),

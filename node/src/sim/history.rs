@@ -75,8 +75,8 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new() -> History {
-        History {
+    pub(super) fn new() -> Self {
+        Self {
             entries: Vec::new(),
             after: Vec::new(),
             changes: Vec::new(),

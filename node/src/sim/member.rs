@@ -64,7 +64,7 @@ pub(super) enum ProcessEnd {
 impl SimMember {
     /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty. The store
     /// gets the member's ids.
-    pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> SimMember {
+    pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> Self {
         let (disk, directory) = (MemDisk::new(), StoreSlot::default());
         let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
         let log = Log::create(Arc::new(disk.clone()), metadata, log_options(plan));
@@ -79,7 +79,7 @@ impl SimMember {
         let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         founded.expect("a store in memory never fails");
         let (applied, promised) = (applied.index, DurableClaims::default());
-        SimMember { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
+        Self { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
     }
 
     /// Starts a process from the disk's content.

@@ -49,8 +49,8 @@ enum OperatorRequest {
 }
 
 impl Operator {
-    pub(super) fn new(members: u64) -> Operator {
-        Operator { next_id: members + 1, next_number: FIRST_NUMBER, cautious_until_ms: 0, asked: None }
+    pub(super) fn new(members: u64) -> Self {
+        Self { next_id: members + 1, next_number: FIRST_NUMBER, cautious_until_ms: 0, asked: None }
     }
 
     /// The member whose reply is pending.

@@ -54,9 +54,9 @@ pub(super) struct RunParams {
 }
 
 impl RunParams {
-    pub(super) fn draw(random: &mut Random) -> RunParams {
+    pub(super) fn draw(random: &mut Random) -> Self {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
-        RunParams {
+        Self {
             members: random.pick(&[1, 3, 3, 3, 5, 4]),
             clients: random.pick(&[2, 3, 5]),
             watchers: random.pick(&[1, 2, 3]),

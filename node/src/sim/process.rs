@@ -131,7 +131,7 @@ impl Process {
         driver: RaftDriver,
         plan: &RunParams,
         now_ms: u64,
-    ) -> Process {
+    ) -> Self {
         let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, applied } = core;
         let current = CurrentStore::new(store.clone());
         let arrivals = SimInbound::default();
@@ -186,7 +186,7 @@ impl Process {
             tick: Duration::from_millis(TICK_MS),
             io,
         });
-        Process {
+        Self {
             id,
             round,
             inlet: RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false)),

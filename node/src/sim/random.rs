@@ -4,9 +4,9 @@
 pub(super) struct Random(u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Random {
+    pub(super) fn new(seed: u64) -> Self {
         // Consecutive seeds must give unrelated sequences.
-        let mut random = Random(seed ^ 0x6b75_6f72_756d_2e31);
+        let mut random = Self(seed ^ 0x6b75_6f72_756d_2e31);
         random.next();
         random
     }

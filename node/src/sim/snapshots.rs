@@ -52,12 +52,12 @@ pub(super) struct SimSnapshot {
 
 impl SimSnapshot {
     /// The records of a store as of its last commit.
-    pub(super) fn of(store: &Store) -> Result<SimSnapshot, StorageError> {
+    pub(super) fn of(store: &Store) -> Result<Self, StorageError> {
         let export = store.export()?;
         let members = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
         let members = Members::from_records(&members, None).expect("a member knows the members");
         let mark = members.snapshot_mark(export.applied.index, export.applied.term);
-        Ok(SimSnapshot { mark, records: export.into_records().collect::<Result<_, _>>()? })
+        Ok(Self { mark, records: export.into_records().collect::<Result<_, _>>()? })
     }
 
     /// Builds a store from the records, with the receiving member's identity.

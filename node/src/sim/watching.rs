@@ -39,7 +39,7 @@ pub(super) struct SimWatch {
 }
 
 impl WatchClient {
-    pub(super) fn new(plan: &RunParams, random: &mut Random) -> WatchClient {
+    pub(super) fn new(plan: &RunParams, random: &mut Random) -> Self {
         let watch = |random: &mut Random| {
             let (key, end) = range(plan, random);
             SimWatch::new(key, end, random.permille(500))
@@ -47,7 +47,7 @@ impl WatchClient {
         let mut watches: Vec<SimWatch> = (0..random.between(1, WATCHES_MAX)).map(|_| watch(random)).collect();
         // An inverted range is refused, so clients do not send one.
         watches.retain(|watch| watch.end.is_empty() || *watch.end == [0] || watch.key < watch.end);
-        WatchClient { stream: None, watches }
+        Self { stream: None, watches }
     }
 
     /// The member and the process that the stream is connected to.
@@ -145,8 +145,8 @@ impl WatchClient {
 }
 
 impl SimWatch {
-    pub(super) fn new(key: Bytes, end: Bytes, previous: bool) -> SimWatch {
-        SimWatch { key, end, previous, next_revision: 0, position: 0, is_created: false }
+    pub(super) fn new(key: Bytes, end: Bytes, previous: bool) -> Self {
+        Self { key, end, previous, next_revision: 0, position: 0, is_created: false }
     }
 
     pub(super) fn take(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {

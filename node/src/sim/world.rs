@@ -147,11 +147,11 @@ impl World {
         self.checker.history.policy_epoch()
     }
 
-    pub(super) fn new(seed: u64, traces: bool) -> World {
+    pub(super) fn new(seed: u64, traces: bool) -> Self {
         let mut random = Random::new(seed);
         let plan = RunParams::draw(&mut random);
         let ids: Vec<u64> = (1..=plan.members).collect();
-        World {
+        Self {
             members: ids.iter().map(|id| (*id, SimMember::new(*id, &ids, &plan))).collect(),
             operator: Operator::new(plan.members),
             clients: (1..=plan.clients as u64).map(SimClient::new).collect(),

@@ -79,7 +79,7 @@ struct AuditLine<'a> {
     certificate: Option<&'a str>,
     remote: SocketAddr,
     method: String,
-    #[serde(skip_serializing_if = "Request::is_empty")]
+    #[serde(skip_serializing_if = "RequestSummary::is_empty")]
     request: RequestSummary,
     code: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,7 +91,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// A message that names the file, when it cannot be opened for writing.
-    pub fn start(config: &AuditConfig) -> Result<AuditLog, String> {
+    pub fn start(config: &AuditConfig) -> Result<Self, String> {
         let (queue, receiver) = crossbeam_channel::unbounded();
         let counts = Arc::<AuditCounts>::default();
         let output = AuditOutput::open(config.file.clone()).map_err(|error| {
@@ -102,7 +102,7 @@ impl AuditLog {
         let thread = std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&receiver));
         thread.map_err(|error| format!("cannot start a thread: {error}"))?;
         let rule = |conditions: &AuditRule| SampledRule { conditions: conditions.clone(), matched: AtomicU64::new(0) };
-        Ok(AuditLog(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), queue, counts })))
+        Ok(Self(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), queue, counts })))
     }
 
     pub(crate) fn record(&self, entry: &AuditEntry<'_>) {

@@ -51,12 +51,8 @@ pub struct HttpAccess {
 }
 
 impl From<&HttpConfig> for HttpAccess {
-    fn from(config: &HttpConfig) -> HttpAccess {
-        HttpAccess {
-            origins: Origins::new(&config.cors),
-            hosts: config.host_whitelist.clone(),
-            profiles: config.profiles,
-        }
+    fn from(config: &HttpConfig) -> Self {
+        Self { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
     }
 }
 

@@ -63,8 +63,8 @@ pub struct RpcOptions {
 }
 
 impl RpcOptions {
-    pub fn new(config: &Config, audit: Option<AuditLog>) -> RpcOptions {
-        RpcOptions {
+    pub fn new(config: &Config, audit: Option<AuditLog>) -> Self {
+        Self {
             concurrent_streams_max: config.grpc.concurrent_streams_max,
             keepalive_interval: config.grpc.keepalive_interval,
             keepalive_timeout: config.grpc.keepalive_timeout,

@@ -44,11 +44,11 @@ struct BudgetState {
 }
 
 impl Budget {
-    pub fn new(bytes_max: usize) -> Budget {
+    pub fn new(bytes_max: usize) -> Self {
         let [reserved_bytes, waiting, shortages] = [const { AtomicUsize::new(0) }; 3];
         let [large, others, reserver] = [const { Notify::const_new() }; 3];
         let reserver_queue = Semaphore::new(1);
-        Budget(Arc::new(BudgetState {
+        Self(Arc::new(BudgetState {
             bytes_max,
             reserved_bytes,
             waiting,
@@ -204,10 +204,10 @@ impl Reservation {
     }
 
     /// Splits off a part of the reservation, or all of it if it is smaller.
-    pub fn split(&mut self, bytes: usize) -> Reservation {
+    pub fn split(&mut self, bytes: usize) -> Self {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Reservation { budget: self.budget.clone(), bytes }
+        Self { budget: self.budget.clone(), bytes }
     }
 
     /// Reserves this many more bytes if there is capacity. Returns whether it did.

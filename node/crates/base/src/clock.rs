@@ -14,8 +14,8 @@ pub struct Stopwatch(Instant);
 
 impl Stopwatch {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of metrics")]
-    pub fn start() -> Stopwatch {
-        Stopwatch(Instant::now())
+    pub fn start() -> Self {
+        Self(Instant::now())
     }
 
     pub fn elapsed(self) -> Duration {

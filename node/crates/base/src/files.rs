@@ -53,11 +53,11 @@ pub struct FileLimits {
 }
 
 impl FileLimits {
-    pub fn of_this_process() -> FileLimits {
-        FileLimits::of(limit().unwrap_or(u64::MAX))
+    pub fn of_this_process() -> Self {
+        Self::of(limit().unwrap_or(u64::MAX))
     }
 
-    fn of(files: u64) -> FileLimits {
+    fn of(files: u64) -> Self {
         let share = |FileShare { divisor, min, max }| (files / divisor).clamp(min, max);
         let [tables, peers, metrics] = [TABLE_FILES, PEER_FILES, METRICS_FILES].map(share);
         let left = files.saturating_sub(RESERVED_FILES + tables + peers + metrics);
@@ -65,7 +65,7 @@ impl FileLimits {
         let clients = left.max(files / CLIENT_DIVISOR).max(1);
         let [tables, peers, metrics, clients] =
             [tables, peers, metrics, clients].map(|files| usize::try_from(files).unwrap_or(usize::MAX));
-        FileLimits { tables, peers, metrics, clients }
+        Self { tables, peers, metrics, clients }
     }
 }
 

@@ -33,9 +33,9 @@ struct InboxState<E> {
 }
 
 impl<E> Inbox<E> {
-    pub fn new() -> Inbox<E> {
+    pub fn new() -> Self {
         let state = InboxState { events: Vec::new(), clients: 0, client_bytes: 0, peer_bytes: 0, closed: false };
-        Inbox { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new() }
+        Self { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new() }
     }
 
     /// Adds a client event with `bytes` of payload, or returns it if a bound is reached.

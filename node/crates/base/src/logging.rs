@@ -46,26 +46,26 @@ pub enum Level {
 
 impl Level {
     /// Parses a level as zap does. An empty string means info.
-    pub fn parse(text: &str) -> Option<Level> {
+    pub fn parse(text: &str) -> Option<Self> {
         match text {
-            "debug" | "DEBUG" => Some(Level::Debug),
-            "info" | "INFO" | "" => Some(Level::Info),
-            "warn" | "WARN" | "warning" | "WARNING" => Some(Level::Warn),
-            "error" | "ERROR" => Some(Level::Error),
-            "dpanic" | "DPANIC" | "panic" | "PANIC" => Some(Level::Panic),
-            "fatal" | "FATAL" => Some(Level::Fatal),
+            "debug" | "DEBUG" => Some(Self::Debug),
+            "info" | "INFO" | "" => Some(Self::Info),
+            "warn" | "WARN" | "warning" | "WARNING" => Some(Self::Warn),
+            "error" | "ERROR" => Some(Self::Error),
+            "dpanic" | "DPANIC" | "panic" | "PANIC" => Some(Self::Panic),
+            "fatal" | "FATAL" => Some(Self::Fatal),
             _ => None,
         }
     }
 
     fn as_str(self) -> &'static str {
         match self {
-            Level::Debug => "debug",
-            Level::Info => "info",
-            Level::Warn => "warn",
-            Level::Error => "error",
-            Level::Panic => "panic",
-            Level::Fatal => "fatal",
+            Self::Debug => "debug",
+            Self::Info => "info",
+            Self::Warn => "warn",
+            Self::Error => "error",
+            Self::Panic => "panic",
+            Self::Fatal => "fatal",
         }
     }
 }
@@ -116,10 +116,10 @@ enum Sink {
 }
 
 impl Sink {
-    fn open(output: &LogOutput) -> anyhow::Result<Sink> {
+    fn open(output: &LogOutput) -> anyhow::Result<Self> {
         let (path, opened) = match output {
-            LogOutput::Stderr => return Ok(Sink::Stderr),
-            LogOutput::Stdout => return Ok(Sink::Stdout),
+            LogOutput::Stderr => return Ok(Self::Stderr),
+            LogOutput::Stdout => return Ok(Self::Stdout),
             LogOutput::File(path) => {
                 (path.as_path(), OpenOptions::new().create(true).append(true).open(path).map(Sink::File))
             }
@@ -131,15 +131,15 @@ impl Sink {
 
     fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
         match self {
-            Sink::Stderr => io::stderr().write_all(line),
-            Sink::Stdout => {
+            Self::Stderr => io::stderr().write_all(line),
+            Self::Stdout => {
                 let mut stdout = io::stdout().lock();
                 stdout.write_all(line)?;
                 stdout.flush()
             }
-            Sink::File(file) => file.write_all(line),
-            Sink::Rotated(file) => file.write(line),
-            Sink::Journal(socket) => journal::write(socket, level, line).or_else(|_| io::stderr().write_all(line)),
+            Self::File(file) => file.write_all(line),
+            Self::Rotated(file) => file.write(line),
+            Self::Journal(socket) => journal::write(socket, level, line).or_else(|_| io::stderr().write_all(line)),
         }
     }
 }

@@ -170,8 +170,8 @@ const TABLE: [(Method, &str, StreamingType); 65] = {
 };
 
 impl Method {
-    pub const ALL: [Method; TABLE.len()] = {
-        let mut all = [Method::Range; TABLE.len()];
+    pub const ALL: [Self; TABLE.len()] = {
+        let mut all = [Self::Range; TABLE.len()];
         let mut number = 0;
         while number < TABLE.len() {
             all[number] = TABLE[number].0;
@@ -182,7 +182,7 @@ impl Method {
 
     /// The method with this path.
     // A linear scan is enough: most entries differ in length, and the most frequent methods come first.
-    pub fn from_path(path: &str) -> Result<Method, UnknownMethod> {
+    pub fn from_path(path: &str) -> Result<Self, UnknownMethod> {
         TABLE.iter().find(|entry| entry.1 == path).map(|entry| entry.0).ok_or_else(|| UnknownMethod::for_path(path))
     }
 
@@ -198,86 +198,86 @@ impl Method {
     pub fn access(self) -> MethodAccess {
         match self {
             // The permissions on the keys of the request or the lease decide.
-            Method::Range
-            | Method::Put
-            | Method::Txn
-            | Method::DeleteRange
-            | Method::RangeStream
-            | Method::Watch
-            | Method::LeaseKeepAlive
+            Self::Range
+            | Self::Put
+            | Self::Txn
+            | Self::DeleteRange
+            | Self::RangeStream
+            | Self::Watch
+            | Self::LeaseKeepAlive
             // The service decides: users may query themselves.
-            | Method::AuthStatus
-            | Method::Authenticate
-            | Method::UserGet
-            | Method::RoleGet
+            | Self::AuthStatus
+            | Self::Authenticate
+            | Self::UserGet
+            | Self::RoleGet
             // These consist of other calls, which are checked.
-            | Method::Campaign
-            | Method::Proclaim
-            | Method::Leader
-            | Method::Observe
-            | Method::Resign
-            | Method::Lock
-            | Method::Unlock
-            | Method::HealthCheck
-            | Method::HealthList
-            | Method::HealthWatch => MethodAccess::Anyone,
-            Method::LeaseGrant
-            | Method::LeaseRevoke
-            | Method::LeaseTimeToLive
-            | Method::LeaseLeases
-            | Method::MemberList
+            | Self::Campaign
+            | Self::Proclaim
+            | Self::Leader
+            | Self::Observe
+            | Self::Resign
+            | Self::Lock
+            | Self::Unlock
+            | Self::HealthCheck
+            | Self::HealthList
+            | Self::HealthWatch => MethodAccess::Anyone,
+            Self::LeaseGrant
+            | Self::LeaseRevoke
+            | Self::LeaseTimeToLive
+            | Self::LeaseLeases
+            | Self::MemberList
             // The service lets only root raise and clear alarms.
-            | Method::Alarm
-            | Method::Status => MethodAccess::Authenticated,
-            Method::Compact
-            | Method::MemberAdd
-            | Method::MemberRemove
-            | Method::MemberUpdate
-            | Method::MemberPromote
-            | Method::Defragment
-            | Method::Hash
-            | Method::HashKv
-            | Method::Snapshot
-            | Method::MoveLeader
-            | Method::Downgrade
-            | Method::AuthEnable
-            | Method::AuthDisable
-            | Method::UserAdd
-            | Method::UserList
-            | Method::UserDelete
-            | Method::UserChangePassword
-            | Method::UserGrantRole
-            | Method::UserRevokeRole
-            | Method::RoleAdd
-            | Method::RoleList
-            | Method::RoleDelete
-            | Method::RoleGrantPermission
-            | Method::RoleRevokePermission
-            | Method::PluginUpload
-            | Method::PluginLoad
-            | Method::PluginList
-            | Method::PluginInspect
-            | Method::PluginSetMode
-            | Method::PluginRollback
-            | Method::PluginRemove
-            | Method::PluginTail
-            | Method::PluginRecord
-            | Method::BackupTake
-            | Method::BackupList
-            | Method::QuotaSet
-            | Method::QuotaShow => MethodAccess::Root,
+            | Self::Alarm
+            | Self::Status => MethodAccess::Authenticated,
+            Self::Compact
+            | Self::MemberAdd
+            | Self::MemberRemove
+            | Self::MemberUpdate
+            | Self::MemberPromote
+            | Self::Defragment
+            | Self::Hash
+            | Self::HashKv
+            | Self::Snapshot
+            | Self::MoveLeader
+            | Self::Downgrade
+            | Self::AuthEnable
+            | Self::AuthDisable
+            | Self::UserAdd
+            | Self::UserList
+            | Self::UserDelete
+            | Self::UserChangePassword
+            | Self::UserGrantRole
+            | Self::UserRevokeRole
+            | Self::RoleAdd
+            | Self::RoleList
+            | Self::RoleDelete
+            | Self::RoleGrantPermission
+            | Self::RoleRevokePermission
+            | Self::PluginUpload
+            | Self::PluginLoad
+            | Self::PluginList
+            | Self::PluginInspect
+            | Self::PluginSetMode
+            | Self::PluginRollback
+            | Self::PluginRemove
+            | Self::PluginTail
+            | Self::PluginRecord
+            | Self::BackupTake
+            | Self::BackupList
+            | Self::QuotaSet
+            | Self::QuotaShow => MethodAccess::Root,
         }
     }
 
     /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that the read
     /// is serializable.
     pub fn is_for_learners(self) -> bool {
-        matches!(self, Method::Range | Method::Status | Method::Snapshot)
+        matches!(self, Self::Range | Self::Status | Self::Snapshot)
     }
 
     /// Whether the method returns stored data, which a member with corrupt data must not serve.
     pub fn reads_keys(self) -> bool {
-        matches!(self, Method::Range | Method::RangeStream | Method::Txn | Method::Watch | Method::Snapshot)
+        matches!(self, Self::Range | Self::RangeStream | Self::Txn | Self::Watch | Self::Snapshot)
     }
 
     /// The service's full name.
@@ -315,13 +315,13 @@ pub enum UnknownMethod {
 }
 
 impl UnknownMethod {
-    fn for_path(path: &str) -> UnknownMethod {
+    fn for_path(path: &str) -> Self {
         match split(path) {
-            None => UnknownMethod::Malformed(path.to_owned()),
+            None => Self::Malformed(path.to_owned()),
             Some((service, method)) if Method::ALL.iter().any(|known| known.service() == service) => {
-                UnknownMethod::Method { service: service.to_owned(), method: method.to_owned() }
+                Self::Method { service: service.to_owned(), method: method.to_owned() }
             }
-            Some((service, _)) => UnknownMethod::Service(service.to_owned()),
+            Some((service, _)) => Self::Service(service.to_owned()),
         }
     }
 }
@@ -329,9 +329,9 @@ impl UnknownMethod {
 impl fmt::Display for UnknownMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            UnknownMethod::Malformed(path) => write!(f, "malformed method name: {path:?}"),
-            UnknownMethod::Service(service) => write!(f, "unknown service {service}"),
-            UnknownMethod::Method { service, method } => write!(f, "unknown method {method} for service {service}"),
+            Self::Malformed(path) => write!(f, "malformed method name: {path:?}"),
+            Self::Service(service) => write!(f, "unknown service {service}"),
+            Self::Method { service, method } => write!(f, "unknown method {method} for service {service}"),
         }
     }
 }

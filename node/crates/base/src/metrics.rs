@@ -144,13 +144,13 @@ pub fn start(extensive: bool, identity: &ServerIdentity<'_>) {
 }
 
 impl Metrics {
-    fn new(extensive: bool) -> Metrics {
+    fn new(extensive: bool) -> Self {
         let recorder = registrar::recorder();
         let handle = recorder.handle();
         let registrar = Registrar::new(recorder);
         PeerMetrics::describe(&registrar);
         PluginMetrics::describe(&registrar);
-        Metrics {
+        Self {
             server: ServerMetrics::register(&registrar),
             mvcc: MvccMetrics::register(&registrar),
             lease: LeaseMetrics::register(&registrar),

@@ -16,8 +16,8 @@ pub struct Index(u64);
 pub struct Term(u64);
 
 impl Index {
-    pub const fn new(number: u64) -> Index {
-        Index(number)
+    pub const fn new(number: u64) -> Self {
+        Self(number)
     }
 
     pub const fn get(self) -> u64 {
@@ -25,36 +25,36 @@ impl Index {
     }
 
     /// The next index. It saturates, because corrupt data may claim `u64::MAX`.
-    pub const fn next(self) -> Index {
-        Index(self.0.saturating_add(1))
+    pub const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
     }
 
     /// The number of entries after `legacy`, up to and including this one. 0 if `legacy` is the later index.
-    pub const fn since(self, earlier: Index) -> u64 {
+    pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
 impl Add<u64> for Index {
-    type Output = Index;
+    type Output = Self;
 
-    fn add(self, entries: u64) -> Index {
-        Index(self.0.saturating_add(entries))
+    fn add(self, entries: u64) -> Self {
+        Self(self.0.saturating_add(entries))
     }
 }
 
 /// Saturates at index 0.
 impl Sub<u64> for Index {
-    type Output = Index;
+    type Output = Self;
 
-    fn sub(self, entries: u64) -> Index {
-        Index(self.0.saturating_sub(entries))
+    fn sub(self, entries: u64) -> Self {
+        Self(self.0.saturating_sub(entries))
     }
 }
 
 impl Term {
-    pub const fn new(number: u64) -> Term {
-        Term(number)
+    pub const fn new(number: u64) -> Self {
+        Self(number)
     }
 
     pub const fn get(self) -> u64 {

@@ -42,10 +42,10 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub fn new(step: &'static str, total_bytes: u64) -> Progress {
+    pub fn new(step: &'static str, total_bytes: u64) -> Self {
         let (lines, is_terminal) = (*LINES.lock(), draws_bars());
         let (started, next_line) = (Stopwatch::start(), FIRST_LINE_AFTER);
-        Progress { step, total_bytes, done_bytes: 0, lines, is_terminal, bar: None, started, next_line }
+        Self { step, total_bytes, done_bytes: 0, lines, is_terminal, bar: None, started, next_line }
     }
 
     pub fn add(&mut self, bytes: u64) {
@@ -77,7 +77,7 @@ impl Progress {
     }
 
     fn line(&self) -> String {
-        let Progress { step, total_bytes, done_bytes, .. } = *self;
+        let Self { step, total_bytes, done_bytes, .. } = *self;
         match total_bytes {
             0 => format!("{step}: {}", HumanBytes(done_bytes)),
             _ => format!("{step}: {} of {}", HumanBytes(done_bytes), HumanBytes(total_bytes.max(done_bytes))),

@@ -12,7 +12,7 @@ pub struct Recipient([u8; RECIPIENT_CHARS]);
 
 impl Recipient {
     /// Parses a recipient. The error never quotes the text, which may be a secret key given by mistake.
-    pub fn parse(text: &str) -> Result<Recipient, &'static str> {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID: &str = "not an age public key: one begins with age1, and age-keygen prints it";
         let check_prefix = |prefix: &str| match prefix.to_ascii_lowercase().as_str() {
             "age" => Ok(()),

@@ -16,19 +16,19 @@ pub enum ConfigError {
 impl ConfigError {
     pub fn exit_code(&self) -> u8 {
         match self {
-            ConfigError::Usage(_) => 2,
-            ConfigError::Refused(_) => 1,
+            Self::Usage(_) => 2,
+            Self::Refused(_) => 1,
         }
     }
 
     /// The lines for stderr.
     pub fn lines(&self) -> Vec<String> {
         match self {
-            ConfigError::Usage(message) => {
+            Self::Usage(message) => {
                 let usage = usage::short();
                 std::iter::once(message.clone()).chain(usage.lines().map(str::to_owned)).collect()
             }
-            ConfigError::Refused(message) => vec![format!("kuorum: {message}")],
+            Self::Refused(message) => vec![format!("kuorum: {message}")],
         }
     }
 }
@@ -36,7 +36,7 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ConfigError::Usage(message) | ConfigError::Refused(message) => f.write_str(message),
+            Self::Usage(message) | Self::Refused(message) => f.write_str(message),
         }
     }
 }

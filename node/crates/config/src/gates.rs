@@ -21,8 +21,8 @@ pub struct FeatureGates {
 }
 
 impl Default for FeatureGates {
-    fn default() -> FeatureGates {
-        let mut gates = FeatureGates {
+    fn default() -> Self {
+        let mut gates = Self {
             compact_hash_check: false,
             fast_lease_keep_alive: false,
             initial_corrupt_check: false,
@@ -72,8 +72,8 @@ pub(super) const GATES: [FeatureGate; 9] = [
 
 impl FeatureGates {
     /// Parses `Name=true,Name=false`. A named gate wins over `AllAlpha` and `AllBeta`, regardless of the order.
-    pub(super) fn parse(text: &str) -> Result<FeatureGates, String> {
-        let mut gates = FeatureGates::default();
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let mut gates = Self::default();
         let mut named = Vec::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let Some((name, value)) = pair.split_once('=') else {
@@ -109,7 +109,7 @@ impl FeatureGates {
     }
 
     /// These gates, with the named one copied from `other`.
-    pub(super) fn with(mut self, name: &str, mut other: FeatureGates) -> FeatureGates {
+    pub(super) fn with(mut self, name: &str, mut other: Self) -> Self {
         for gate in GATES.iter().filter(|gate| gate.name == name) {
             *(gate.field)(&mut self) = *(gate.field)(&mut other);
         }

@@ -14,16 +14,16 @@ impl NumberError {
     /// The message of Go's flag package.
     pub(super) fn flag_message(self) -> &'static str {
         match self {
-            NumberError::Syntax => "parse error",
-            NumberError::Range => "value out of range",
+            Self::Syntax => "parse error",
+            Self::Range => "value out of range",
         }
     }
 
     /// The message of Go's `strconv`.
     pub(super) fn strconv_message(self) -> &'static str {
         match self {
-            NumberError::Syntax => "invalid syntax",
-            NumberError::Range => "value out of range",
+            Self::Syntax => "invalid syntax",
+            Self::Range => "value out of range",
         }
     }
 }

@@ -38,8 +38,8 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn for_file() -> Settings {
-        Settings { from_file: true, ..Settings::default() }
+    pub(super) fn for_file() -> Self {
+        Self { from_file: true, ..Self::default() }
     }
 
     /// A later value replaces an earlier one, as a repeated flag does.

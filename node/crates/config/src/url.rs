@@ -60,7 +60,7 @@ impl Url {
     }
 
     /// Whether both name the same endpoint, `localhost` and 127.0.0.1 being one host.
-    pub fn is_same_endpoint(&self, other: &Url) -> bool {
+    pub fn is_same_endpoint(&self, other: &Self) -> bool {
         if self.text == other.text {
             return true;
         }
@@ -70,14 +70,14 @@ impl Url {
         }
     }
 
-    pub fn parse(text: &str) -> Result<Url, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let (host, port) = match scheme {
             Scheme::Unix | Scheme::Unixs => (rest.to_owned(), 0),
             Scheme::Http | Scheme::Https => split_authority(text, rest)?,
         };
-        Ok(Url { text: text.to_owned(), scheme, host, port })
+        Ok(Self { text: text.to_owned(), scheme, host, port })
     }
 }
 

@@ -234,7 +234,7 @@ impl YamlNode {
         if let Yaml::Plain(text) = &*self.value { Some(text) } else { None }
     }
 
-    pub(super) fn mapping(&self) -> Option<&BTreeMap<String, YamlNode>> {
+    pub(super) fn mapping(&self) -> Option<&BTreeMap<String, Self>> {
         if let Yaml::Mapping(entries) = &*self.value { Some(entries) } else { None }
     }
 
@@ -282,7 +282,7 @@ impl YamlNode {
     }
 
     /// Whether both are the same scalar, or one is an alias of the other.
-    pub(super) fn is_same(&self, other: &YamlNode) -> bool {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
         match (&*self.value, &*other.value) {
             (Yaml::Plain(one) | Yaml::Quoted(one), Yaml::Plain(other) | Yaml::Quoted(other)) => one == other,
             _ => Rc::ptr_eq(&self.value, &other.value),

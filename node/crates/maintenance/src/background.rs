@@ -40,9 +40,9 @@ pub enum DiskJob {
 pub struct DefragGuard(Arc<AtomicUsize>);
 
 impl DefragGuard {
-    fn begin(count: &Arc<AtomicUsize>) -> DefragGuard {
+    fn begin(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
-        DefragGuard(Arc::clone(count))
+        Self(Arc::clone(count))
     }
 }
 
@@ -64,10 +64,10 @@ pub struct DiskHandle {
 
 impl DiskHandle {
     /// Returns the handle and the disk thread's ends: its job queue, and the sender that reports finished compactions.
-    pub fn with_queue() -> (DiskHandle, Receiver<DiskJob>, watch::Sender<i64>) {
+    pub fn with_queue() -> (Self, Receiver<DiskJob>, watch::Sender<i64>) {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
         let (compacted_sender, compacted) = watch::channel(0);
-        (DiskHandle { jobs, compacted, defragmenting: Arc::default() }, queue, compacted_sender)
+        (Self { jobs, compacted, defragmenting: Arc::default() }, queue, compacted_sender)
     }
 
     /// Defragments the store while it serves.

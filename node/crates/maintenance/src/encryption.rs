@@ -38,10 +38,10 @@ pub(crate) struct FileKey {
 }
 
 impl FileKey {
-    fn parse(line: &str) -> Option<FileKey> {
+    fn parse(line: &str) -> Option<Self> {
         let (share, hex) = line.strip_prefix(FILE_KEY_PREFIX)?.split_once(' ')?;
         let key = u128::from_str_radix(hex, 16).ok()?.to_be_bytes();
-        Some(FileKey { share: share.to_owned(), key: format::FileKey::new(Box::new(key)) })
+        Some(Self { share: share.to_owned(), key: format::FileKey::new(Box::new(key)) })
     }
 }
 
@@ -62,15 +62,15 @@ pub struct DecryptionKeys {
 
 impl DecryptionKeys {
     /// Reads an identity file, if one is given. The error is a message that names the file.
-    pub fn read(path: Option<&Path>) -> Result<DecryptionKeys, String> {
-        let Some(path) = path else { return Ok(DecryptionKeys::default()) };
+    pub fn read(path: Option<&Path>) -> Result<Self, String> {
+        let Some(path) = path else { return Ok(Self::default()) };
         let text = files::named::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        DecryptionKeys::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
+        Self::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a key.
-    pub fn parse(text: &str) -> Result<DecryptionKeys, String> {
-        let mut keys = DecryptionKeys::default();
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut keys = Self::default();
         let lines = (1_usize..).zip(text.lines().map(str::trim));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
             if let Ok(identity) = line.to_ascii_uppercase().parse() {
@@ -108,12 +108,12 @@ pub(crate) struct Encryptor {
 
 impl Encryptor {
     /// Begins a file, and returns its key too. Panics without a recipient.
-    pub(crate) fn new(recipients: &[Recipient]) -> (Encryptor, FileKey) {
+    pub(crate) fn new(recipients: &[Recipient]) -> (Self, FileKey) {
         let (capture, output) = (KeyCapture { recipients, key: OnceCell::new() }, SharedBuffer::default());
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&capture as &dyn age::Recipient));
         let stream = encryptor.expect("X25519 recipients can be combined").wrap_output(output.clone());
         let key = capture.key.into_inner().expect("there is a recipient");
-        (Encryptor { stream: stream.expect("writing to memory can't fail"), output }, key)
+        (Self { stream: stream.expect("writing to memory can't fail"), output }, key)
     }
 
     /// Takes the next plaintext. Returns the bytes of the file that are ready, which may be none.
@@ -175,12 +175,12 @@ impl Plaintext {
     ///
     /// # Errors
     /// `InvalidData` with a message if no key opens the file, or if it is truncated or its header is corrupt.
-    pub(crate) fn open(mut file: File, keys: &DecryptionKeys) -> io::Result<Plaintext> {
+    pub(crate) fn open(mut file: File, keys: &DecryptionKeys) -> io::Result<Self> {
         let mut head = Vec::new();
         file.rewind()?;
         (&file).take(HEADER_BYTES_MAX).read_to_end(&mut head)?;
         if !head.starts_with(FIRST_LINE) {
-            return Ok(Plaintext::Unencrypted(file));
+            return Ok(Self::Unencrypted(file));
         }
         let is_mac = |line: &[u8]| line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n");
         if !head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX).any(is_mac) {
@@ -199,23 +199,23 @@ impl Plaintext {
         })?;
         // Seeking to the end authenticates the last chunk, which detects truncation.
         let bytes = stream.seek(SeekFrom::End(0)).map_err(reworded)?;
-        Ok(Plaintext::Decrypted { stream: Box::new(RefCell::new(stream)), bytes })
+        Ok(Self::Decrypted { stream: Box::new(RefCell::new(stream)), bytes })
     }
 
     /// The length of the plaintext.
     pub(crate) fn bytes(&self) -> io::Result<u64> {
         match self {
-            Plaintext::Unencrypted(file) => Ok(file.metadata()?.len()),
-            Plaintext::Decrypted { bytes, .. } => Ok(*bytes),
+            Self::Unencrypted(file) => Ok(file.metadata()?.len()),
+            Self::Decrypted { bytes, .. } => Ok(*bytes),
         }
     }
 
     /// Reads up to `out.len()` bytes at this offset. Returns 0 at the end.
     pub(crate) fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         match self {
-            Plaintext::Unencrypted(file) => file.read_at(out, offset),
-            Plaintext::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
-            Plaintext::Decrypted { stream, .. } => {
+            Self::Unencrypted(file) => file.read_at(out, offset),
+            Self::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
+            Self::Decrypted { stream, .. } => {
                 let mut stream = stream.borrow_mut();
                 stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read(out)).map_err(reworded)
             }
@@ -228,11 +228,11 @@ impl Plaintext {
     /// `UnexpectedEof` if the plaintext ends before that.
     pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         match self {
-            Plaintext::Unencrypted(file) => file.read_exact_at(out, offset),
-            Plaintext::Decrypted { bytes, .. } if offset.saturating_add(out.len() as u64) > *bytes => {
+            Self::Unencrypted(file) => file.read_exact_at(out, offset),
+            Self::Decrypted { bytes, .. } if offset.saturating_add(out.len() as u64) > *bytes => {
                 Err(ErrorKind::UnexpectedEof.into())
             }
-            Plaintext::Decrypted { stream, .. } => {
+            Self::Decrypted { stream, .. } => {
                 let mut stream = stream.borrow_mut();
                 stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read_exact(out)).map_err(reworded)
             }

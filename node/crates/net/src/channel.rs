@@ -61,14 +61,12 @@ pub struct TokenInterceptor(Option<AsciiMetadataValue>);
 impl TokenInterceptor {
     /// # Errors
     /// When the server refuses the user.
-    pub async fn authenticate(channel: &Channel, name: &str, password: &str) -> anyhow::Result<TokenInterceptor> {
+    pub async fn authenticate(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Self> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match AuthClient::new(channel.clone()).authenticate(request).await {
-            Ok(response) => {
-                Ok(TokenInterceptor(Some(response.into_inner().token.parse().context("the token is not ASCII")?)))
-            }
+            Ok(response) => Ok(Self(Some(response.into_inner().token.parse().context("the token is not ASCII")?))),
             // Authentication is disabled.
-            Err(status) if status.code() == Code::FailedPrecondition => Ok(TokenInterceptor::default()),
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(Self::default()),
             Err(status) => Err(anyhow!("user {name} can't log in: {}", status.message())),
         }
     }

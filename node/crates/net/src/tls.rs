@@ -116,8 +116,8 @@ impl MemberTls {
     ///
     /// # Errors
     /// A message that names the file, what is wrong with it, and what to do.
-    pub fn load(config: &TlsConfig) -> Result<MemberTls, String> {
-        Ok(MemberTls { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
+    pub fn load(config: &TlsConfig) -> Result<Self, String> {
+        Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
     /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
@@ -148,12 +148,12 @@ impl TlsCredentials {
     ///
     /// # Errors
     /// A message that names the file, what is wrong with it, and what to do.
-    pub fn load(settings: &SecurityConfig) -> Result<TlsCredentials, String> {
+    pub fn load(settings: &SecurityConfig) -> Result<Self, String> {
         let provider = Arc::new(provider(&settings.suites));
         let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
         let contents = TlsFiles::read(settings)?;
         let loaded = RwLock::new(Arc::new(LoadedTls::new(contents, settings, generated.as_ref())?));
-        Ok(TlsCredentials(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
+        Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
     }
 
     /// # Errors
@@ -299,7 +299,7 @@ impl LoadedTls {
         contents: TlsFiles,
         settings: &SecurityConfig,
         generated: Option<&GeneratedCertificate>,
-    ) -> Result<LoadedTls, String> {
+    ) -> Result<Self, String> {
         let mut warnings = TlsWarnings::new();
         let own = match (&settings.own, generated) {
             (Some(files), _) => Some(contents.identity(files, &mut warnings)?),
@@ -314,7 +314,7 @@ impl LoadedTls {
         for warning in warnings {
             warn!("a part of a TLS file is not used", error = warning);
         }
-        Ok(LoadedTls { contents, own, client_identity, trust })
+        Ok(Self { contents, own, client_identity, trust })
     }
 }
 

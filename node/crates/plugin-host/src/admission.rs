@@ -90,27 +90,27 @@ pub enum Verdict {
 impl Verdict {
     pub fn count(&self, verdicts: &metrics::VerdictCounters) {
         match self {
-            Verdict::Allow => verdicts.allow.increment(1),
-            Verdict::Warn(_) => verdicts.warn.increment(1),
-            Verdict::Deny { .. } => verdicts.deny.increment(1),
+            Self::Allow => verdicts.allow.increment(1),
+            Self::Warn(_) => verdicts.warn.increment(1),
+            Self::Deny { .. } => verdicts.deny.increment(1),
         }
     }
 }
 
 impl Code {
     /// The code with this name.
-    pub fn named(name: &str) -> Option<Code> {
-        let all = [Code::PermissionDenied, Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
+    pub fn named(name: &str) -> Option<Self> {
+        let all = [Self::PermissionDenied, Self::InvalidArgument, Self::FailedPrecondition, Self::ResourceExhausted];
         all.into_iter().find(|code| code.as_str() == name)
     }
 
     /// The name of the code in the plugin interface.
     pub fn as_str(self) -> &'static str {
         match self {
-            Code::PermissionDenied => "permission-denied",
-            Code::InvalidArgument => "invalid-argument",
-            Code::FailedPrecondition => "failed-precondition",
-            Code::ResourceExhausted => "resource-exhausted",
+            Self::PermissionDenied => "permission-denied",
+            Self::InvalidArgument => "invalid-argument",
+            Self::FailedPrecondition => "failed-precondition",
+            Self::ResourceExhausted => "resource-exhausted",
         }
     }
 }
@@ -135,10 +135,10 @@ pub(super) struct InstancePool(Box<[Mutex<Option<WarmInstance>>]>);
 
 impl InstancePool {
     /// Makes a pool for instances of up to `bytes` each.
-    pub(super) fn new(bytes: u64) -> InstancePool {
+    pub(super) fn new(bytes: u64) -> Self {
         let bytes_max = WARM_BYTES_MAX.min(memory_bytes() / WARM_DIVISOR);
         let slots = usize::try_from(bytes_max / bytes.max(1)).unwrap_or(WARM_MAX).clamp(1, WARM_MAX);
-        InstancePool((0..slots).map(|_| Mutex::default()).collect())
+        Self((0..slots).map(|_| Mutex::default()).collect())
     }
 
     /// Drops all instances.
@@ -365,12 +365,12 @@ impl PreparedPlugin {
 }
 
 impl Verdict {
-    fn of_plugin(verdict: wit::Verdict) -> Verdict {
+    fn of_plugin(verdict: wit::Verdict) -> Self {
         // Clients print the text verbatim, so control characters are removed.
         match verdict {
-            wit::Verdict::Allow => Verdict::Allow,
-            wit::Verdict::Warn(text) => Verdict::Warn(one_line(&text)),
-            wit::Verdict::Deny(denial) => Verdict::Deny { code: denial.code, message: one_line(&denial.message) },
+            wit::Verdict::Allow => Self::Allow,
+            wit::Verdict::Warn(text) => Self::Warn(one_line(&text)),
+            wit::Verdict::Deny(denial) => Self::Deny { code: denial.code, message: one_line(&denial.message) },
         }
     }
 }

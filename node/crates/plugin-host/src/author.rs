@@ -137,7 +137,7 @@ pub struct MemoryKv(BTreeMap<Vec<u8>, KvPair>);
 
 impl MemoryKv {
     /// Makes a store of these keys and values, each with its mod revision.
-    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> MemoryKv {
+    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> Self {
         let pair = |(key, value, mod_revision): (&[u8], &[u8], i64)| {
             let pair = KvPair {
                 key: Bytes::copy_from_slice(key),
@@ -149,7 +149,7 @@ impl MemoryKv {
             };
             (key.to_vec(), pair)
         };
-        MemoryKv(pairs.into_iter().map(pair).collect())
+        Self(pairs.into_iter().map(pair).collect())
     }
 }
 

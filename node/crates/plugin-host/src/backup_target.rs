@@ -131,7 +131,7 @@ impl TargetInstance {
         &mut self,
         call: impl FnOnce(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
     ) -> Result<R, PluginFailure> {
-        let TargetInstance { prepared, started, guest } = self;
+        let Self { prepared, started, guest } = self;
         let template = &prepared.0.template;
         instance::begin(&mut started.store, CallKind::BackupTarget, 0);
         let (outcome, _) =

@@ -47,8 +47,8 @@ pub(super) enum CacheLookup {
 
 impl CodeCache {
     /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is unusable.
-    pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> CodeCache {
-        let cache = CodeCache { dir: dir.to_owned(), fingerprint };
+    pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Self {
+        let cache = Self { dir: dir.to_owned(), fingerprint };
         if let Err(error) = cache.remove_temp_files() {
             warn!("the cache of compiled code is unusable", path = dir.to_owned(), error = error.to_string());
         }

@@ -88,14 +88,14 @@ pub enum Compiler {
 
 impl Compiler {
     /// Compiles with the node's own binary.
-    pub fn own() -> Compiler {
-        Compiler::Process { program: None, arguments: vec![ARGUMENT.to_owned()], wall: None }
+    pub fn own() -> Self {
+        Self::Process { program: None, arguments: vec![ARGUMENT.to_owned()], wall: None }
     }
 
     /// Compiles a file. Returns within a bounded time.
     pub(super) fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
         match self {
-            Compiler::Process { program, arguments, wall } => {
+            Self::Process { program, arguments, wall } => {
                 let wall = wall.unwrap_or(Duration::from_secs(cpu_seconds(file.len()) * WALL_SECONDS_PER_CPU_SECOND));
                 let compiled_within = |wall, args: &[&str]| {
                     let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
@@ -113,7 +113,7 @@ impl Compiler {
                 code.ok_or_else(|| CompileError::Transient(late()))
             }
             #[cfg(any(test, feature = "testing"))]
-            Compiler::InProcess => compile_file(file).map_err(CompileError::Refused),
+            Self::InProcess => compile_file(file).map_err(CompileError::Refused),
         }
     }
 }

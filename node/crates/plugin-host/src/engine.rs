@@ -97,7 +97,7 @@ impl EpochTicker {
 }
 
 impl WasmRuntime {
-    pub(super) fn start() -> wasmtime::Result<WasmRuntime> {
+    pub(super) fn start() -> wasmtime::Result<Self> {
         // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand allocator
         // is the fallback. It is slower, but works the same.
         let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
@@ -112,7 +112,7 @@ impl WasmRuntime {
             move || ticker.run(&engine)
         })?;
         ticker.thread.get_or_init(|| thread.thread().clone());
-        Ok(WasmRuntime { engine, ticker, thread: Some(thread) })
+        Ok(Self { engine, ticker, thread: Some(thread) })
     }
 
     pub(super) fn engine(&self) -> &Engine {

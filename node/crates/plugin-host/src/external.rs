@@ -56,8 +56,8 @@ pub struct ExternalConfig {
 
 impl ExternalConfig {
     /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
-    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<ExternalConfig, String> {
-        Ok(ExternalConfig { credentials: credentials.map(CredentialsFile::open).transpose()?, directories })
+    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Self, String> {
+        Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories })
     }
 
     /// Resolves a plugin's grants. The error describes the first grant that this member cannot provide.

@@ -64,7 +64,7 @@ impl HostState {
 
     /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this
     /// is a backup target call.
-    fn external_io<T>(&mut self, work: impl FnOnce(&mut HostState) -> T) -> wasmtime::Result<Option<T>> {
+    fn external_io<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> wasmtime::Result<Option<T>> {
         if self.call.kind != CallKind::BackupTarget {
             return Ok(None);
         }

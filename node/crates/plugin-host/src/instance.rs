@@ -116,10 +116,10 @@ pub(super) struct HostState {
 }
 
 impl HostState {
-    fn new(plugin: &Arc<RevisionShared>) -> HostState {
+    fn new(plugin: &Arc<RevisionShared>) -> Self {
         let mut writers = ResourceTable::new();
         writers.set_max_capacity(WRITERS_MAX);
-        HostState {
+        Self {
             plugin: Arc::clone(plugin),
             call: CallState::default(),
             writers,
@@ -149,8 +149,8 @@ struct DeadlineGrace {
 }
 
 impl DeadlineGrace {
-    fn of(deadline_ms: u32) -> DeadlineGrace {
-        DeadlineGrace { extension_ms: deadline_ms.min(EXTENSION_MS_MAX), extensions_left: EXTENSIONS_MAX, cpu: None }
+    fn of(deadline_ms: u32) -> Self {
+        Self { extension_ms: deadline_ms.min(EXTENSION_MS_MAX), extensions_left: EXTENSIONS_MAX, cpu: None }
     }
 
     /// Decides whether to grant another extension. `cpu` is the thread's CPU time.
@@ -217,37 +217,37 @@ pub enum PluginFailure {
 impl std::fmt::Display for PluginFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            PluginFailure::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
-            PluginFailure::StartsSlowly => f.write_str("it takes long to start"),
-            PluginFailure::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
-            PluginFailure::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
-            PluginFailure::OutOfMemory { bytes_max } => {
+            Self::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
+            Self::StartsSlowly => f.write_str("it takes long to start"),
+            Self::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
+            Self::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
+            Self::OutOfMemory { bytes_max } => {
                 let mib = bytes_max >> 20;
                 write!(f, "the member has no memory left for it, since all plugins together may take {mib} MiB")
             }
-            PluginFailure::Trapped { backtrace, .. } if backtrace.is_empty() => f.write_str(&self.brief()),
-            PluginFailure::Trapped { backtrace, .. } => write!(f, "{} ({backtrace})", self.brief()),
-            PluginFailure::Internal(text) => write!(f, "it says that it is broken: {text}"),
-            PluginFailure::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
-            PluginFailure::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
-            PluginFailure::NotImplemented => f.write_str("it does not implement this kind of policy"),
+            Self::Trapped { backtrace, .. } if backtrace.is_empty() => f.write_str(&self.brief()),
+            Self::Trapped { backtrace, .. } => write!(f, "{} ({backtrace})", self.brief()),
+            Self::Internal(text) => write!(f, "it says that it is broken: {text}"),
+            Self::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
+            Self::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
+            Self::NotImplemented => f.write_str("it does not implement this kind of policy"),
         }
     }
 }
 
 impl PluginFailure {
-    pub(super) fn of_plugin(failure: types::Failure) -> PluginFailure {
+    pub(super) fn of_plugin(failure: types::Failure) -> Self {
         match failure {
-            types::Failure::Transient((text, retry_ms)) => PluginFailure::Transient { text: one_line(&text), retry_ms },
-            types::Failure::Permanent(text) => PluginFailure::Permanent(one_line(&text)),
-            types::Failure::Internal(text) => PluginFailure::Internal(one_line(&text)),
+            types::Failure::Transient((text, retry_ms)) => Self::Transient { text: one_line(&text), retry_ms },
+            types::Failure::Permanent(text) => Self::Permanent(one_line(&text)),
+            types::Failure::Internal(text) => Self::Internal(one_line(&text)),
         }
     }
 
     /// The message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
-            PluginFailure::Trapped { cause, .. } => format!("it trapped: {cause}"),
+            Self::Trapped { cause, .. } => format!("it trapped: {cause}"),
             other => other.to_string(),
         }
     }
@@ -255,32 +255,30 @@ impl PluginFailure {
     /// Whether the call faulted. Then its store is dropped, and the circuit breaker counts it.
     pub(super) fn is_fault(&self) -> bool {
         match self {
-            PluginFailure::OutOfFuel { .. }
-            | PluginFailure::OutOfTime { .. }
-            | PluginFailure::OutOfMemory { .. }
-            | PluginFailure::Trapped { .. }
-            | PluginFailure::Internal(_) => true,
-            PluginFailure::Quarantined
-            | PluginFailure::StartsSlowly
-            | PluginFailure::Transient { .. }
-            | PluginFailure::Permanent(_)
-            | PluginFailure::NotImplemented => false,
+            Self::OutOfFuel { .. }
+            | Self::OutOfTime { .. }
+            | Self::OutOfMemory { .. }
+            | Self::Trapped { .. }
+            | Self::Internal(_) => true,
+            Self::Quarantined
+            | Self::StartsSlowly
+            | Self::Transient { .. }
+            | Self::Permanent(_)
+            | Self::NotImplemented => false,
         }
     }
 
     /// Adds the failure to the plugin's counters.
     pub(super) fn count(&self, counts: &metrics::PluginMetrics) {
         match self {
-            PluginFailure::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
-            PluginFailure::OutOfTime { .. } => counts.out_of_time.increment(1),
-            PluginFailure::Internal(_) | PluginFailure::Transient { .. } | PluginFailure::Permanent(_) => {
-                counts.failures.increment(1)
-            }
-            PluginFailure::OutOfMemory { .. }
-            | PluginFailure::Trapped { .. }
-            | PluginFailure::Quarantined
-            | PluginFailure::StartsSlowly
-            | PluginFailure::NotImplemented => {}
+            Self::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
+            Self::OutOfTime { .. } => counts.out_of_time.increment(1),
+            Self::Internal(_) | Self::Transient { .. } | Self::Permanent(_) => counts.failures.increment(1),
+            Self::OutOfMemory { .. }
+            | Self::Trapped { .. }
+            | Self::Quarantined
+            | Self::StartsSlowly
+            | Self::NotImplemented => {}
         }
         if self.is_fault() {
             counts.traps.increment(1);
@@ -296,10 +294,10 @@ pub struct CallCost {
 }
 
 impl std::ops::Add for CallCost {
-    type Output = CallCost;
+    type Output = Self;
 
-    fn add(self, other: CallCost) -> CallCost {
-        CallCost { elapsed: self.elapsed + other.elapsed, fuel: self.fuel + other.fuel }
+    fn add(self, other: Self) -> Self {
+        Self { elapsed: self.elapsed + other.elapsed, fuel: self.fuel + other.fuel }
     }
 }
 

@@ -113,22 +113,17 @@ pub enum PolicyKind {
 
 impl PolicyKind {
     /// Every kind, in the order of the variants.
-    pub const ALL: [PolicyKind; 5] = [
-        PolicyKind::Compaction,
-        PolicyKind::Quota,
-        PolicyKind::Admission,
-        PolicyKind::BackupSchedule,
-        PolicyKind::BackupTarget,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::Compaction, Self::Quota, Self::Admission, Self::BackupSchedule, Self::BackupTarget];
 
     /// The name of the kind's interface.
     pub fn as_str(self) -> &'static str {
         match self {
-            PolicyKind::Compaction => "compaction",
-            PolicyKind::Quota => "quota",
-            PolicyKind::Admission => "admission",
-            PolicyKind::BackupSchedule => "backup-schedule",
-            PolicyKind::BackupTarget => "backup-target",
+            Self::Compaction => "compaction",
+            Self::Quota => "quota",
+            Self::Admission => "admission",
+            Self::BackupSchedule => "backup-schedule",
+            Self::BackupTarget => "backup-target",
         }
     }
 }
@@ -172,17 +167,13 @@ pub enum PrepareError {
 impl PrepareError {
     /// Whether the cause is local to this member, so that requests wait for a retry.
     pub fn is_local(&self) -> bool {
-        matches!(
-            self,
-            PrepareError::Grant(_) | PrepareError::Member(_) | PrepareError::Start(PluginFailure::OutOfMemory { .. })
-        )
+        matches!(self, Self::Grant(_) | Self::Member(_) | Self::Start(PluginFailure::OutOfMemory { .. }))
     }
 
     /// Whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         // On a busy machine a plugin may miss its startup deadline.
-        let is_late =
-            matches!(self, PrepareError::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
+        let is_late = matches!(self, Self::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
         is_late || self.is_local()
     }
 }
@@ -190,12 +181,9 @@ impl PrepareError {
 impl fmt::Display for PrepareError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PrepareError::File(text)
-            | PrepareError::Manifest(text)
-            | PrepareError::World(text)
-            | PrepareError::Grant(text) => f.write_str(text),
-            PrepareError::Start(failure) => write!(f, "the plugin does not start: {failure}"),
-            PrepareError::Config(problems) => {
+            Self::File(text) | Self::Manifest(text) | Self::World(text) | Self::Grant(text) => f.write_str(text),
+            Self::Start(failure) => write!(f, "the plugin does not start: {failure}"),
+            Self::Config(problems) => {
                 f.write_str("the plugin does not take its configuration")?;
                 for (index, FieldProblem { path, message }) in problems.iter().enumerate() {
                     let separator = if index == 0 { ": " } else { "; " };
@@ -206,7 +194,7 @@ impl fmt::Display for PrepareError {
                 }
                 Ok(())
             }
-            PrepareError::Member(text) => write!(f, "this member could not compile it: {text}"),
+            Self::Member(text) => write!(f, "this member could not compile it: {text}"),
         }
     }
 }
@@ -234,7 +222,7 @@ type Digest = [u8; 32];
 impl PluginHost {
     /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the
     /// operator.
-    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<PluginHost, String> {
+    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Self, String> {
         let runtime = WasmRuntime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
         debug!("an endless loop was stopped in time", took = took);
@@ -244,7 +232,7 @@ impl PluginHost {
             .map_err(|error| format!("the host functions can't be linked: {error:#}"))?;
         let (listener, external, prepared) = (None, ExternalConfig::default(), Mutex::default());
         let memory = Arc::new(TotalMemory::of_machine());
-        Ok(PluginHost { runtime, linker, cache, compiler, reader, listener, external, memory, prepared })
+        Ok(Self { runtime, linker, cache, compiler, reader, listener, external, memory, prepared })
     }
 
     /// Sets the credentials and directories for the grants of plugins that are prepared afterwards.
@@ -456,9 +444,9 @@ fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, String> {
 impl Manifest {
     /// Reads the manifest of a component or a core module without compiling it. Checks a component's imports and exports too. The
     /// error is one sentence.
-    pub fn of_file(file: &[u8]) -> Result<Manifest, String> {
+    pub fn of_file(file: &[u8]) -> Result<Self, String> {
         let inspected = inspect::inspect(file)?;
-        let manifest = Manifest::parse(&inspected.manifest)?;
+        let manifest = Self::parse(&inspected.manifest)?;
         if inspected.format == inspect::WasmFormat::Component {
             check_interfaces(file, &manifest)?;
         }
@@ -524,15 +512,15 @@ pub struct PluginScope {
 
 impl PluginScope {
     /// Reads the manifest of a file. The error is for the operator.
-    pub fn of(file: &[u8]) -> Result<PluginScope, String> {
+    pub fn of(file: &[u8]) -> Result<Self, String> {
         let inspected = inspect::inspect(file)?;
         let is_exported = |kind: &PolicyKind| inspected.interfaces.contains(&interface(kind.as_str()));
         let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();
         Ok(match Manifest::parse(&inspected.manifest)?.admission {
             Some(admission) => {
-                PluginScope { rules: Some(MatchRules::of(&admission.rules)), on_failure: admission.on_failure, kinds }
+                Self { rules: Some(MatchRules::of(&admission.rules)), on_failure: admission.on_failure, kinds }
             }
-            None => PluginScope { rules: None, on_failure: OnFailure::Closed, kinds },
+            None => Self { rules: None, on_failure: OnFailure::Closed, kinds },
         })
     }
 

@@ -52,9 +52,9 @@ pub struct RequestedLimits {
 
 impl RequestedLimits {
     /// The limits that an operator sets. 0 means unset.
-    pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> RequestedLimits {
+    pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> Self {
         let set = |limit: u64| (limit != 0).then_some(limit);
-        RequestedLimits {
+        Self {
             fuel: set(fuel),
             memory_bytes: set(memory_bytes),
             // A value that overflows is out of range anyway.
@@ -83,7 +83,7 @@ pub(super) struct CallBudget {
 
 impl PluginLimits {
     /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
-    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<PluginLimits, String> {
+    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, String> {
         let requested =
             |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
         let deadline_ms = requested(
@@ -91,7 +91,7 @@ impl PluginLimits {
             manifest.deadline_ms.map(u64::from),
             u64::from(DEADLINE_MS_DEFAULT),
         );
-        let limits = PluginLimits {
+        let limits = Self {
             fuel: within("fuel", requested(operator.fuel, manifest.fuel, FUEL_DEFAULT), FUEL_MAX)?,
             memory_bytes: within(
                 "memory_bytes",
@@ -138,12 +138,12 @@ impl std::error::Error for NoMemoryLeft {}
 
 impl TotalMemory {
     /// Allows a fraction of the memory that this process may use.
-    pub(super) fn of_machine() -> TotalMemory {
-        TotalMemory::new(usize::try_from(memory_bytes() / MEMORY_DIVISOR).unwrap_or(usize::MAX))
+    pub(super) fn of_machine() -> Self {
+        Self::new(usize::try_from(memory_bytes() / MEMORY_DIVISOR).unwrap_or(usize::MAX))
     }
 
-    pub(super) fn new(bytes_max: usize) -> TotalMemory {
-        TotalMemory { bytes_max, bytes: AtomicUsize::new(0) }
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, bytes: AtomicUsize::new(0) }
     }
 
     /// Checks that this many bytes are free, without reserving them.
@@ -183,9 +183,9 @@ pub(super) struct StoreLimiter {
 }
 
 impl StoreLimiter {
-    pub(super) fn new(limits: &PluginLimits, total: Arc<TotalMemory>) -> StoreLimiter {
+    pub(super) fn new(limits: &PluginLimits, total: Arc<TotalMemory>) -> Self {
         let memory_bytes_max = usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX);
-        StoreLimiter { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
+        Self { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
     }
 
     /// Memory that the store has now.

@@ -100,9 +100,9 @@ impl InlineValue {
     /// The limit on inline bytes. `None` if no value is passed.
     pub(super) fn bytes_max(self) -> Option<u32> {
         match self {
-            InlineValue::None => None,
-            InlineValue::First(bytes) => Some(bytes),
-            InlineValue::All => Some(VALUE_INLINE_BYTES_MAX),
+            Self::None => None,
+            Self::First(bytes) => Some(bytes),
+            Self::All => Some(VALUE_INLINE_BYTES_MAX),
         }
     }
 }
@@ -128,9 +128,9 @@ impl fmt::Debug for ManifestKey {
 
 impl ManifestKey {
     /// Parses a key in manifest notation.
-    pub fn parse(text: &str) -> Result<ManifestKey, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let Some(digits) = text.strip_prefix("hex:") else {
-            return Ok(ManifestKey(text.as_bytes().to_vec()));
+            return Ok(Self(text.as_bytes().to_vec()));
         };
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
         digits
@@ -148,7 +148,7 @@ fn digit(byte: u8) -> Option<u32> {
 }
 
 impl<'de> Deserialize<'de> for ManifestKey {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ManifestKey, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Text;
         impl Visitor<'_> for Text {
             type Value = ManifestKey;
@@ -165,11 +165,11 @@ impl<'de> Deserialize<'de> for ManifestKey {
 
 impl Manifest {
     /// Reads and checks the text of the section. The error is one sentence for the author.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest, String> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(format!("the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most", bytes.len()));
         }
-        let manifest: Manifest =
+        let manifest: Self =
             serde_json::from_slice(bytes).map_err(|error| format!("the manifest: {}", one_line(&error.to_string())))?;
         manifest.check().map_err(|problem| format!("the manifest: {problem}"))?;
         Ok(manifest)
@@ -177,13 +177,13 @@ impl Manifest {
 
     /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
     /// with the line if it is known.
-    pub fn parse_toml(text: &str) -> Result<(Manifest, String), String> {
+    pub fn parse_toml(text: &str) -> Result<(Self, String), String> {
         let describe = |error: toml::de::Error| {
             let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
             let what = one_line(error.message());
             line.map_or(what.clone(), |line| format!("line {line}: {what}"))
         };
-        let manifest: Manifest = toml::from_str(text).map_err(describe)?;
+        let manifest: Self = toml::from_str(text).map_err(describe)?;
         manifest.check()?;
         let section: serde_json::Value = toml::from_str(text).map_err(describe)?;
         Ok((manifest, section.to_string()))

@@ -13,12 +13,12 @@ pub struct MatchRules {
 }
 
 impl MatchRules {
-    pub(super) fn of(rules: &[MatchRule]) -> MatchRules {
+    pub(super) fn of(rules: &[MatchRule]) -> Self {
         let prefixes_of = |kind: OpKind| {
             let of_kind = rules.iter().filter(|rule| rule.ops.contains(&kind));
             Prefixes::of(of_kind.filter_map(|rule| rule.prefix.as_ref()).map(|key| key.0.as_slice()))
         };
-        MatchRules {
+        Self {
             puts: prefixes_of(OpKind::Put),
             deletes: prefixes_of(OpKind::Delete),
             lease_grants: rules.iter().any(|rule| rule.ops.contains(&OpKind::LeaseGrant)),
@@ -26,10 +26,10 @@ impl MatchRules {
     }
 
     /// Rules that match every operation on keys with one of these prefixes. Without a prefix, they match everything.
-    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> MatchRules {
+    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> Self {
         let all = prefixes.is_empty().then_some(&[][..]);
         let keys = || Prefixes::of(prefixes.iter().map(AsRef::as_ref).chain(all));
-        MatchRules { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
+        Self { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
     }
 
     pub fn match_op(&self, op: &Op<'_>) -> bool {
@@ -53,7 +53,7 @@ pub(super) struct Prefixes {
 }
 
 impl Prefixes {
-    pub(super) fn of<'a>(prefixes: impl Iterator<Item = &'a [u8]>) -> Prefixes {
+    pub(super) fn of<'a>(prefixes: impl Iterator<Item = &'a [u8]>) -> Self {
         let mut sorted: Vec<&[u8]> = prefixes.collect();
         sorted.sort_unstable();
         let mut kept: Vec<Box<[u8]>> = Vec::with_capacity(sorted.len());
@@ -62,7 +62,7 @@ impl Prefixes {
                 kept.push(prefix.into());
             }
         }
-        Prefixes { cover_all: kept.first().is_some_and(|first| first.is_empty()), sorted: kept }
+        Self { cover_all: kept.first().is_some_and(|first| first.is_empty()), sorted: kept }
     }
 
     /// Whether `key` begins with one of the prefixes.

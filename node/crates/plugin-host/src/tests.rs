@@ -18,14 +18,14 @@ pub(super) struct TestHost {
 }
 
 impl TestHost {
-    pub(super) fn new() -> TestHost {
-        TestHost::with(MemoryKv::default())
+    pub(super) fn new() -> Self {
+        Self::with(MemoryKv::default())
     }
 
-    pub(super) fn with(keys: MemoryKv) -> TestHost {
+    pub(super) fn with(keys: MemoryKv) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let host = PluginHost::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(keys)).unwrap();
-        TestHost { host, dir }
+        Self { host, dir }
     }
 
     pub(super) fn prepare(&self, guest: &TestPlugin) -> Result<PreparedPlugin, PrepareError> {

@@ -104,9 +104,9 @@ pub struct ApplyQueue {
 
 impl ApplyQueue {
     /// Makes a queue that [`ApplyQueue::run_turn`] drains, on the apply thread or in the simulation.
-    pub fn new(parts: ApplyParts) -> ApplyQueue {
+    pub fn new(parts: ApplyParts) -> Self {
         let apply_loop = ApplyLoop { parts, reads: Vec::new() };
-        ApplyQueue { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
+        Self { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
 
     pub fn push(&self, task: ApplyTask) {

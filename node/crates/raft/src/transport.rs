@@ -96,9 +96,9 @@ pub struct LocalMember {
 #[cfg(any(test, feature = "testing"))]
 impl LocalMember {
     /// Makes the settings of a member without certificates.
-    pub fn for_tests(data_dir: u64, urls: Vec<String>) -> LocalMember {
+    pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Self {
         let credentials = TlsCredentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
-        LocalMember { data_dir, urls, credentials }
+        Self { data_dir, urls, credentials }
     }
 }
 
@@ -123,12 +123,12 @@ struct PeerLinks {
 
 impl Peers {
     /// Makes the transport without connections. [`Peers::sync_members`] opens them.
-    pub fn new(identity: MemberIdentity, local: LocalMember, members: Members, handler: Arc<dyn PeerHandler>) -> Peers {
+    pub fn new(identity: MemberIdentity, local: LocalMember, members: Members, handler: Arc<dyn PeerHandler>) -> Self {
         let inner = Arc::new_cyclic(|weak: &Weak<PeersInner>| {
             let inbound = Arc::new(InboundConnections::new(Weak::clone(weak), Arc::clone(&handler)));
             PeersInner { identity, local, handler, inbound, members, links: RwLock::default() }
         });
-        Peers(inner)
+        Self(inner)
     }
 
     /// Opens and closes links to match the member list. A guest keeps its links unless it is known to be removed.

@@ -60,7 +60,7 @@ pub struct CheckedWrite {
 
 impl Admitted {
     /// Sets the user who requests the command. The default is anonymous.
-    pub fn with_author(mut self, author: Author) -> Admitted {
+    pub fn with_author(mut self, author: Author) -> Self {
         self.1.author = author;
         self
     }
@@ -106,8 +106,8 @@ impl Admitter {
         sizes: space::DiskUsage,
         free_space: space::FreeSpace,
         registry: &PluginRegistry,
-    ) -> Admitter {
-        Admitter { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
+    ) -> Self {
+        Self { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
     /// Checks the space for a write, then validates it. See [`Admitter::read_only_txn`] for a transaction that only reads.
@@ -209,7 +209,7 @@ impl Admitter {
 
     /// Clears the checkpoints of leases that are about to be renewed.
     pub fn clear_checkpoints(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
-        Admitter::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
+        Self::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
     }
 
     /// Checks an alarm request. Refuses an unknown action, which crashes etcd 3.7.
@@ -336,21 +336,21 @@ impl Command {
     /// only a few bytes.
     fn encoded_len(&self) -> usize {
         match self {
-            Command::Put(request) => request.encoded_len(),
-            Command::DeleteRange(request) => request.encoded_len(),
-            Command::Txn(request) => request.encoded_len(),
-            Command::Compact(request) => request.encoded_len(),
-            Command::LeaseGrant(request) => request.encoded_len(),
-            Command::LeaseRevoke(request) => request.encoded_len(),
-            Command::LeaseCheckpoint(request) => request.encoded_len(),
-            Command::Alarm(request) => request.encoded_len(),
-            Command::MemberAttributes(request) => request.encoded_len(),
-            Command::Version(change) => size_of_val(change),
-            Command::Auth(change) => change.encoded_len(),
-            Command::Plugin(change) => change.encoded_len(),
-            Command::Mark(mark) => mark.encoded_len(),
-            Command::Quota(change) => change.encoded_len(),
-            Command::Membership(change) => change.encode(0).len(),
+            Self::Put(request) => request.encoded_len(),
+            Self::DeleteRange(request) => request.encoded_len(),
+            Self::Txn(request) => request.encoded_len(),
+            Self::Compact(request) => request.encoded_len(),
+            Self::LeaseGrant(request) => request.encoded_len(),
+            Self::LeaseRevoke(request) => request.encoded_len(),
+            Self::LeaseCheckpoint(request) => request.encoded_len(),
+            Self::Alarm(request) => request.encoded_len(),
+            Self::MemberAttributes(request) => request.encoded_len(),
+            Self::Version(change) => size_of_val(change),
+            Self::Auth(change) => change.encoded_len(),
+            Self::Plugin(change) => change.encoded_len(),
+            Self::Mark(mark) => mark.encoded_len(),
+            Self::Quota(change) => change.encoded_len(),
+            Self::Membership(change) => change.encode(0).len(),
         }
     }
 }

@@ -83,20 +83,20 @@ enum ApplyError {
 }
 
 impl From<Refusal> for ApplyError {
-    fn from(refusal: Refusal) -> ApplyError {
-        ApplyError::Refused(refusal)
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
     }
 }
 
 impl From<kuorum_store::mvcc::query::BadRevision> for ApplyError {
-    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> ApplyError {
-        ApplyError::Refused(bad.into())
+    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> Self {
+        Self::Refused(bad.into())
     }
 }
 
 impl From<StorageError> for ApplyError {
-    fn from(error: StorageError) -> ApplyError {
-        ApplyError::Fatal(error)
+    fn from(error: StorageError) -> Self {
+        Self::Fatal(error)
     }
 }
 
@@ -129,14 +129,14 @@ impl Applier {
         alarms: Alarms,
         members: Members,
         registry: PluginRegistry,
-    ) -> Applier {
+    ) -> Self {
         let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
         let (applied, command) = (LastApplied::default(), None);
         if !is_enabled(Failpoint::ForgottenLimits) {
             writer.set_limits(registry.quota().limits());
         }
         let auth_state = auth::AuthApplyState { writer: Auth::default().writer(), tokens: None };
-        Applier {
+        Self {
             writer,
             leases,
             alarms,

@@ -72,8 +72,8 @@ pub struct AuthState {
 }
 
 impl Default for AuthState {
-    fn default() -> AuthState {
-        AuthState { is_enabled: false, revision: REVISION_INITIAL, users: BTreeMap::new(), roles: BTreeMap::new() }
+    fn default() -> Self {
+        Self { is_enabled: false, revision: REVISION_INITIAL, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
 }
 
@@ -129,15 +129,14 @@ impl AuthState {
     // ---- records
 
     /// Whether both states have authentication enabled and the same password for `user`.
-    pub(crate) fn has_same_password(&self, other: &AuthState, user: &str) -> bool {
-        let password =
-            |state: &AuthState| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
+    pub(crate) fn has_same_password(&self, other: &Self, user: &str) -> bool {
+        let password = |state: &Self| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
         password(self).is_some_and(|own| password(other) == Some(own))
     }
 
     /// Loads the state from the records whose keys begin with [`RECORD_PREFIX`]. `None` if one is corrupt.
-    pub fn from_records(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<AuthState> {
-        let mut state = AuthState::default();
+    pub fn from_records(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Self> {
+        let mut state = Self::default();
         for (name, record) in records {
             if let Some(name) = name.strip_prefix(USER_PREFIX) {
                 let user = User::new(authpb::User::decode(record).ok()?);
@@ -163,7 +162,7 @@ impl AuthState {
         (is_enabled, revision): (bool, u64),
         users: Vec<authpb::User>,
         roles: Vec<authpb::Role>,
-    ) -> Option<AuthState> {
+    ) -> Option<Self> {
         let name_of = |name: &Bytes| {
             let name = String::from_utf8(name.to_vec()).ok()?;
             (!name.is_empty() && name.len() <= NAME_BYTES_MAX).then_some(name)
@@ -173,7 +172,7 @@ impl AuthState {
         let users = users.into_iter().map(user).collect::<Option<_>>()?;
         let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
         // Users are linked to their roles when the records are loaded.
-        Some(AuthState { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
+        Some(Self { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
     }
 
     /// All records, in no order.

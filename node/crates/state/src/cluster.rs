@@ -76,33 +76,33 @@ fn id_of(parts: &[&[u8]]) -> u64 {
 
 impl MemberId {
     /// The id of a member known at bootstrap. It comes from the sorted peer URLs and the cluster token.
-    pub fn at_bootstrap(peer_urls: &[String], token: &str) -> MemberId {
+    pub fn at_bootstrap(peer_urls: &[String], token: &str) -> Self {
         let mut sorted = peer_urls.to_vec();
         sorted.sort();
-        MemberId(id_of(&[sorted.concat().as_bytes(), token.as_bytes()]))
+        Self(id_of(&[sorted.concat().as_bytes(), token.as_bytes()]))
     }
 
     /// The id of a member added to a running cluster at this time.
-    pub fn when_added(peer_urls: &[String], unix_seconds: u64) -> MemberId {
+    pub fn when_added(peer_urls: &[String], unix_seconds: u64) -> Self {
         // etcd hashes the time in place of the cluster token here.
-        MemberId::at_bootstrap(peer_urls, &unix_seconds.to_string())
+        Self::at_bootstrap(peer_urls, &unix_seconds.to_string())
     }
 }
 
 impl ClusterId {
     /// The id of a new cluster. It comes from the sorted ids of its first members.
-    pub fn of(members: &[MemberId]) -> ClusterId {
+    pub fn of(members: &[MemberId]) -> Self {
         let mut sorted = members.to_vec();
         sorted.sort();
         let bytes: Vec<u8> = sorted.iter().flat_map(|member| member.0.to_be_bytes()).collect();
-        ClusterId(id_of(&[&bytes]))
+        Self(id_of(&[&bytes]))
     }
 
     /// The id of a cluster restored from a snapshot, which `fingerprint` identify. A member restored from another snapshot, or from
     /// none, gets another cluster id and is refused.
-    pub fn restored(self, fingerprint: [u64; 3]) -> ClusterId {
+    pub fn restored(self, fingerprint: [u64; 3]) -> Self {
         let bytes: Vec<u8> = [self.0].into_iter().chain(fingerprint).flat_map(u64::to_be_bytes).collect();
-        ClusterId(id_of(&[&bytes]))
+        Self(id_of(&[&bytes]))
     }
 }
 
@@ -126,8 +126,8 @@ fn is_zero(number: &u64) -> bool {
 
 impl Member {
     /// Makes a member that has not published its name and client URLs yet.
-    pub fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Member {
-        Member { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
+    pub fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Self {
+        Self { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
     }
 
     /// Whether the member has published its name, as every member does at startup.
@@ -161,21 +161,21 @@ impl MemberList {
 }
 
 impl Members {
-    pub fn new(mut members: Vec<Member>) -> Members {
+    pub fn new(mut members: Vec<Member>) -> Self {
         members.sort_by_key(|member| member.id);
-        Members(Arc::new(RwLock::new(MemberList { members, ..MemberList::default() })))
+        Self(Arc::new(RwLock::new(MemberList { members, ..MemberList::default() })))
     }
 
     /// Makes a member list that also has removed members.
-    pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Members {
-        let found = Members::new(members);
+    pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Self {
+        let found = Self::new(members);
         found.0.write().removed = removed.into_iter().collect();
         found
     }
 
     /// Reads the members from their records.
-    pub fn from_records(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
-        let found = Members::new(serde_json::from_slice(members)?);
+    pub fn from_records(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Self> {
+        let found = Self::new(serde_json::from_slice(members)?);
         if let Some(record) = removed {
             found.0.write().removed = serde_json::from_slice(record)?;
         }
@@ -229,7 +229,7 @@ impl Members {
     }
 
     /// Replaces everything here by the content of another list.
-    pub(crate) fn replace(&self, other: &Members) {
+    pub(crate) fn replace(&self, other: &Self) {
         let other = other.0.read();
         let (members, removed, versions) = (other.members.clone(), other.removed.clone(), other.versions);
         *self.0.write() = MemberList { members, removed, versions };
@@ -279,8 +279,8 @@ pub struct HeaderFields {
 }
 
 impl HeaderFields {
-    pub fn new(cluster_id: ClusterId, member_id: MemberId) -> HeaderFields {
-        HeaderFields { cluster_id, member_id, raft_term: AtomicU64::new(0) }
+    pub fn new(cluster_id: ClusterId, member_id: MemberId) -> Self {
+        Self { cluster_id, member_id, raft_term: AtomicU64::new(0) }
     }
 
     pub fn set_raft_term(&self, term: Term) {

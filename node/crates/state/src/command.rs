@@ -45,18 +45,18 @@ const ID_KEY: u8 = 1 << 3;
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct AdmissionStamp {
     /// The policy epoch. 0 if no policy was ever active, and for commands that no plugin checks.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The keys that plugins read, with their mod revisions at that time.
     pub read_set: Vec<ReadSetEntry>,
     /// The requesting user.
-    pub(crate) author: Author,
+    pub author: Author,
 }
 
 #[cfg(test)]
 impl AdmissionStamp {
     /// A stamp with this epoch and an empty read set.
-    pub(crate) fn with_epoch(epoch: u64) -> AdmissionStamp {
-        AdmissionStamp { epoch, ..AdmissionStamp::default() }
+    pub(crate) fn with_epoch(epoch: u64) -> Self {
+        Self { epoch, ..Self::default() }
     }
 }
 
@@ -100,8 +100,8 @@ pub enum DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DecodeError::Malformed(what) => write!(f, "malformed command: {what}"),
-            DecodeError::Unknown => write!(f, "a command this version does not know"),
+            Self::Malformed(what) => write!(f, "malformed command: {what}"),
+            Self::Unknown => write!(f, "a command this version does not know"),
         }
     }
 }
@@ -109,15 +109,15 @@ impl fmt::Display for DecodeError {
 impl std::error::Error for DecodeError {}
 
 impl From<prost::DecodeError> for DecodeError {
-    fn from(error: prost::DecodeError) -> DecodeError {
-        DecodeError::Malformed(error.to_string())
+    fn from(error: prost::DecodeError) -> Self {
+        Self::Malformed(error.to_string())
     }
 }
 
 impl Command {
     /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        if let Command::Membership(change) = self {
+        if let Self::Membership(change) = self {
             return change.encode(request_id);
         }
         let AdmissionStamp {
@@ -127,15 +127,15 @@ impl Command {
         } = stamp;
         let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
         let command = match self {
-            Command::Plugin(change) => {
+            Self::Plugin(change) => {
                 header.plugin = Some(change);
                 None
             }
-            Command::Mark(mark) => {
+            Self::Mark(mark) => {
                 header.mark = Some(mark);
                 None
             }
-            Command::Quota(change) => {
+            Self::Quota(change) => {
                 header.quota = Some(change);
                 None
             }
@@ -145,24 +145,24 @@ impl Command {
         let mut request = InternalRaftRequest { header, id: request_id, ..InternalRaftRequest::default() };
         let Some(command) = command else { return request.encode_to_vec().into() };
         match command {
-            Command::Put(put) => request.put = Some(put),
-            Command::DeleteRange(delete) => request.delete_range = Some(delete),
-            Command::Txn(txn) => request.txn = Some(txn),
-            Command::Compact(compaction) => request.compaction = Some(compaction),
-            Command::LeaseGrant(grant) => request.lease_grant = Some(grant),
-            Command::LeaseRevoke(revoke) => request.lease_revoke = Some(revoke),
-            Command::LeaseCheckpoint(checkpoint) => request.lease_checkpoint = Some(checkpoint),
-            Command::Alarm(alarm) => request.alarm = Some(alarm),
-            Command::MemberAttributes(attributes) => request.cluster_member_attr_set = Some(attributes),
-            Command::Version(VersionChange::Cluster(version)) => {
+            Self::Put(put) => request.put = Some(put),
+            Self::DeleteRange(delete) => request.delete_range = Some(delete),
+            Self::Txn(txn) => request.txn = Some(txn),
+            Self::Compact(compaction) => request.compaction = Some(compaction),
+            Self::LeaseGrant(grant) => request.lease_grant = Some(grant),
+            Self::LeaseRevoke(revoke) => request.lease_revoke = Some(revoke),
+            Self::LeaseCheckpoint(checkpoint) => request.lease_checkpoint = Some(checkpoint),
+            Self::Alarm(alarm) => request.alarm = Some(alarm),
+            Self::MemberAttributes(attributes) => request.cluster_member_attr_set = Some(attributes),
+            Self::Version(VersionChange::Cluster(version)) => {
                 request.cluster_version_set = Some(Box::new(ClusterVersionSetRequest { ver: version.to_string() }));
             }
-            Command::Version(VersionChange::Downgrade(target)) => {
+            Self::Version(VersionChange::Downgrade(target)) => {
                 let ver = target.map(|target| target.to_string()).unwrap_or_default();
                 request.downgrade_info_set = Some(Box::new(DowngradeInfoSetRequest { enabled: target.is_some(), ver }));
             }
-            Command::Auth(change) => change.put_into(&mut request),
-            Command::Plugin(_) | Command::Mark(_) | Command::Quota(_) | Command::Membership(_) => {
+            Self::Auth(change) => change.put_into(&mut request),
+            Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) | Self::Membership(_) => {
                 unreachable!("encoded above")
             }
         }
@@ -172,7 +172,7 @@ impl Command {
     /// The kind of the command's log entry.
     pub(crate) fn kind(&self) -> EntryKind {
         match self {
-            Command::Membership(_) => EntryKind::ConfChange,
+            Self::Membership(_) => EntryKind::ConfChange,
             _ => EntryKind::Normal,
         }
     }
@@ -180,73 +180,73 @@ impl Command {
     /// The name that etcd's metrics have for the command. Kuorum's own commands have names of their own.
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Command::Put(_) => "Put",
-            Command::DeleteRange(_) => "DeleteRange",
-            Command::Txn(_) => "Txn",
-            Command::Compact(_) => "Compaction",
-            Command::LeaseGrant(_) => "LeaseGrant",
-            Command::LeaseRevoke(_) => "LeaseRevoke",
-            Command::LeaseCheckpoint(_) => "LeaseCheckpoint",
-            Command::Alarm(_) => "Alarm",
-            Command::MemberAttributes(_) => "ClusterMemberAttrSet",
-            Command::Version(VersionChange::Cluster(_)) => "ClusterVersionSet",
-            Command::Version(VersionChange::Downgrade(_)) => "DowngradeInfoSet",
-            Command::Auth(change) => change.name(),
-            Command::Plugin(_) => "Plugin",
-            Command::Mark(_) => "TimelineMark",
-            Command::Quota(_) => "Quota",
-            Command::Membership(_) => "Membership",
+            Self::Put(_) => "Put",
+            Self::DeleteRange(_) => "DeleteRange",
+            Self::Txn(_) => "Txn",
+            Self::Compact(_) => "Compaction",
+            Self::LeaseGrant(_) => "LeaseGrant",
+            Self::LeaseRevoke(_) => "LeaseRevoke",
+            Self::LeaseCheckpoint(_) => "LeaseCheckpoint",
+            Self::Alarm(_) => "Alarm",
+            Self::MemberAttributes(_) => "ClusterMemberAttrSet",
+            Self::Version(VersionChange::Cluster(_)) => "ClusterVersionSet",
+            Self::Version(VersionChange::Downgrade(_)) => "DowngradeInfoSet",
+            Self::Auth(change) => change.name(),
+            Self::Plugin(_) => "Plugin",
+            Self::Mark(_) => "TimelineMark",
+            Self::Quota(_) => "Quota",
+            Self::Membership(_) => "Membership",
         }
     }
 
     /// Decodes a log entry. The keys and values are slices of `payload`.
-    pub fn decode(kind: EntryKind, payload: Bytes) -> Result<(RequestHeader, Command), DecodeError> {
+    pub fn decode(kind: EntryKind, payload: Bytes) -> Result<(RequestHeader, Self), DecodeError> {
         match kind {
-            EntryKind::Normal => Command::decode_normal(payload),
+            EntryKind::Normal => Self::decode_normal(payload),
             EntryKind::ConfChange => match MemberChange::decode(&payload) {
-                Ok(change) => Ok((RequestHeader::default(), Command::Membership(change))),
+                Ok(change) => Ok((RequestHeader::default(), Self::Membership(change))),
                 Err(what) => Err(DecodeError::Malformed(what)),
             },
             EntryKind::ConfChangeV2 => Err(DecodeError::Unknown),
         }
     }
 
-    fn decode_normal(payload: Bytes) -> Result<(RequestHeader, Command), DecodeError> {
+    fn decode_normal(payload: Bytes) -> Result<(RequestHeader, Self), DecodeError> {
         if let Some((header, txn)) = sole_txn(&payload)? {
-            return Ok((header, Command::Txn(txn)));
+            return Ok((header, Self::Txn(txn)));
         }
         let mut request = InternalRaftRequest::decode(payload)?;
         let mut header = request.header.take().unwrap_or_default();
         let command = if let Some(put) = request.put {
-            Command::Put(put)
+            Self::Put(put)
         } else if let Some(txn) = request.txn {
-            Command::Txn(txn)
+            Self::Txn(txn)
         } else if let Some(delete) = request.delete_range {
-            Command::DeleteRange(delete)
+            Self::DeleteRange(delete)
         } else if let Some(compaction) = request.compaction {
-            Command::Compact(compaction)
+            Self::Compact(compaction)
         } else if let Some(grant) = request.lease_grant {
-            Command::LeaseGrant(grant)
+            Self::LeaseGrant(grant)
         } else if let Some(revoke) = request.lease_revoke {
-            Command::LeaseRevoke(revoke)
+            Self::LeaseRevoke(revoke)
         } else if let Some(checkpoint) = request.lease_checkpoint {
-            Command::LeaseCheckpoint(checkpoint)
+            Self::LeaseCheckpoint(checkpoint)
         } else if let Some(alarm) = request.alarm {
-            Command::Alarm(alarm)
+            Self::Alarm(alarm)
         } else if let Some(attributes) = request.cluster_member_attr_set {
-            Command::MemberAttributes(attributes)
+            Self::MemberAttributes(attributes)
         } else if let Some(request) = request.cluster_version_set {
-            Command::Version(VersionChange::from_cluster(&request).map_err(|_| DecodeError::Unknown)?)
+            Self::Version(VersionChange::from_cluster(&request).map_err(|_| DecodeError::Unknown)?)
         } else if let Some(request) = request.downgrade_info_set {
-            Command::Version(VersionChange::from_downgrade(&request).map_err(|_| DecodeError::Unknown)?)
+            Self::Version(VersionChange::from_downgrade(&request).map_err(|_| DecodeError::Unknown)?)
         } else if let Some(change) = auth::change::AuthChange::take_from(&mut request) {
-            Command::Auth(Box::new(change))
+            Self::Auth(Box::new(change))
         } else if let Some(change) = header.plugin.take() {
-            Command::Plugin(change)
+            Self::Plugin(change)
         } else if let Some(mark) = header.mark.take() {
-            Command::Mark(mark)
+            Self::Mark(mark)
         } else if let Some(change) = header.quota.take() {
-            Command::Quota(change)
+            Self::Quota(change)
         } else {
             return Err(DecodeError::Unknown);
         };

@@ -121,14 +121,14 @@ struct Lease {
 
 impl Leases {
     /// Makes an empty set of leases. `ttl_seconds_min` is the minimum TTL that it grants, see [`ttl_seconds_min`].
-    pub fn new(ttl_seconds_min: i64) -> Leases {
-        Leases(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, None))))
+    pub fn new(ttl_seconds_min: i64) -> Self {
+        Self(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, None))))
     }
 
     /// Makes an empty set of leases with checkpoints at this interval. A new leader then need not start long leases
     /// from the beginning (etcd: the feature gate LeaseCheckpoint).
-    pub fn with_checkpoints(ttl_seconds_min: i64, interval_ms: u64) -> Leases {
-        Leases(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, Some(interval_ms)))))
+    pub fn with_checkpoints(ttl_seconds_min: i64, interval_ms: u64) -> Self {
+        Self(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, Some(interval_ms)))))
     }
 
     // ---- applied commands
@@ -312,8 +312,8 @@ impl Leases {
 }
 
 impl Lessor {
-    fn new(ttl_seconds_min: i64, checkpoint_interval_ms: Option<u64>) -> Lessor {
-        Lessor {
+    fn new(ttl_seconds_min: i64, checkpoint_interval_ms: Option<u64>) -> Self {
+        Self {
             ttl_seconds_min,
             leases: HashMap::new(),
             schedule: BTreeSet::new(),
@@ -495,12 +495,12 @@ pub struct StoredLease {
 }
 
 impl StoredLease {
-    pub fn from_record(name: &[u8], value: &[u8]) -> Option<StoredLease> {
+    pub fn from_record(name: &[u8], value: &[u8]) -> Option<Self> {
         let id = name.strip_prefix(RECORD_PREFIX)?.try_into().ok()?;
         let (ttl, remaining) = value.split_first_chunk::<8>()?;
         let number = |bytes: &[u8]| bytes.try_into().ok().map(i64::from_be_bytes);
         let (ttl_seconds, remaining_ttl_seconds) = (i64::from_be_bytes(*ttl), number(remaining)?);
-        Some(StoredLease { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
+        Some(Self { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
     }
 
     pub fn to_record(self) -> LeaseRecord {

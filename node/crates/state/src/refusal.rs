@@ -49,7 +49,7 @@ pub enum Refusal {
     LeaseExists,
     LeaseTtlTooLarge,
     /// An internal request of the election or lock service was refused.
-    ConcurrencyRequest(Box<Refusal>),
+    ConcurrencyRequest(Box<Self>),
     /// An election or lock request failed.
     Concurrency(ConcurrencyError),
     /// The node ended a watch that a request depends on, for this reason.
@@ -163,39 +163,39 @@ pub struct NoVerdict {
 }
 
 impl From<query::BadRevision> for Refusal {
-    fn from(bad: query::BadRevision) -> Refusal {
+    fn from(bad: query::BadRevision) -> Self {
         match bad {
-            query::BadRevision::Compacted { .. } => Refusal::Compacted,
-            query::BadRevision::Future { .. } => Refusal::FutureRevision,
+            query::BadRevision::Compacted { .. } => Self::Compacted,
+            query::BadRevision::Future { .. } => Self::FutureRevision,
         }
     }
 }
 
 impl From<auth::AuthError> for Refusal {
-    fn from(refused: auth::AuthError) -> Refusal {
-        Refusal::Auth(refused)
+    fn from(refused: auth::AuthError) -> Self {
+        Self::Auth(refused)
     }
 }
 
 impl From<cluster::MembershipError> for Refusal {
-    fn from(refused: cluster::MembershipError) -> Refusal {
+    fn from(refused: cluster::MembershipError) -> Self {
         match refused {
-            cluster::MembershipError::MemberNotFound => Refusal::MemberNotFound,
-            cluster::MembershipError::MemberExists => Refusal::MemberExists,
-            cluster::MembershipError::MemberNotLearner => Refusal::MemberNotLearner,
-            cluster::MembershipError::PeerUrlExists => Refusal::PeerUrlExists,
-            cluster::MembershipError::TooManyLearners => Refusal::TooManyLearners,
-            cluster::MembershipError::LastVoter => Refusal::NotEnoughStarted,
-            cluster::MembershipError::NoVersion => Refusal::WrongDowngradeVersion,
-            cluster::MembershipError::WrongTarget => Refusal::InvalidDowngradeTarget,
-            cluster::MembershipError::DowngradeInProcess => Refusal::DowngradeInProcess,
+            cluster::MembershipError::MemberNotFound => Self::MemberNotFound,
+            cluster::MembershipError::MemberExists => Self::MemberExists,
+            cluster::MembershipError::MemberNotLearner => Self::MemberNotLearner,
+            cluster::MembershipError::PeerUrlExists => Self::PeerUrlExists,
+            cluster::MembershipError::TooManyLearners => Self::TooManyLearners,
+            cluster::MembershipError::LastVoter => Self::NotEnoughStarted,
+            cluster::MembershipError::NoVersion => Self::WrongDowngradeVersion,
+            cluster::MembershipError::WrongTarget => Self::InvalidDowngradeTarget,
+            cluster::MembershipError::DowngradeInProcess => Self::DowngradeInProcess,
         }
     }
 }
 
 impl From<plugins::PluginChangeError> for Refusal {
-    fn from(refused: plugins::PluginChangeError) -> Refusal {
-        Refusal::Plugin(Box::new(refused))
+    fn from(refused: plugins::PluginChangeError) -> Self {
+        Self::Plugin(Box::new(refused))
     }
 }
 

@@ -101,8 +101,8 @@ struct StreamRequest {
 }
 
 impl WatchQueue {
-    fn new() -> WatchQueue {
-        WatchQueue {
+    fn new() -> Self {
+        Self {
             events: Inbox::new(),
             waiting_bytes: AtomicUsize::new(0),
             next_stream: AtomicU64::new(0),
@@ -192,8 +192,8 @@ pub struct WatchLoop {
 }
 
 impl WatchLoop {
-    fn new(queue: Arc<WatchQueue>, core: WatchCore) -> WatchLoop {
-        WatchLoop { queue, core, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
+    fn new(queue: Arc<WatchQueue>, core: WatchCore) -> Self {
+        Self { queue, core, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
     }
 
     /// Takes one turn. Reads the messages that have arrived, and waits for them if there is no other work. Returns

@@ -68,12 +68,12 @@ pub type RecordRef<'a> = (&'a [u8], &'a [u8]);
 
 impl ExternalSorter {
     /// Makes a sorter. It creates its file in `dir` once it needs one.
-    pub fn new(dir: &Path) -> ExternalSorter {
-        ExternalSorter::with_run_bytes(dir, RUN_BYTES_MAX)
+    pub fn new(dir: &Path) -> Self {
+        Self::with_run_bytes(dir, RUN_BYTES_MAX)
     }
 
-    fn with_run_bytes(dir: &Path, run_bytes_max: usize) -> ExternalSorter {
-        ExternalSorter {
+    fn with_run_bytes(dir: &Path, run_bytes_max: usize) -> Self {
+        Self {
             dir: dir.to_owned(),
             buffered: SortBuffer::default(),
             run_bytes_max,
@@ -241,13 +241,13 @@ struct HeapEntry {
 }
 
 impl Ord for HeapEntry {
-    fn cmp(&self, other: &HeapEntry) -> Ordering {
+    fn cmp(&self, other: &Self) -> Ordering {
         other.key.cmp(&self.key).then(other.run.cmp(&self.run))
     }
 }
 
 impl PartialOrd for HeapEntry {
-    fn partial_cmp(&self, other: &HeapEntry) -> Option<Ordering> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
@@ -284,7 +284,7 @@ struct RunReader<'a> {
 }
 
 impl<'a> RunReader<'a> {
-    fn new(file: &'a File, rest: Range<u64>, read_bytes: usize) -> RunReader<'a> {
+    fn new(file: &'a File, rest: Range<u64>, read_bytes: usize) -> Self {
         RunReader { file, rest, buffer: Vec::new(), read_bytes, at: 0, key_bytes: 0, value_bytes: 0 }
     }
 

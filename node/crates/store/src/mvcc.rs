@@ -87,8 +87,8 @@ pub struct MvccOptions {
 }
 
 impl MvccOptions {
-    pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> MvccOptions {
-        MvccOptions {
+    pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
+        Self {
             checkpoint_path,
             compaction_records_max,
             value_cache_bytes: value_cache::CACHE_BYTES,
@@ -122,21 +122,21 @@ pub enum ReadError {
 }
 
 impl From<StorageError> for ReadError {
-    fn from(error: StorageError) -> ReadError {
-        ReadError::Storage(error)
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
     }
 }
 
 impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReadError::Refused(query::BadRevision::Compacted { compacted }) => write!(f, "compacted up to {compacted}"),
-            ReadError::Refused(query::BadRevision::Future { current }) => {
+            Self::Refused(query::BadRevision::Compacted { compacted }) => write!(f, "compacted up to {compacted}"),
+            Self::Refused(query::BadRevision::Future { current }) => {
                 write!(f, "past the current revision {current}")
             }
-            ReadError::OverBudget => write!(f, "the read exceeds its scan budget"),
-            ReadError::ResultTooLarge => write!(f, "the result is too large for one response"),
-            ReadError::Storage(error) => error.fmt(f),
+            Self::OverBudget => write!(f, "the read exceeds its scan budget"),
+            Self::ResultTooLarge => write!(f, "the result is too large for one response"),
+            Self::Storage(error) => error.fmt(f),
         }
     }
 }

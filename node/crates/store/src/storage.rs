@@ -52,7 +52,7 @@ pub enum Keyspace {
 }
 
 impl Keyspace {
-    pub const ALL: [Keyspace; 3] = [Keyspace::Kv, Keyspace::Rev, Keyspace::Sys];
+    pub const ALL: [Self; 3] = [Self::Kv, Self::Rev, Self::Sys];
 }
 
 /// One record: key and value.
@@ -119,8 +119,8 @@ pub struct Storage(Engine);
 
 impl Storage {
     /// Opens or creates the store in a directory of its own.
-    pub fn open(path: &Path, make_filter: FilterFactory) -> Result<Storage, StorageError> {
-        Ok(Storage(Engine::Fjall(FjallEngine::open(path, make_filter)?)))
+    pub fn open(path: &Path, make_filter: FilterFactory) -> Result<Self, StorageError> {
+        Ok(Self(Engine::Fjall(FjallEngine::open(path, make_filter)?)))
     }
 
     /// Creates a store from records that are sorted by [`Keyspace::ALL`] and then by key. Durable on return.
@@ -130,10 +130,10 @@ impl Storage {
         make_filter: FilterFactory,
         block_cache_bytes: u64,
         next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
-    ) -> Result<Storage, StorageError> {
+    ) -> Result<Self, StorageError> {
         let engine = FjallEngine::start(path, make_filter, block_cache_bytes)?;
         engine.ingest(next)?;
-        Ok(Storage(Engine::Fjall(engine)))
+        Ok(Self(Engine::Fjall(engine)))
     }
 
     pub fn batch(&self) -> WriteBatch {

@@ -132,7 +132,7 @@ impl Log {
     /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
     /// `bytes_max`.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
-        Log::read_visiting(disk, applied, bytes_max, &mut |_| {})
+        Self::read_visiting(disk, applied, bytes_max, &mut |_| {})
     }
 
     /// Like [`Log::read_behind`], and calls `visit` with everything that the result leaves out.

@@ -59,7 +59,7 @@ pub struct RefusedOptions {
 
 impl RefusedEntries {
     /// Reads the list of the previous process. If it is missing or corrupt, the list starts after the applied index.
-    pub fn open(path: PathBuf, RefusedOptions { applied, syncs }: RefusedOptions) -> RefusedEntries {
+    pub fn open(path: PathBuf, RefusedOptions { applied, syncs }: RefusedOptions) -> Self {
         let read = fs::read(&path).ok().and_then(|bytes| decode(&bytes));
         let mut list = RefusedList { path: Some(path), syncs, after: applied, ..RefusedList::default() };
         match read {
@@ -73,7 +73,7 @@ impl RefusedEntries {
             }
             None => list.remove_file(),
         }
-        RefusedEntries(Arc::new(Mutex::new(list)))
+        Self(Arc::new(Mutex::new(list)))
     }
 
     /// The index after which the list is complete.

@@ -191,10 +191,10 @@ pub(super) struct LimitFlags {
 }
 
 impl From<LimitFlags> for PluginLimits {
-    fn from(flags: LimitFlags) -> PluginLimits {
+    fn from(flags: LimitFlags) -> Self {
         let limits = [flags.fuel, flags.memory_bytes, flags.deadline_ms];
         let [fuel, memory_bytes, deadline_ms] = limits.map(Option::unwrap_or_default);
-        PluginLimits { fuel, memory_bytes, deadline_ms }
+        Self { fuel, memory_bytes, deadline_ms }
     }
 }
 
@@ -338,8 +338,8 @@ pub(super) enum ComponentLocation {
 impl fmt::Display for ComponentLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ComponentLocation::File(path) => path.display().fmt(f),
-            ComponentLocation::Registry(reference) => reference.fmt(f),
+            Self::File(path) => path.display().fmt(f),
+            Self::Registry(reference) => reference.fmt(f),
         }
     }
 }

@@ -63,21 +63,19 @@ enum BenchInput {
 impl BenchInput {
     fn kind(&self) -> PolicyKind {
         match self {
-            BenchInput::Suggested(_) | BenchInput::Recorded(_) => PolicyKind::Admission,
-            BenchInput::Compaction(_) => PolicyKind::Compaction,
+            Self::Suggested(_) | Self::Recorded(_) => PolicyKind::Admission,
+            Self::Compaction(_) => PolicyKind::Compaction,
         }
     }
 
     /// Calls an instance. Returns the cost.
     fn call(&self, instance: &mut TestInstance<'_>) -> Result<CallCost, PluginFailure> {
         match self {
-            BenchInput::Suggested(case) => {
-                case.with(|question| instance.admission(question)).map(|checked| checked.spent)
-            }
-            BenchInput::Recorded(request) => {
+            Self::Suggested(case) => case.with(|question| instance.admission(question)).map(|checked| checked.spent),
+            Self::Recorded(request) => {
                 recorded::with_input(request, |question| instance.admission(question)).map(|checked| checked.spent)
             }
-            BenchInput::Compaction(case) => case.with(|input| instance.compaction(input)).map(|planned| planned.spent),
+            Self::Compaction(case) => case.with(|input| instance.compaction(input)).map(|planned| planned.spent),
         }
     }
 }

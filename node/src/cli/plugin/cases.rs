@@ -138,8 +138,8 @@ struct SpaceCase {
 }
 
 impl Default for SpaceCase {
-    fn default() -> SpaceCase {
-        SpaceCase { db_bytes: 1, in_use_bytes: 1, quota_bytes: QUOTA_BYTES }
+    fn default() -> Self {
+        Self { db_bytes: 1, in_use_bytes: 1, quota_bytes: QUOTA_BYTES }
     }
 }
 
@@ -160,8 +160,8 @@ struct CtxCase {
 }
 
 impl Default for CtxCase {
-    fn default() -> CtxCase {
-        CtxCase {
+    fn default() -> Self {
+        Self {
             now_ms: 1_700_000_000_000,
             seed: 0,
             revision: 1,
@@ -178,7 +178,7 @@ impl Default for CtxCase {
 
 impl CtxCase {
     fn ctx(self) -> Ctx {
-        let CtxCase {
+        let Self {
             now_ms,
             seed,
             revision,
@@ -227,8 +227,8 @@ pub(super) struct CompactionCase {
 }
 
 impl Default for CompactionCase {
-    fn default() -> CompactionCase {
-        CompactionCase {
+    fn default() -> Self {
+        Self {
             name: String::new(),
             expect: None,
             ctx: CtxCase::default(),
@@ -309,8 +309,8 @@ struct ExistingCase {
 }
 
 impl AdmissionCase {
-    fn of(ops: Vec<OpCase>) -> AdmissionCase {
-        AdmissionCase {
+    fn of(ops: Vec<OpCase>) -> Self {
+        Self {
             name: String::new(),
             expect: None,
             ctx: CtxCase::default(),
@@ -353,19 +353,19 @@ impl AdmissionCase {
 impl OpCase {
     fn value(&self) -> Bytes {
         match self {
-            OpCase::Put(PutCase { value_bytes: Some(bytes), .. }) => vec![b'x'; *bytes].into(),
-            OpCase::Put(put) => Bytes::copy_from_slice(put.value.as_bytes()),
-            OpCase::Delete(_) | OpCase::LeaseGrant(_) => Bytes::new(),
+            Self::Put(PutCase { value_bytes: Some(bytes), .. }) => vec![b'x'; *bytes].into(),
+            Self::Put(put) => Bytes::copy_from_slice(put.value.as_bytes()),
+            Self::Delete(_) | Self::LeaseGrant(_) => Bytes::new(),
         }
     }
 
     fn op<'a>(&'a self, value: &'a Bytes) -> Op<'a> {
         match self {
-            OpCase::Put(put) => Op::Put { key: &put.key.0, value, lease: put.lease, prev_kv: put.prev_kv },
-            OpCase::Delete(delete) => {
+            Self::Put(put) => Op::Put { key: &put.key.0, value, lease: put.lease, prev_kv: put.prev_kv },
+            Self::Delete(delete) => {
                 Op::Delete { key: &delete.key.0, range_end: delete.range_end.as_ref().map(|end| &end.0[..]) }
             }
-            OpCase::LeaseGrant(grant) => Op::LeaseGrant { id: grant.id, ttl_s: grant.ttl_s },
+            Self::LeaseGrant(grant) => Op::LeaseGrant { id: grant.id, ttl_s: grant.ttl_s },
         }
     }
 }
@@ -450,7 +450,7 @@ impl BackupCase {
     }
 
     /// Cases for a store without a backup, with a recent one, and with one of last week.
-    fn suggested() -> [BackupCase; 3] {
+    fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
         let case = |name: &str, age_ms: Option<u64>| {
             let existing = age_ms.map(|age_ms| ExistingCase {
@@ -461,13 +461,13 @@ impl BackupCase {
                 bytes: QUOTA_BYTES / 10,
                 verified: true,
             });
-            BackupCase {
+            Self {
                 name: name.to_owned(),
                 ctx: CtxCase { revision: 2_000, ..CtxCase::default() },
                 db_bytes: QUOTA_BYTES / 10,
                 writes_since_last: 1_000,
                 existing: existing.into_iter().collect(),
-                ..BackupCase::default()
+                ..Self::default()
             }
         };
         [
@@ -485,7 +485,7 @@ impl TestCases {
     }
 
     /// Generates a few cases for each kind that the plugin implements.
-    pub(super) fn suggested(manifest: &Manifest, kinds: &[PolicyKind]) -> TestCases {
+    pub(super) fn suggested(manifest: &Manifest, kinds: &[PolicyKind]) -> Self {
         let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
         let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_of(*op, rule.prefix.as_ref())));
         let compaction =
@@ -494,7 +494,7 @@ impl TestCases {
         let backup_schedule =
             if kinds.contains(&PolicyKind::BackupSchedule) { BackupCase::suggested().into() } else { Vec::new() };
         let admission = admission.map(|op| AdmissionCase::of(vec![op])).collect();
-        TestCases { keys: Vec::new(), admission, compaction, quota, backup_schedule }
+        Self { keys: Vec::new(), admission, compaction, quota, backup_schedule }
     }
 }
 
@@ -523,7 +523,7 @@ fn suggested_of(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
 
 impl CompactionCase {
     /// Cases for a store with a hundred thousand revisions in two hours: idle, busy, and nearly full.
-    fn suggested() -> [CompactionCase; 3] {
+    fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
         let revision = 100_000;
         let case = |name: &str, db_bytes: u64, writes_per_s: u32| {
@@ -539,7 +539,7 @@ impl CompactionCase {
                 in_use_bytes: db_bytes / 2,
                 disk_free_bytes: 4 * QUOTA_BYTES,
             };
-            CompactionCase {
+            Self {
                 name: name.to_owned(),
                 ctx: CtxCase { revision, ..CtxCase::default() },
                 timeline: (0..120).map(mark).collect(),
@@ -551,7 +551,7 @@ impl CompactionCase {
                 members: (1..=3).map(member).collect(),
                 p99_write_us: 5_000,
                 p99_fsync_us: 2_000,
-                ..CompactionCase::default()
+                ..Self::default()
             }
         };
         [

@@ -43,10 +43,10 @@ pub(super) struct MemberConnection {
 
 impl MemberConnection {
     /// Connects to the first member that responds.
-    pub(super) async fn open(members: &ClusterEndpoints) -> anyhow::Result<MemberConnection> {
+    pub(super) async fn open(members: &ClusterEndpoints) -> anyhow::Result<Self> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
-            match MemberConnection::to(members, endpoint).await {
+            match Self::to(members, endpoint).await {
                 Ok(mut connection) => {
                     // With a single endpoint, the first request shows whether it responds.
                     if members.endpoints.len() == 1 {
@@ -64,26 +64,26 @@ impl MemberConnection {
     }
 
     /// Connects to one member.
-    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> anyhow::Result<MemberConnection> {
+    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> anyhow::Result<Self> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
         let channel = members.access.connect(endpoint, settings).await?;
-        MemberConnection::over(channel, endpoint.to_owned(), members.timeout).await
+        Self::over(channel, endpoint.to_owned(), members.timeout).await
     }
 
-    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<MemberConnection> {
+    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<Self> {
         let login = login::from_environment(&channel).await?;
         let has_token = login.has_token();
         let service = AuthChannel::new(channel.clone(), login);
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Ok(MemberConnection { client, service, channel, has_token, endpoint, timeout })
+        Ok(Self { client, service, channel, has_token, endpoint, timeout })
     }
 
     /// Logs in again, after a stream has ended with an [auth error](is_about_rights).
     pub(super) async fn log_in_again(&mut self) -> anyhow::Result<()> {
-        *self = MemberConnection::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
+        *self = Self::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
         Ok(())
     }
 

@@ -18,7 +18,7 @@ pub(super) struct LocalHost {
 
 impl LocalHost {
     /// Starts a host whose plugins can read these keys. Their own log lines are not shown.
-    pub(super) fn start(stored: MemoryKv) -> anyhow::Result<LocalHost> {
+    pub(super) fn start(stored: MemoryKv) -> anyhow::Result<Self> {
         logging::init(&LogConfig {
             level: Level::Error,
             format: LogFormat::Console,
@@ -26,7 +26,7 @@ impl LocalHost {
         })?;
         let scratch = ScratchDir::new()?;
         let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
-        Ok(LocalHost { host, _scratch: scratch })
+        Ok(Self { host, _scratch: scratch })
     }
 
     /// Prepares the plugin in a file, and lets it read all prefixes that it requests.

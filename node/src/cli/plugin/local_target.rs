@@ -42,7 +42,7 @@ pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> anyhow::R
 
 impl LocalTarget {
     /// Starts the plugin in a file.
-    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> anyhow::Result<LocalTarget> {
+    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> anyhow::Result<Self> {
         let (grants, component) = (setup.local_grants()?, read(path)?);
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
         let (manifest, _) = describe_component(&component).map_err(in_file)?;
@@ -53,7 +53,7 @@ impl LocalTarget {
         host.set_external(grants.outside()?);
         let source = source(&manifest, component, setup.config.text()?, (grants.granted, setup.limits.into()));
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
-        Ok(LocalTarget { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
+        Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }
 
     /// Lists the backups that the plugin stores.

@@ -70,7 +70,7 @@ deadline_ms = 10000
 "#;
 
 impl Template {
-    fn of(kind: PolicyKind) -> Template {
+    fn of(kind: PolicyKind) -> Self {
         let (source, config, manifest) = match kind {
             PolicyKind::Admission => (
                 include_str!("../../../../plugin-sdk/examples/tiny_admission.rs"),
@@ -91,7 +91,7 @@ impl Template {
                 (include_str!("../../../../plugin-sdk/examples/tiny_backup_target.rs"), "{}", TARGET_MANIFEST)
             }
         };
-        Template { source, config, manifest }
+        Self { source, config, manifest }
     }
 
     /// The first line of the source says what the plugin does.

@@ -54,12 +54,11 @@ pub(super) struct RecordingWriter {
 
 impl RecordingWriter {
     /// Creates the file. Fails if it exists.
-    pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<RecordingWriter> {
+    pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<Self> {
         // It holds requests with their values, so other users must not read it.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| path.display().to_string())?;
-        let mut writer =
-            RecordingWriter { path: path.to_owned(), file, bytes: 0, bytes_max, counts: RecordingCounts::default() };
+        let mut writer = Self { path: path.to_owned(), file, bytes: 0, bytes_max, counts: RecordingCounts::default() };
         writer.write([MAGIC, VERSION].concat().as_bytes())?;
         Ok(writer)
     }
@@ -107,7 +106,7 @@ pub(super) struct RecordingReader {
 }
 
 impl RecordingReader {
-    pub(super) fn open(path: &Path) -> anyhow::Result<RecordingReader> {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let shown = path.display();
         let mut file = BufReader::new(File::open(path).with_context(|| shown.to_string())?);
         let mut begins = Vec::new();
@@ -118,7 +117,7 @@ impl RecordingReader {
             Some(version) if version != VERSION.as_bytes() => {
                 bail!("{shown} is a recording of another release, which this one can't read")
             }
-            Some(_) => Ok(RecordingReader { path: path.to_owned(), file, offset: bytes, is_truncated: false }),
+            Some(_) => Ok(Self { path: path.to_owned(), file, offset: bytes, is_truncated: false }),
         }
     }
 

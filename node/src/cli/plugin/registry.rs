@@ -63,12 +63,12 @@ impl fmt::Display for Reference {
 
 impl Reference {
     /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
-    pub(super) fn parse(text: &str) -> Option<Result<Reference, String>> {
+    pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
         let address = text.strip_prefix(SCHEME)?;
-        Some(Reference::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
+        Some(Self::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
     }
 
-    fn read(address: &str) -> Option<Reference> {
+    fn read(address: &str) -> Option<Self> {
         let (registry, rest) = address.split_once('/')?;
         let (tagged, digest) = rest.split_once('@').map_or((rest, None), |(tagged, digest)| (tagged, Some(digest)));
         let (name, tag) = tagged.split_once(':').unwrap_or((tagged, DEFAULT_TAG));
@@ -86,11 +86,7 @@ impl Reference {
         let is_name = name.bytes().all(is_allowed) && name.split('/').all(|part| !part.trim_matches('.').is_empty());
         let is_host =
             registry.parse::<hyper::http::uri::Authority>().is_ok_and(|address| !address.as_str().contains('@'));
-        (is_name && is_tag && is_host).then(|| Reference {
-            registry: registry.to_owned(),
-            name: name.to_owned(),
-            version,
-        })
+        (is_name && is_tag && is_host).then(|| Self { registry: registry.to_owned(), name: name.to_owned(), version })
     }
 
     fn url(&self, what: &str) -> anyhow::Result<Uri> {

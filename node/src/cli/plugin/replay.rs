@@ -84,7 +84,7 @@ struct Instances<'a> {
 }
 
 impl<'a> Instances<'a> {
-    fn of(prepared: &'a PreparedPlugin) -> Instances<'a> {
+    fn of(prepared: &'a PreparedPlugin) -> Self {
         Instances { prepared, by_member: BTreeMap::new() }
     }
 
@@ -355,7 +355,7 @@ struct Difference {
 impl Difference {
     /// Prints the difference. Returns false if standard output is closed.
     fn show(&self, output: OutputFormat) -> bool {
-        let Difference { kind, unix_ms, member, user, question, old, new } = self;
+        let Self { kind, unix_ms, member, user, question, old, new } = self;
         if output == OutputFormat::Json {
             let shown = json!({
                 "kind": kind.as_str(), "unix_ms": unix_ms, "member": format!("{member:x}"), "user": user,

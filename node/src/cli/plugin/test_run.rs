@@ -126,17 +126,17 @@ fn refuse_config(problems: &[FieldProblem]) -> bool {
 pub(in crate::cli) struct ScratchDir(pub(in crate::cli) std::path::PathBuf);
 
 impl ScratchDir {
-    pub(super) fn new() -> anyhow::Result<ScratchDir> {
-        ScratchDir::within(&std::env::temp_dir())
+    pub(super) fn new() -> anyhow::Result<Self> {
+        Self::within(&std::env::temp_dir())
     }
 
-    pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<ScratchDir> {
+    pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         // The name is random, because processes in different containers can have the same PID.
         let path = dir.join(format!("kuorum-{:016x}", rand::random::<u64>()));
         // Other users must not be able to put code there, because it would be run.
         fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| path.display().to_string())?;
-        Ok(ScratchDir(path))
+        Ok(Self(path))
     }
 }
 
@@ -215,13 +215,13 @@ impl Case<'_> {
 }
 
 impl CaseAnswer {
-    fn not_called() -> CaseAnswer {
+    fn not_called() -> Self {
         let text = "not asked: no rule of its manifest matches".to_owned();
-        CaseAnswer { text, failed: false, spent: CallCost::default() }
+        Self { text, failed: false, spent: CallCost::default() }
     }
 
-    fn failed(failure: &PluginFailure) -> CaseAnswer {
-        CaseAnswer { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
+    fn failed(failure: &PluginFailure) -> Self {
+        Self { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
     }
 }
 

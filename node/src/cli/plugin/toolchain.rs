@@ -60,12 +60,12 @@ pub(super) fn cargo(directory: &Path) -> Command {
 
 impl Toolchain {
     /// Finds a toolchain for the project. May build the standard library for it.
-    pub(super) fn find(project: &Path) -> anyhow::Result<Toolchain> {
+    pub(super) fn find(project: &Path) -> anyhow::Result<Self> {
         if has_target(project) {
-            return Ok(Toolchain::Own);
+            return Ok(Self::Own);
         }
         if has_debian() {
-            return Ok(Toolchain::Debian { sysroot: find_or_build_sysroot()? });
+            return Ok(Self::Debian { sysroot: find_or_build_sysroot()? });
         }
         bail!(
             "no compiler here has the target {TARGET}: run `rustup target add {TARGET}`, or on Debian \
@@ -77,8 +77,8 @@ impl Toolchain {
     pub(super) fn set(&self, cargo: &mut Command, project: &Path) {
         let mut flags = RustcFlags::default();
         match self {
-            Toolchain::Own => {}
-            Toolchain::Debian { sysroot } => {
+            Self::Own => {}
+            Self::Debian { sysroot } => {
                 flags.push("-Cpanic=abort");
                 flags.push("--sysroot");
                 flags.push(sysroot);

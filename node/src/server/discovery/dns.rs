@@ -47,13 +47,13 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
 
 impl SrvMember {
     /// `None` for a host without an address, as in etcd.
-    fn new(scheme: &'static str, host: &str, port: u16) -> Option<SrvMember> {
+    fn new(scheme: &'static str, host: &str, port: u16) -> Option<Self> {
         let (host_port, addresses) = (format!("{host}:{port}"), lookup(host, port));
         if addresses.is_empty() {
             warn!("an SRV record names a host without an address", record = host_port);
             return None;
         }
-        Some(SrvMember { scheme, host_port, addresses })
+        Some(Self { scheme, host_port, addresses })
     }
 }
 

@@ -32,8 +32,8 @@ enum RegistryError {
 }
 
 impl From<anyhow::Error> for RegistryError {
-    fn from(error: anyhow::Error) -> RegistryError {
-        RegistryError::Transient(error)
+    fn from(error: anyhow::Error) -> Self {
+        Self::Transient(error)
     }
 }
 
@@ -135,7 +135,7 @@ struct RegistryClient {
 }
 
 impl RegistryClient {
-    async fn connect(registry: &RegistryConfig, endpoint: &str) -> anyhow::Result<RegistryClient> {
+    async fn connect(registry: &RegistryConfig, endpoint: &str) -> anyhow::Result<Self> {
         let settings = |server: Endpoint| {
             let server = server.connect_timeout(registry.dial_timeout);
             server.http2_keep_alive_interval(registry.keepalive_interval).keep_alive_timeout(registry.keepalive_timeout)
@@ -149,7 +149,7 @@ impl RegistryClient {
                 login.await.context("no login in time")??
             }
         };
-        Ok(RegistryClient { kv: KvClient::with_interceptor(channel, login), timeout: registry.request_timeout })
+        Ok(Self { kv: KvClient::with_interceptor(channel, login), timeout: registry.request_timeout })
     }
 
     /// Reads a key or a prefix, sorted by create revision.

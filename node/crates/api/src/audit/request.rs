@@ -73,8 +73,8 @@ struct NestedMessage<'a> {
 
 impl RequestSummary {
     /// Reads an encoded request as far as it is valid. `is_truncated` means that it is truncated.
-    pub(super) fn read(method: Method, bytes: &[u8], is_truncated: bool) -> RequestSummary {
-        let mut request = RequestSummary::default();
+    pub(super) fn read(method: Method, bytes: &[u8], is_truncated: bool) -> Self {
+        let mut request = Self::default();
         let Some(message) = request_of(method) else { return request };
         let mut parts = VecDeque::from([NestedMessage { parent: String::new(), message, bytes }]);
         let mut left = LOGGED_BYTES_MAX;

@@ -33,21 +33,21 @@ pub(super) enum AuditOutput {
 impl AuditOutput {
     /// # Errors
     /// When the file can't be written.
-    pub(super) fn open(path: Option<PathBuf>) -> io::Result<AuditOutput> {
-        let Some(path) = path else { return Ok(AuditOutput::Stdout) };
+    pub(super) fn open(path: Option<PathBuf>) -> io::Result<Self> {
+        let Some(path) = path else { return Ok(Self::Stdout) };
         // Mode 0600: the log reveals who reads which keys.
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path)?;
-        Ok(AuditOutput::File(path, file))
+        Ok(Self::File(path, file))
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         match self {
-            AuditOutput::Stdout => {
+            Self::Stdout => {
                 let mut stdout = io::stdout().lock();
                 stdout.write_all(lines)?;
                 stdout.flush()
             }
-            AuditOutput::File(_, file) => {
+            Self::File(_, file) => {
                 let whole_bytes = file.metadata()?.len();
                 // A full disk may leave a partial line, so truncate it. That fails only if this is no regular file.
                 file.write_all(lines).inspect_err(|_| drop(file.set_len(whole_bytes)))
@@ -64,8 +64,8 @@ pub(super) struct AuditWriter {
 }
 
 impl AuditWriter {
-    pub(super) fn new(output: AuditOutput, counts: Arc<AuditCounts>) -> AuditWriter {
-        AuditWriter { output, counts, is_broken: false }
+    pub(super) fn new(output: AuditOutput, counts: Arc<AuditCounts>) -> Self {
+        Self { output, counts, is_broken: false }
     }
 
     pub(super) fn run(mut self, queue: &Receiver<WriterMessage>) {

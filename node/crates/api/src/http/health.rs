@@ -39,21 +39,21 @@ const READYZ: &[HealthProbe] = &[
 impl HealthProbe {
     fn name(self) -> &'static str {
         match self {
-            HealthProbe::DataCorruption => "data_corruption",
-            HealthProbe::SerializableRead => "serializable_read",
-            HealthProbe::LinearizableRead => "linearizable_read",
-            HealthProbe::NonLearner => "non_learner",
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
         }
     }
 
     async fn run(self, node: &Node) -> ProbeOutcome {
         let reason = match self {
-            HealthProbe::DataCorruption => {
+            Self::DataCorruption => {
                 node.alarms.corrupt().then(|| format!("alarm activated: {}", AlarmType::Corrupt.as_str_name()))
             }
-            HealthProbe::SerializableRead => read(node, true).await.err(),
-            HealthProbe::LinearizableRead => read(node, false).await.err(),
-            HealthProbe::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
+            Self::SerializableRead => read(node, true).await.err(),
+            Self::LinearizableRead => read(node, false).await.err(),
+            Self::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
         };
         ProbeOutcome { check: self, failure: reason }
     }

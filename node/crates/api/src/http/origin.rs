@@ -31,8 +31,8 @@ pub struct ForeignOrigin {
 }
 
 impl Origins {
-    pub(super) fn new(listed: &BTreeSet<String>) -> Origins {
-        Origins(listed.iter().map(|origin| canonical(origin)).collect())
+    pub(super) fn new(listed: &BTreeSet<String>) -> Self {
+        Self(listed.iter().map(|origin| canonical(origin)).collect())
     }
 
     /// Refuses origins that are not listed. Kuorum's own services refuse every origin.

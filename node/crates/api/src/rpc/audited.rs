@@ -32,9 +32,9 @@ pub(super) struct AuditedCall {
 
 impl AuditedCall {
     /// `None` when the audit log is off.
-    pub(super) fn begin(call: &Call) -> Option<Box<AuditedCall>> {
+    pub(super) fn begin(call: &Call) -> Option<Box<Self>> {
         let audit = call.api.options.audit.clone()?;
-        Some(Box::new(AuditedCall {
+        Some(Box::new(Self {
             audit,
             api: Arc::clone(&call.api),
             caller: Arc::clone(&call.caller),

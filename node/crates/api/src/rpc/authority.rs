@@ -49,11 +49,11 @@ pub(super) enum Text {
 
 impl HeaderBlock {
     /// The initial state for a HEADERS frame with these flags. Padded frames are left alone: no common client sends them.
-    pub(super) fn begin(flags: u8) -> HeaderBlock {
+    pub(super) fn begin(flags: u8) -> Self {
         match (flags & PADDED, flags & PRIORITY) {
-            (0, 0) => HeaderBlock::Field,
-            (0, _) => HeaderBlock::Priority { left: PRIORITY_BYTES },
-            _ => HeaderBlock::Untouched,
+            (0, 0) => Self::Field,
+            (0, _) => Self::Priority { left: PRIORITY_BYTES },
+            _ => Self::Untouched,
         }
     }
 
@@ -69,32 +69,32 @@ impl HeaderBlock {
     fn step(&mut self, bytes: &mut [u8]) -> usize {
         let byte = &mut bytes[0];
         *self = match *self {
-            HeaderBlock::Untouched => return bytes.len(),
-            HeaderBlock::Priority { left: 1 } => HeaderBlock::Field,
-            HeaderBlock::Priority { left } => HeaderBlock::Priority { left: left - 1 },
-            HeaderBlock::Field => field(*byte),
-            HeaderBlock::Number { .. } if *byte & HIGH_BIT != 0 => *self,
-            HeaderBlock::Number { before_text: true } => HeaderBlock::Text(Text::Value),
-            HeaderBlock::Number { before_text: false } => HeaderBlock::Field,
-            HeaderBlock::Text(text) => {
+            Self::Untouched => return bytes.len(),
+            Self::Priority { left: 1 } => Self::Field,
+            Self::Priority { left } => Self::Priority { left: left - 1 },
+            Self::Field => field(*byte),
+            Self::Number { .. } if *byte & HIGH_BIT != 0 => *self,
+            Self::Number { before_text: true } => Self::Text(Text::Value),
+            Self::Number { before_text: false } => Self::Field,
+            Self::Text(text) => {
                 let bytes = usize::from(*byte & !HIGH_BIT);
                 if text == Text::Authority {
                     *byte &= !HIGH_BIT;
                 }
                 match bytes {
-                    0x7f => HeaderBlock::Length { text, bytes, shift: 0 },
+                    0x7f => Self::Length { text, bytes, shift: 0 },
                     _ => in_string(text, bytes),
                 }
             }
-            HeaderBlock::Length { text, bytes, shift } => {
+            Self::Length { text, bytes, shift } => {
                 let bytes = bytes + (usize::from(*byte & !HIGH_BIT) << shift);
                 match (*byte & HIGH_BIT, bytes > STRING_BYTES_MAX || shift > 21) {
-                    (_, true) => HeaderBlock::Untouched,
+                    (_, true) => Self::Untouched,
                     (0, false) => in_string(text, bytes),
-                    _ => HeaderBlock::Length { text, bytes, shift: shift + 7 },
+                    _ => Self::Length { text, bytes, shift: shift + 7 },
                 }
             }
-            HeaderBlock::Bytes { text, left } => {
+            Self::Bytes { text, left } => {
                 let passed = left.min(bytes.len());
                 if text == Text::Authority {
                     bytes[..passed].fill(b'a');

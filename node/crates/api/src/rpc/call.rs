@@ -50,7 +50,7 @@ impl Call {
         client: Arc<ClientState>,
         method: Method,
         headers: &HeaderMap,
-    ) -> Result<Call, RpcError> {
+    ) -> Result<Self, RpcError> {
         let version = match headers.get("client-api-version") {
             None => Some("unknown".to_owned()),
             Some(version) => std::str::from_utf8(version.as_bytes()).ok().map(|version| {
@@ -59,7 +59,7 @@ impl Call {
             }),
         };
         let encoding = encoding(headers, &api, &client)?;
-        Ok(Call {
+        Ok(Self {
             api,
             // The token is kept even with authentication off, since this member's state may be stale.
             caller: match token(headers) {
@@ -206,11 +206,11 @@ pub(super) struct CallRecorder {
 }
 
 impl CallRecorder {
-    pub(super) fn start(call: &Call) -> CallRecorder {
+    pub(super) fn start(call: &Call) -> Self {
         let (methods, method) = (&metrics::get().methods, call.method);
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
-        CallRecorder { method, started, is_open: true, audited: AuditedCall::begin(call) }
+        Self { method, started, is_open: true, audited: AuditedCall::begin(call) }
     }
 
     pub(super) fn received(&self) {

@@ -86,10 +86,10 @@ impl Drop for ClientState {
 }
 
 impl ClientState {
-    pub(super) fn new(address: SocketAddr, role: ListenerRole, budget: Budget) -> ClientState {
+    pub(super) fn new(address: SocketAddr, role: ListenerRole, budget: Budget) -> Self {
         let [unread_bytes, read_bytes, calls, drains, counted_bytes] = [const { AtomicUsize::new(0) }; 5];
         let (caller, has_request, unconsumed_bytes) = (OnceLock::new(), AtomicBool::new(false), AtomicIsize::new(0));
-        ClientState {
+        Self {
             address,
             caller,
             role,
@@ -141,7 +141,7 @@ impl ClientState {
     }
 
     /// Takes a permit to drain a request body. `None` at the limit.
-    pub(super) fn try_drain(self: &Arc<ClientState>) -> Option<DrainPermit> {
+    pub(super) fn try_drain(self: &Arc<Self>) -> Option<DrainPermit> {
         let drains = DrainPermit(Arc::clone(self));
         (self.drains.fetch_add(1, Ordering::Relaxed) < DRAINS_MAX).then_some(drains)
     }
@@ -213,8 +213,8 @@ pub(super) struct CallCounter {
 
 impl CallCounter {
     /// Derives the limit from the budget. Each call takes some kilobytes that the budget does not count.
-    pub(super) fn within(budget: &Budget) -> CallCounter {
-        CallCounter { open: AtomicUsize::new(0), max: (budget.bytes_max() / CALL_BYTES).max(CALLS_MIN) }
+    pub(super) fn within(budget: &Budget) -> Self {
+        Self { open: AtomicUsize::new(0), max: (budget.bytes_max() / CALL_BYTES).max(CALLS_MIN) }
     }
 }
 
@@ -226,10 +226,10 @@ pub(super) struct OpenCall {
 
 impl OpenCall {
     /// Opens a call. `None` if the global limit is reached and this client has used its share.
-    pub(super) fn begin(calls: &Arc<CallCounter>, client: &Arc<ClientState>) -> Option<OpenCall> {
+    pub(super) fn begin(calls: &Arc<CallCounter>, client: &Arc<ClientState>) -> Option<Self> {
         let of_client = client.calls.fetch_add(1, Ordering::Relaxed);
         let of_all = calls.open.fetch_add(1, Ordering::Relaxed);
-        let call = OpenCall { calls: Arc::clone(calls), client: Arc::clone(client) };
+        let call = Self { calls: Arc::clone(calls), client: Arc::clone(client) };
         let of_client_max = if of_all < 2 * calls.max { CALLS_PER_CLIENT_MIN } else { 1 };
         (of_all < calls.max || of_client < of_client_max).then_some(call)
     }

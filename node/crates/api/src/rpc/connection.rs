@@ -78,9 +78,9 @@ pub(super) struct Routers {
 }
 
 impl Routers {
-    pub(super) fn new(api: &Arc<ApiContext>) -> Routers {
+    pub(super) fn new(api: &Arc<ApiContext>) -> Self {
         let node = &api.node;
-        Routers {
+        Self {
             client: http::client_routes(Arc::clone(node), &api.options.access, gateway::routes(api)),
             metrics: http::metrics_routes(Arc::clone(node)),
             peer: http::peer_routes(Arc::clone(node)),

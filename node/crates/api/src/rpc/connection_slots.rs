@@ -41,9 +41,9 @@ pub(super) struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    pub(super) fn new(count: usize) -> ConnectionSlots {
+    pub(super) fn new(count: usize) -> Self {
         let free = Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
-        ConnectionSlots(Arc::new(Inner { free, idle: Mutex::default(), became_idle: Notify::new() }))
+        Self(Arc::new(Inner { free, idle: Mutex::default(), became_idle: Notify::new() }))
     }
 
     /// Takes a slot for an accepted connection. Waits if none is free and no connection is idle.

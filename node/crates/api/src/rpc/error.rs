@@ -51,8 +51,8 @@ pub(crate) enum RpcError {
 }
 
 impl From<Refusal> for RpcError {
-    fn from(refusal: Refusal) -> RpcError {
-        RpcError::Refused(refusal)
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
     }
 }
 
@@ -71,56 +71,56 @@ impl RpcError {
     /// The status for a streaming call. grpc-go uses another code there for a truncated message.
     pub(crate) fn stream_status(&self) -> Status {
         let (code, text) = self.describe();
-        Status::new(if matches!(self, RpcError::Truncated) { Code::Internal } else { code }, text)
+        Status::new(if matches!(self, Self::Truncated) { Code::Internal } else { code }, text)
     }
 
     fn describe(&self) -> (Code, Cow<'static, str>) {
         match self {
-            RpcError::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
-            RpcError::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
-            RpcError::NotGrpc { content_type } => {
+            Self::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
+            Self::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
+            Self::NotGrpc { content_type } => {
                 (Code::InvalidArgument, format!("invalid gRPC request content-type {content_type:?}").into())
             }
-            RpcError::NotPost { method } => (
+            Self::NotPost { method } => (
                 Code::Internal,
                 format!("received a HEADERS frame with :method {method:?} which should be POST").into(),
             ),
-            RpcError::MalformedTimeout(text) => (Code::Internal, format!("malformed grpc-timeout: {text:?}").into()),
-            RpcError::UnknownEncoding(encoding) => (
+            Self::MalformedTimeout(text) => (Code::Internal, format!("malformed grpc-timeout: {text:?}").into()),
+            Self::UnknownEncoding(encoding) => (
                 Code::Unimplemented,
                 format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}").into(),
             ),
-            RpcError::CompressedWithoutEncoding => {
+            Self::CompressedWithoutEncoding => {
                 (Code::Internal, "grpc: compressed flag set with identity or empty encoding".into())
             }
-            RpcError::UnknownFlag(flag) => {
+            Self::UnknownFlag(flag) => {
                 (Code::Internal, format!("grpc: received unexpected payload format {flag}").into())
             }
-            RpcError::Inflate(error) => {
+            Self::Inflate(error) => {
                 (Code::Internal, format!("grpc: failed to decompress the received message: {error}").into())
             }
-            RpcError::InflatedTooLarge { bytes_max } => (
+            Self::InflatedTooLarge { bytes_max } => (
                 Code::ResourceExhausted,
                 format!("grpc: received message after decompression larger than max {bytes_max}").into(),
             ),
-            RpcError::MessageTooLarge { bytes, bytes_max } => (
+            Self::MessageTooLarge { bytes, bytes_max } => (
                 Code::ResourceExhausted,
                 format!("grpc: received message larger than max ({bytes} vs. {bytes_max})").into(),
             ),
-            RpcError::Truncated => (Code::Unknown, "unexpected EOF".into()),
-            RpcError::NoMessage => (Code::Unknown, "EOF".into()),
-            RpcError::UndecodableRequest => (
+            Self::Truncated => (Code::Unknown, "unexpected EOF".into()),
+            Self::NoMessage => (Code::Unknown, "EOF".into()),
+            Self::UndecodableRequest => (
                 Code::Internal,
                 "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data".into(),
             ),
-            RpcError::UndecodableMessage => (
+            Self::UndecodableMessage => (
                 Code::Internal,
                 "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data".into(),
             ),
-            RpcError::InvalidClientVersion => (Code::InvalidArgument, "etcdserver: invalid client api version".into()),
-            RpcError::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded".into()),
-            RpcError::Canceled => (Code::Cancelled, "context canceled".into()),
-            RpcError::Refused(refusal) => status::describe(refusal),
+            Self::InvalidClientVersion => (Code::InvalidArgument, "etcdserver: invalid client api version".into()),
+            Self::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded".into()),
+            Self::Canceled => (Code::Cancelled, "context canceled".into()),
+            Self::Refused(refusal) => status::describe(refusal),
         }
     }
 }

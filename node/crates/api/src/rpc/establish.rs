@@ -251,8 +251,8 @@ fn log_rejection(client: &ClientState, details: &HandshakeDetails, error: &str) 
 impl AsyncRead for HttpSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            HttpSocket::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
-            HttpSocket::Secure(socket) => Pin::new(socket).poll_read(context, buffer),
+            Self::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
+            Self::Secure(socket) => Pin::new(socket).poll_read(context, buffer),
         }
     }
 }
@@ -260,8 +260,8 @@ impl AsyncRead for HttpSocket {
 impl AsyncWrite for HttpSocket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            HttpSocket::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
-            HttpSocket::Secure(socket) => Pin::new(socket).poll_write(context, bytes),
+            Self::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
+            Self::Secure(socket) => Pin::new(socket).poll_write(context, bytes),
         }
     }
 
@@ -271,29 +271,29 @@ impl AsyncWrite for HttpSocket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            HttpSocket::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-            HttpSocket::Secure(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            Self::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            Self::Secure(socket) => Pin::new(socket).poll_write_vectored(context, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
-            HttpSocket::Plain(socket) => socket.is_write_vectored(),
-            HttpSocket::Secure(socket) => socket.is_write_vectored(),
+            Self::Plain(socket) => socket.is_write_vectored(),
+            Self::Secure(socket) => socket.is_write_vectored(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            HttpSocket::Plain(socket) => Pin::new(socket).poll_flush(context),
-            HttpSocket::Secure(socket) => Pin::new(socket).poll_flush(context),
+            Self::Plain(socket) => Pin::new(socket).poll_flush(context),
+            Self::Secure(socket) => Pin::new(socket).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            HttpSocket::Plain(socket) => Pin::new(socket).poll_shutdown(context),
-            HttpSocket::Secure(socket) => Pin::new(socket).poll_shutdown(context),
+            Self::Plain(socket) => Pin::new(socket).poll_shutdown(context),
+            Self::Secure(socket) => Pin::new(socket).poll_shutdown(context),
         }
     }
 }

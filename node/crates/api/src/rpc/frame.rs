@@ -44,8 +44,8 @@ impl Body for RequestStream {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            RequestStream::Grpc(body) => Pin::new(body).poll_frame(context),
-            RequestStream::Json(messages) => {
+            Self::Grpc(body) => Pin::new(body).poll_frame(context),
+            Self::Json(messages) => {
                 messages.poll_next_unpin(context).map(|next| next.map(|data| Ok(Frame::data(data))))
             }
         }
@@ -76,14 +76,9 @@ impl<B> MessageDecoder<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    pub(crate) fn new(
-        body: B,
-        encoding: Encoding,
-        message_bytes_max: usize,
-        partials: PartialRequests,
-    ) -> MessageDecoder<B> {
+    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> Self {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
-        MessageDecoder { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
+        Self { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
     }
 
     /// The next message, or `None` at the end of the body. Cancellation safe.

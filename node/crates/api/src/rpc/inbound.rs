@@ -67,8 +67,8 @@ pub(crate) struct CountedBody {
 }
 
 impl CountedBody {
-    pub(super) fn new(body: Incoming, client: &Arc<ClientState>, api: &Arc<ApiContext>) -> CountedBody {
-        CountedBody { body: Some(body), client: Arc::clone(client), api: Arc::clone(api) }
+    pub(super) fn new(body: Incoming, client: &Arc<ClientState>, api: &Arc<ApiContext>) -> Self {
+        Self { body: Some(body), client: Arc::clone(client), api: Arc::clone(api) }
     }
 }
 
@@ -142,11 +142,11 @@ pub(super) struct InboundSocket<S> {
 }
 
 impl<S> InboundSocket<S> {
-    pub(super) fn new(socket: S, polls: PollCounter, client: Arc<ClientState>) -> InboundSocket<S> {
+    pub(super) fn new(socket: S, polls: PollCounter, client: Arc<ClientState>) -> Self {
         let frames = FrameParser::Preface { seen: 0 };
         let headers = HeaderBlock::Untouched;
         let (poll_number, read_bytes, read_frames, settings) = (0, 0, 0, 0);
-        InboundSocket {
+        Self {
             socket,
             client,
             frames,
@@ -269,7 +269,7 @@ impl FrameParser {
         let mut last: Option<usize> = None;
         while from < bytes.len() {
             let whole = match self {
-                FrameParser::Head { seen: 0, .. } => data_frame(&bytes[from..]),
+                Self::Head { seen: 0, .. } => data_frame(&bytes[from..]),
                 _ => None,
             };
             let passed = match whole {
@@ -284,11 +284,11 @@ impl FrameParser {
                 }
                 None => {
                     last = None;
-                    frames += usize::from(matches!(self, FrameParser::Head { seen: 0, .. }));
-                    let is_data = matches!(self, FrameParser::Payload { kind: DATA, .. });
-                    let is_head = matches!(self, FrameParser::Head { .. });
+                    frames += usize::from(matches!(self, Self::Head { seen: 0, .. }));
+                    let is_data = matches!(self, Self::Payload { kind: DATA, .. });
+                    let is_head = matches!(self, Self::Head { .. });
                     let passed = self.advance(&mut bytes[from..], headers);
-                    settings += usize::from(is_head && matches!(self, FrameParser::Payload { kind: SETTINGS, .. }));
+                    settings += usize::from(is_head && matches!(self, Self::Payload { kind: SETTINGS, .. }));
                     data_bytes += if is_data { passed } else { 0 };
                     passed
                 }
@@ -304,19 +304,19 @@ impl FrameParser {
     /// Advances over bytes that are not coalesced, and returns their number.
     fn advance(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
         match self {
-            FrameParser::NotHttp2 => bytes.len(),
-            FrameParser::Preface { seen } => {
+            Self::NotHttp2 => bytes.len(),
+            Self::Preface { seen } => {
                 let passed = bytes.len().min(PREFACE.len() - *seen);
                 let is_http2 = bytes[..passed] == PREFACE[*seen..*seen + passed];
                 *seen += passed;
                 match (is_http2, *seen == PREFACE.len()) {
-                    (false, _) => *self = FrameParser::NotHttp2,
+                    (false, _) => *self = Self::NotHttp2,
                     (true, true) => *self = NEXT_FRAME,
                     (true, false) => {}
                 }
                 passed
             }
-            FrameParser::Head { bytes: head, seen } => {
+            Self::Head { bytes: head, seen } => {
                 let passed = bytes.len().min(HEAD_BYTES - *seen);
                 head[*seen..*seen + passed].copy_from_slice(&bytes[..passed]);
                 *seen += passed;
@@ -324,11 +324,11 @@ impl FrameParser {
                     if head[3] == HEADERS {
                         *headers = HeaderBlock::begin(head[4]);
                     }
-                    *self = FrameParser::Payload { left: payload_bytes(head), kind: head[3] };
+                    *self = Self::Payload { left: payload_bytes(head), kind: head[3] };
                 }
                 passed
             }
-            FrameParser::Payload { left, kind } => {
+            Self::Payload { left, kind } => {
                 let passed = bytes.len().min(*left);
                 if matches!(*kind, HEADERS | CONTINUATION) {
                     headers.rewrite(&mut bytes[..passed]);

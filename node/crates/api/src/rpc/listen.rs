@@ -63,7 +63,7 @@ pub struct BindError {
 
 impl fmt::Display for BindError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BindError { url, address, source } = self;
+        let Self { url, address, source } = self;
         let Some(address) = address else {
             return write!(f, "listen {url}: {source}");
         };

@@ -42,7 +42,7 @@ impl Listener {
     ///
     /// # Errors
     /// When a process listens there, or the path is not a socket.
-    pub(super) fn bind_unix(path: &Path) -> io::Result<Listener> {
+    pub(super) fn bind_unix(path: &Path) -> io::Result<Self> {
         if lstat(path).is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Socket) {
             if UnixStream::connect(path).is_ok() {
                 return Err(ErrorKind::AddrInUse.into());
@@ -50,13 +50,13 @@ impl Listener {
             unlink(path)?;
         }
         let listener = UnixListener::bind(path)?;
-        Ok(Listener::Unix(listener, SocketFile(path.to_owned())))
+        Ok(Self::Unix(listener, SocketFile(path.to_owned())))
     }
 
     /// The next connection, and where it comes from.
     pub(super) async fn accept(&self) -> io::Result<(std::net::TcpStream, SocketAddr)> {
         match self {
-            Listener::Tcp(listener) => {
+            Self::Tcp(listener) => {
                 let (socket, address) = listener.accept().await?;
                 // Fails only if the client has closed the connection, which the first read detects.
                 socket.set_nodelay(true).ok();
@@ -66,7 +66,7 @@ impl Listener {
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((socket.into_std()?, address))
             }
-            Listener::Unix(listener, _) => {
+            Self::Unix(listener, _) => {
                 let socket = OwnedFd::from(listener.accept().await?.0.into_std()?);
                 // Unix socket clients have no address. The descriptor number serves as a port to tell them apart.
                 let number = u16::try_from(socket.as_raw_fd()).unwrap_or(u16::MAX);
@@ -78,8 +78,8 @@ impl Listener {
     /// The listening address, for log lines.
     pub(super) fn address(&self) -> io::Result<String> {
         match self {
-            Listener::Tcp(listener) => listener.local_addr().map(|address| address.to_string()),
-            Listener::Unix(_, SocketFile(path)) => Ok(path.display().to_string()),
+            Self::Tcp(listener) => listener.local_addr().map(|address| address.to_string()),
+            Self::Unix(_, SocketFile(path)) => Ok(path.display().to_string()),
         }
     }
 }

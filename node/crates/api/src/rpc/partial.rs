@@ -56,9 +56,9 @@ struct CountedRequest {
 }
 
 impl PartialRequests {
-    pub(super) fn new(budget: Budget, message_bytes_max: usize) -> PartialRequests {
+    pub(super) fn new(budget: Budget, message_bytes_max: usize) -> Self {
         let bytes_max = (budget.bytes_max() / BUDGET_DIVISOR).max(MESSAGES_MIN.saturating_mul(message_bytes_max));
-        PartialRequests(Arc::new(Inner { budget, bytes_max, table: Mutex::default() }))
+        Self(Arc::new(Inner { budget, bytes_max, table: Mutex::default() }))
     }
 
     /// Begins to count a request.

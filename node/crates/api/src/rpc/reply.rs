@@ -58,7 +58,7 @@ pub(crate) trait UnaryResponse {
 }
 
 impl<M: Message> UnaryResponse for M {
-    const HAS_ROOM: bool = false;
+    const HAS_CAPACITY: bool = false;
 
     fn is_long(&self) -> bool {
         self.encoded_len() > INLINE_ENCODE_BYTES_MAX
@@ -79,7 +79,7 @@ pub(crate) fn put_framed(message: &impl Message, out: &mut BytesMut) -> usize {
 }
 
 impl UnaryResponse for EncodedResponse {
-    const HAS_ROOM: bool = true;
+    const HAS_CAPACITY: bool = true;
 
     fn is_long(&self) -> bool {
         false
@@ -209,11 +209,11 @@ impl Body for ReplyBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
         let (frame, last) = match &mut *self {
-            ReplyBody::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
+            Self::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
                 Some(piece) => (Frame::data(piece), false),
                 None => (ok_trailers(), true),
             },
-            ReplyBody::Stream(messages) => match ready!(messages.poll_next_unpin(context)) {
+            Self::Stream(messages) => match ready!(messages.poll_next_unpin(context)) {
                 Some(Ok(chunk)) => (Frame::data(chunk), false),
                 Some(Err(status)) => {
                     let mut trailers = HeaderMap::with_capacity(2);
@@ -222,31 +222,31 @@ impl Body for ReplyBody {
                 }
                 None => (ok_trailers(), true),
             },
-            ReplyBody::Done => return Poll::Ready(None),
-            ReplyBody::Http(body, client) => {
+            Self::Done => return Poll::Ready(None),
+            Self::Http(body, client) => {
                 let frame = ready!(Pin::new(body).poll_frame(context));
                 let whole = |data| BodyChunk::Whole(tracked(data, client));
                 return Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(whole))));
             }
         };
         if last {
-            *self = ReplyBody::Done;
+            *self = Self::Done;
         }
         Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            ReplyBody::Done => true,
-            ReplyBody::Http(body, _) => body.is_end_stream(),
-            ReplyBody::Unary { .. } | ReplyBody::Stream(_) => false,
+            Self::Done => true,
+            Self::Http(body, _) => body.is_end_stream(),
+            Self::Unary { .. } | Self::Stream(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            ReplyBody::Http(body, _) => body.size_hint(),
-            ReplyBody::Done | ReplyBody::Unary { .. } | ReplyBody::Stream(_) => SizeHint::default(),
+            Self::Http(body, _) => body.size_hint(),
+            Self::Done | Self::Unary { .. } | Self::Stream(_) => SizeHint::default(),
         }
     }
 }
@@ -291,8 +291,8 @@ pub(crate) enum BodyChunk {
 }
 
 impl BodyChunk {
-    pub(crate) fn framed(message: Bytes) -> BodyChunk {
-        BodyChunk::Framed { header: header(message.len()), sent: 0, message }
+    pub(crate) fn framed(message: Bytes) -> Self {
+        Self::Framed { header: header(message.len()), sent: 0, message }
     }
 }
 
@@ -302,8 +302,8 @@ pub(super) struct StreamAccount {
 }
 
 impl StreamAccount {
-    pub(super) fn of(call: &Call) -> StreamAccount {
-        StreamAccount { client: Arc::clone(&call.client) }
+    pub(super) fn of(call: &Call) -> Self {
+        Self { client: Arc::clone(&call.client) }
     }
 
     /// Counts a chunk that no other stream shares.
@@ -405,33 +405,33 @@ impl MessageBatch {
 impl Buf for BodyChunk {
     fn remaining(&self) -> usize {
         match self {
-            BodyChunk::Whole(bytes) => bytes.len(),
-            BodyChunk::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
-            BodyChunk::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            Self::Whole(bytes) => bytes.len(),
+            Self::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
+            Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
         }
     }
 
     fn chunk(&self) -> &[u8] {
         match self {
-            BodyChunk::Whole(bytes) => bytes,
-            BodyChunk::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
-            BodyChunk::Framed { message, .. } => message,
-            BodyChunk::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
+            Self::Whole(bytes) => bytes,
+            Self::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
+            Self::Framed { message, .. } => message,
+            Self::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
         }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         match self {
-            BodyChunk::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
+            Self::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
                 slices[0] = IoSlice::new(&header[*sent..]);
                 slices[1] = IoSlice::new(message);
                 2
             }
-            BodyChunk::Pieces(pieces) => {
+            Self::Pieces(pieces) => {
                 let filled = slices.iter_mut().zip(pieces);
                 filled.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
             }
-            BodyChunk::Whole(_) | BodyChunk::Framed { .. } => {
+            Self::Whole(_) | Self::Framed { .. } => {
                 let Some(first) = slices.first_mut() else { return 0 };
                 *first = IoSlice::new(self.chunk());
                 1
@@ -441,13 +441,13 @@ impl Buf for BodyChunk {
 
     fn advance(&mut self, count: usize) {
         match self {
-            BodyChunk::Whole(bytes) => bytes.advance(count),
-            BodyChunk::Framed { sent, message, .. } => {
+            Self::Whole(bytes) => bytes.advance(count),
+            Self::Framed { sent, message, .. } => {
                 let of_header = count.min(HEADER_BYTES - *sent);
                 *sent += of_header;
                 message.advance(count - of_header);
             }
-            BodyChunk::Pieces(pieces) => {
+            Self::Pieces(pieces) => {
                 let mut left = count;
                 while let Some(piece) = pieces.front_mut()
                     && left > 0

@@ -61,7 +61,7 @@ macro_rules! changes {
             caller: Arc<Caller>,
             request: $request,
         ) -> Result<$response, Refusal> {
-            let make: fn($request) -> Change = $change;
+            let make: fn($request) -> AuthChange = $change;
             change(&node, &caller, make(request)).await?;
             Ok($response { header: Some(node.header()) })
         }

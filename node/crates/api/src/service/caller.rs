@@ -69,11 +69,11 @@ impl Drop for WriteShare {
 
 impl Caller {
     /// A caller with neither a user name nor a certificate.
-    pub(crate) fn anonymous(peer: SocketAddr) -> Caller {
+    pub(crate) fn anonymous(peer: SocketAddr) -> Self {
         let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
         let load =
             ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes: AtomicUsize::new(0) };
-        Caller {
+        Self {
             peer,
             user: None,
             roles: Vec::new(),
@@ -85,25 +85,25 @@ impl Caller {
     }
 
     /// The same caller, for a request that came with a token.
-    pub(crate) fn with_token(&self, token: String) -> Arc<Caller> {
-        Arc::new(Caller { token: Some(token), ..self.clone() })
+    pub(crate) fn with_token(&self, token: String) -> Arc<Self> {
+        Arc::new(Self { token: Some(token), ..self.clone() })
     }
 
     /// The same caller without its certificate, if that has no common name. The gateway does not authenticate by certificate, so
     /// it must not count as a login with an empty name.
-    pub(crate) fn without_nameless_certificate(&self) -> Option<Arc<Caller>> {
+    pub(crate) fn without_nameless_certificate(&self) -> Option<Arc<Self>> {
         let is_nameless = self.certificate.as_ref().is_some_and(String::is_empty);
-        is_nameless.then(|| Arc::new(Caller { certificate: None, ..self.clone() }))
+        is_nameless.then(|| Arc::new(Self { certificate: None, ..self.clone() }))
     }
 
     /// The same caller, with its authenticated user and roles.
-    pub(super) fn with_user(&self, user: String, roles: Vec<String>) -> Arc<Caller> {
-        Arc::new(Caller { user: Some(user), roles, ..self.clone() })
+    pub(super) fn with_user(&self, user: String, roles: Vec<String>) -> Arc<Self> {
+        Arc::new(Self { user: Some(user), roles, ..self.clone() })
     }
 
     /// The same caller without its token. It passes every permission check.
-    pub(super) fn with_cluster_rights(&self, user: Option<String>, roles: Vec<String>) -> Arc<Caller> {
-        Arc::new(Caller { user, roles, token: None, has_cluster_rights: true, ..self.clone() })
+    pub(super) fn with_cluster_rights(&self, user: Option<String>, roles: Vec<String>) -> Arc<Self> {
+        Arc::new(Self { user, roles, token: None, has_cluster_rights: true, ..self.clone() })
     }
 
     pub(super) fn has_cluster_rights(&self) -> bool {

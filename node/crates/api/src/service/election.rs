@@ -111,17 +111,13 @@ pub struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: LeaderRequest,
-    ) -> Result<ElectionObserver, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Self, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
             // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);
         }
         let (client, queue) = (LocalClient { node, caller }, WaitQueue::of(&request.name));
-        Ok(ElectionObserver { client, queue, events: None, waiting: VecDeque::new() })
+        Ok(Self { client, queue, events: None, waiting: VecDeque::new() })
     }
 
     pub(crate) async fn next(&mut self) -> Result<LeaderResponse, Refusal> {

@@ -19,7 +19,7 @@ pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// An encoded message.
-pub struct EncodedResponse {
+pub(crate) struct EncodedResponse {
     /// The length of the whole message.
     pub(crate) bytes: usize,
     pub(crate) first: Bytes,
@@ -31,16 +31,16 @@ pub struct EncodedResponse {
 }
 
 impl EncodedResponse {
-    pub(crate) fn of(message: &impl Message, budget: &Budget) -> EncodedResponse {
+    pub(crate) fn of(message: &impl Message, budget: &Budget) -> Self {
         let encoded = Bytes::from(message.encode_to_vec());
         let bytes = encoded.len();
         if bytes < COUNTED_BYTES_MIN {
-            return EncodedResponse { bytes, first: encoded, rest: Vec::new(), is_counted: false, lazy_rest: None };
+            return Self { bytes, first: encoded, rest: Vec::new(), is_counted: false, lazy_rest: None };
         }
         // The slices share one reservation.
         let mut pieces = split_pieces(counted(encoded, budget));
         let first = pieces.next().unwrap_or_default();
-        EncodedResponse { bytes, first, rest: pieces.collect(), is_counted: true, lazy_rest: None }
+        Self { bytes, first, rest: pieces.collect(), is_counted: true, lazy_rest: None }
     }
 
     /// Makes a message of length `bytes` that begins with `first`. The rest is read at the client's pace.
@@ -51,15 +51,15 @@ impl EncodedResponse {
         bytes: usize,
         first: Bytes,
         lazy_rest: BoxStream<'static, Result<Bytes, Refusal>>,
-    ) -> Result<EncodedResponse, Refusal> {
+    ) -> Result<Self, Refusal> {
         if bytes > MESSAGE_BYTES_MAX {
             return Err(Refusal::UnsendableResponse { bytes });
         }
-        Ok(EncodedResponse { bytes, first, rest: Vec::new(), is_counted: false, lazy_rest: Some(lazy_rest) })
+        Ok(Self { bytes, first, rest: Vec::new(), is_counted: false, lazy_rest: Some(lazy_rest) })
     }
 
     /// Makes a message of pieces.
-    pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> EncodedResponse {
+    pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> Self {
         let is_counted = bytes >= COUNTED_BYTES_MIN;
         if is_counted {
             let mut reservation = budget.reserve(bytes);
@@ -70,7 +70,7 @@ impl EncodedResponse {
             let mut pieces = std::iter::once(first).chain(rest).flat_map(split_pieces);
             (first, rest) = (pieces.next().unwrap_or_default(), pieces.collect());
         }
-        EncodedResponse { bytes, first, rest, is_counted, lazy_rest: None }
+        Self { bytes, first, rest, is_counted, lazy_rest: None }
     }
 }
 

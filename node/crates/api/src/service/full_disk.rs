@@ -102,7 +102,7 @@ struct VoterDisks {
 
 impl VoterDisks {
     /// Asks all voters. `has_refused` means that this member has just refused a write for lack of disk space.
-    async fn collect(node: &Arc<Node>, has_refused: bool) -> VoterDisks {
+    async fn collect(node: &Arc<Node>, has_refused: bool) -> Self {
         let own = node.facts.member_id;
         let members = node.members.list();
         let voters: Vec<MemberId> =
@@ -112,7 +112,7 @@ impl VoterDisks {
         let (full, others): (Vec<_>, Vec<_>) =
             spaces.iter().partition(|(member, space)| space.lacks_room || (has_refused && *member == own));
         let others = others.into_iter().map(|(member, _)| member).filter(|member| *member != own).collect();
-        VoterDisks { voters: count, full: full.len(), silent: count - spaces.len(), others }
+        Self { voters: count, full: full.len(), silent: count - spaces.len(), others }
     }
 
     /// Whether the voters with free space are no quorum. With `counts_silent`, unresponsive voters count as full.

@@ -75,14 +75,14 @@ fn number<'de, D: serde::Deserializer<'de>>(claim: D) -> Result<Option<f64>, D::
 impl Jwt {
     /// # Errors
     /// When the method is unknown or a key does not fit it.
-    pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Jwt, String> {
+    pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Self, String> {
         let keys = keys_of(method, private, public)?;
         if let Some(sign) = &keys.sign
             && !sign(SAMPLE).is_some_and(|signature| (keys.verify)(SAMPLE, &signature))
         {
             return Err("the public key is not that of the private key".to_owned());
         }
-        Ok(Jwt { method: method.to_owned(), keys, ttl_seconds, verified: Cache::new(CACHED_MAX) })
+        Ok(Self { method: method.to_owned(), keys, ttl_seconds, verified: Cache::new(CACHED_MAX) })
     }
 
     /// Issues a token.

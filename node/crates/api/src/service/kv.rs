@@ -179,7 +179,7 @@ struct DeferredRead {
 impl StoreRead for DeferredRead {
     type Found = Result<EncodedResponse, Refusal>;
     /// Lower than for ranges: a write must be answered soon, and later writes do not wait for this read.
-    const FOUND_BYTES_MAX: usize = 256 << 20;
+    const RESULT_BYTES_MAX: usize = 256 << 20;
 
     fn read(&self, _: &Store, meter: &mut ReadBudget) -> Result<Result<EncodedResponse, Refusal>, ReadError> {
         Ok(encoded(&self.node, self.unread.read(meter)?))

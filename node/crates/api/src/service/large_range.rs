@@ -108,7 +108,7 @@ struct UnsentRange {
 
 impl UnsentRange {
     fn pieces(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
-        let parts = stream::unfold(Some(self), |rest: Option<UnsentRange>| async move {
+        let parts = stream::unfold(Some(self), |rest: Option<Self>| async move {
             let mut rest = rest?;
             match rest.part().await {
                 Ok(pieces) => Some((pieces?.into_iter().map(Ok).collect::<Vec<_>>(), Some(rest))),

@@ -37,8 +37,8 @@ pub(super) struct WritePermit {
 }
 
 impl LargeWrites {
-    pub fn new() -> LargeWrites {
-        LargeWrites {
+    pub fn new() -> Self {
+        Self {
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX as usize)),
             held: Arc::new(Semaphore::new(HELD_BYTES_MAX as usize)),
         }

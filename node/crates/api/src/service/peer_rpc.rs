@@ -73,12 +73,12 @@ struct Inner {
 }
 
 impl PeerRpcs {
-    pub fn new() -> PeerRpcs {
+    pub fn new() -> Self {
         let (incoming_tx, incoming_rx) = mpsc::channel(INCOMING_MAX);
         let incoming_rx = Mutex::new(Some(incoming_rx));
         // Random, because a response to the previous process may still be in flight.
         let pending = Mutex::new(PendingRpcs { last_number: rand::random(), ..PendingRpcs::default() });
-        PeerRpcs(Arc::new(Inner { pending, incoming_tx, incoming_rx }))
+        Self(Arc::new(Inner { pending, incoming_tx, incoming_rx }))
     }
 
     /// Serves incoming requests until the node stops. Runs on one I/O worker.

@@ -259,7 +259,7 @@ impl ComponentUpload {
         node: Arc<Node>,
         _caller: &Caller,
         request: PluginUploadRequest,
-    ) -> Result<ComponentUpload, Refusal> {
+    ) -> Result<Self, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
@@ -292,7 +292,7 @@ impl ComponentUpload {
                 "the component has {component_bytes} bytes, and the disk of this member is too full for it"
             )));
         }
-        Ok(ComponentUpload {
+        Ok(Self {
             node,
             sha256,
             component_bytes,
@@ -389,7 +389,7 @@ impl LoadProgress {
         node: Arc<Node>,
         caller: Arc<Caller>,
         request: PluginLoadRequest,
-    ) -> Result<LoadProgress, Refusal> {
+    ) -> Result<Self, Refusal> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -402,7 +402,7 @@ impl LoadProgress {
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
         match propose_logged(&node, plugin_command::Change::Load(load), &caller).await? {
             (ChangeOutcome::Revision { number: revision, existed }, _) => {
-                Ok(LoadProgress { node, name, revision, was_there: existed, deadline, changes, last_sent: None })
+                Ok(Self { node, name, revision, was_there: existed, deadline, changes, last_sent: None })
             }
             (ChangeOutcome::Done, epoch) => Err(unexpected("a load", &Reply::Plugin(ChangeOutcome::Done, epoch))),
         }
@@ -472,10 +472,10 @@ impl PluginTail {
         node: Arc<Node>,
         _caller: Arc<Caller>,
         request: PluginTailRequest,
-    ) -> Result<PluginTail, Refusal> {
+    ) -> Result<Self, Refusal> {
         find_plugin(&node, &request.name)?;
         let listener = node.loaded_plugins.broadcaster().listen(request.name);
-        Ok(PluginTail { node, listener })
+        Ok(Self { node, listener })
     }
 
     /// The next line. `None` at the end.

@@ -43,7 +43,7 @@ pub struct EncodedKvs {
 
 impl RangeSink for EncodedKvs {
     fn restart(&mut self) {
-        *self = EncodedKvs::default();
+        *self = Self::default();
     }
 
     fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
@@ -63,15 +63,15 @@ impl RangeSink for EncodedKvs {
 
 impl EncodedKvs {
     /// Encodes KV pairs that were sorted or filtered first.
-    pub(crate) fn of(kvs: &[KeyValue]) -> EncodedKvs {
-        let mut encoded = EncodedKvs::default();
+    pub(crate) fn of(kvs: &[KeyValue]) -> Self {
+        let mut encoded = Self::default();
         let all = kvs.iter().try_for_each(|kv| encoded.push(KeyValueRef::of(kv)));
         debug_assert!(all.is_continue(), "this sink never stops");
         encoded
     }
 
     pub(super) fn into_pieces(self) -> Vec<Bytes> {
-        let EncodedKvs { mut full, last } = self;
+        let Self { mut full, last } = self;
         if !last.is_empty() {
             full.push(last.freeze());
         }
@@ -104,7 +104,7 @@ pub(super) struct KvsLength {
 
 impl RangeSink for KvsLength {
     fn restart(&mut self) {
-        *self = KvsLength::default();
+        *self = Self::default();
     }
 
     fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
@@ -122,8 +122,8 @@ pub struct RangeEncoder {
 }
 
 impl RangeEncoder {
-    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeSummary) -> RangeEncoder {
-        RangeEncoder { head, kvs, end }
+    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeSummary) -> Self {
+        Self { head, kvs, end }
     }
 
     /// Returns the first piece, the other pieces and the total length.

@@ -54,11 +54,7 @@ pub(crate) struct RangeStream {
 
 impl RangeStream {
     /// Checks the request and, unless it is serializable, waits until this member is up to date.
-    pub(crate) async fn open(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: RangeRequest,
-    ) -> Result<RangeStream, Refusal> {
+    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<Self, Refusal> {
         let serializable = request.serializable;
         let mut query = node.admitter.range(request)?;
         check(&query)?;
@@ -76,7 +72,7 @@ impl RangeStream {
         let wanted = if query.limit > 0 { query.limit } else { i64::MAX };
         query.limit = wanted.min(FIRST_CHUNK_KEYS);
         let (sent, header_revision, ended) = (0, 0, false);
-        Ok(RangeStream { node, caller, permit, query, target, strips_values, wanted, sent, header_revision, ended })
+        Ok(Self { node, caller, permit, query, target, strips_values, wanted, sent, header_revision, ended })
     }
 
     /// The next chunk, encoded; `None` after the last.
@@ -190,7 +186,7 @@ struct RangeChunk {
 
 impl RangeSink for RangeChunk {
     fn restart(&mut self) {
-        *self = RangeChunk { bytes_max: self.bytes_max, ..RangeChunk::default() };
+        *self = Self { bytes_max: self.bytes_max, ..Self::default() };
     }
 
     fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {

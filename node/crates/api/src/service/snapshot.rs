@@ -48,8 +48,8 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    pub fn new(dir: PathBuf) -> Snapshots {
-        Snapshots { dir, slots: StreamSlots::new(SNAPSHOTS_MAX), reads: Arc::new(Semaphore::new(READS_MAX)) }
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, slots: StreamSlots::new(SNAPSHOTS_MAX), reads: Arc::new(Semaphore::new(READS_MAX)) }
     }
 }
 
@@ -62,11 +62,7 @@ pub struct SnapshotStream {
 
 impl SnapshotStream {
     /// Waits for a slot and starts the thread.
-    pub(crate) async fn open(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        _request: SnapshotRequest,
-    ) -> Result<SnapshotStream, Refusal> {
+    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _request: SnapshotRequest) -> Result<Self, Refusal> {
         let author = users::permit(&node, &caller, AuthState::check_root).await?.author;
         let slot = node.snapshots.slots.take().await?;
         let read = timeout(READ_TIMEOUT, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
@@ -80,7 +76,7 @@ impl SnapshotStream {
         };
         let started = std::thread::Builder::new().name("snapshot".into()).spawn(send);
         started.map_err(|error| Refusal::Internal(format!("cannot start a thread: {error}")))?;
-        Ok(SnapshotStream { messages, outcome })
+        Ok(Self { messages, outcome })
     }
 
     /// The next message, encoded; `None` after the last.

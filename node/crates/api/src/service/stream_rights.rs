@@ -26,8 +26,8 @@ pub(crate) struct StreamRights {
 
 impl StreamRights {
     /// Starts checking a caller who has just passed [`users::guard`].
-    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<StreamRights, Refusal> {
-        let mut rights = StreamRights { node, caller, password: None };
+    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<Self, Refusal> {
+        let mut rights = Self { node, caller, password: None };
         rights.check()?;
         Ok(rights)
     }

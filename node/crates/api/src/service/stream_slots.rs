@@ -47,8 +47,8 @@ pub(crate) struct StreamSlot {
 }
 
 impl StreamSlots {
-    pub(crate) fn new(count: usize) -> StreamSlots {
-        StreamSlots(Arc::new(Inner { free: Arc::new(Semaphore::new(count)), taken: Mutex::default() }))
+    pub(crate) fn new(count: usize) -> Self {
+        Self(Arc::new(Inner { free: Arc::new(Semaphore::new(count)), taken: Mutex::default() }))
     }
 
     /// Waits a bounded time for a slot.

@@ -44,9 +44,9 @@ const FLOOD_NICENESS: i32 = 15;
 impl ThreadPools {
     /// # Errors
     /// When the OS cannot start a thread.
-    pub fn start(cores: u16) -> io::Result<ThreadPools> {
+    pub fn start(cores: u16) -> io::Result<Self> {
         let cores = usize::from(cores);
-        Ok(ThreadPools {
+        Ok(Self {
             medium: ThreadPool::start("read", cores.max(2), MEDIUM_NICENESS)?,
             long: ThreadPool::start("read-long", cores.max(2), LONG_NICENESS)?,
             hashes: ThreadPool::start("hash", 1, LONG_NICENESS)?,
@@ -85,21 +85,21 @@ struct FairQueue {
 }
 
 impl Default for FairQueue {
-    fn default() -> FairQueue {
+    fn default() -> Self {
         let (order, jobs, by_count) = (VecDeque::new(), HashMap::new(), BTreeSet::new());
-        FairQueue { count: 0, count_max: QUEUED_MAX, order, jobs, by_count }
+        Self { count: 0, count_max: QUEUED_MAX, order, jobs, by_count }
     }
 }
 
 impl ThreadPool {
     /// Lowers the capacity of the queue.
-    pub(super) fn with_capacity(self, waiting_max: usize) -> ThreadPool {
+    pub(super) fn with_capacity(self, waiting_max: usize) -> Self {
         self.0.waiting.lock().count_max = waiting_max;
         self
     }
 
     /// The threads run for as long as the process does.
-    pub(crate) fn start(name: &str, threads: usize, niceness: i32) -> io::Result<ThreadPool> {
+    pub(crate) fn start(name: &str, threads: usize, niceness: i32) -> io::Result<Self> {
         let queue = Arc::new(PoolQueue::default());
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
@@ -111,7 +111,7 @@ impl ThreadPool {
                 }
             })?;
         }
-        Ok(ThreadPool(queue))
+        Ok(Self(queue))
     }
 
     /// Queues a client's job and awaits its result.

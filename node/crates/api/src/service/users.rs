@@ -38,8 +38,8 @@ impl TokenProvider {
     /// The simple tokens, which apply maintains.
     pub fn tokens(&self) -> Option<&SimpleTokens> {
         match self {
-            TokenProvider::Simple(tokens) => Some(tokens),
-            TokenProvider::None | TokenProvider::Signed(_) => None,
+            Self::Simple(tokens) => Some(tokens),
+            Self::None | Self::Signed(_) => None,
         }
     }
 }

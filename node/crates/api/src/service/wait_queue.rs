@@ -62,8 +62,8 @@ pub(super) struct WaitQueue {
 }
 
 impl WaitQueue {
-    pub(super) fn of(name: &[u8]) -> WaitQueue {
-        WaitQueue { prefix: [name, b"/"].concat().into() }
+    pub(super) fn of(name: &[u8]) -> Self {
+        Self { prefix: [name, b"/"].concat().into() }
     }
 
     /// The key of a lease. Go writes negative numbers with their sign.
@@ -217,12 +217,12 @@ pub(super) struct LocalWatch {
 }
 
 impl LocalWatch {
-    pub(super) fn of(client: &LocalClient, key: Bytes, range_end: Bytes, start_revision: i64) -> LocalWatch {
+    pub(super) fn of(client: &LocalClient, key: Bytes, range_end: Bytes, start_revision: i64) -> Self {
         let (requests, responses) = client.node.watch.open();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         let request_union = Some(watch_request::RequestUnion::CreateRequest(create));
         watch::handle(&client.node, &client.caller, &requests, WatchRequest { request_union });
-        LocalWatch { _requests: requests, responses }
+        Self { _requests: requests, responses }
     }
 
     /// The next events. `None` if some are compacted, and the caller has to read the keys again.

@@ -65,9 +65,9 @@ impl Drop for PoolGuard {
 
 impl AdmissionPool {
     /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
-    pub(crate) fn start(threads: usize) -> std::io::Result<AdmissionPool> {
+    pub(crate) fn start(threads: usize) -> std::io::Result<Self> {
         let pool = ThreadPool::start("admission", 2 * threads, 0)?.with_capacity(POOL_QUEUE_MAX);
-        Ok(AdmissionPool { pool, threads, in_flight: Arc::default() })
+        Ok(Self { pool, threads, in_flight: Arc::default() })
     }
 
     /// Counts a request, and returns whether a thread is free for it.
@@ -150,17 +150,10 @@ struct AdmissionRetries {
 }
 
 impl AdmissionRetries {
-    fn new(node: &Node) -> AdmissionRetries {
+    fn new(node: &Node) -> Self {
         let deadline = Instant::now() + node.request_timeout;
         let note = node.loaded_plugins.recorders().start_record();
-        AdmissionRetries {
-            deadline,
-            has_waited: false,
-            is_current: false,
-            attempts: 0,
-            stale: Refusal::StalePolicy,
-            note,
-        }
+        Self { deadline, has_waited: false, is_current: false, attempts: 0, stale: Refusal::StalePolicy, note }
     }
 
     fn note(&self) -> Option<Weak<PendingRecord>> {

@@ -106,8 +106,8 @@ struct DateFields {
 }
 
 impl DateFields {
-    fn read(text: &str) -> Option<DateFields> {
-        let mut fields = DateFields::default();
+    fn read(text: &str) -> Option<Self> {
+        let mut fields = Self::default();
         for word in text.split_whitespace().filter(|_| text.is_ascii()) {
             fields.add_word(word.trim_end_matches(','))?;
         }

@@ -17,7 +17,7 @@ pub struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// `name` may be a literal as `stringify!` leaves it. Its quotes are removed.
-    pub fn new(name: &'a str, value: &'a dyn FieldValue) -> Field<'a> {
+    pub fn new(name: &'a str, value: &'a dyn FieldValue) -> Self {
         Field { name, value }
     }
 }

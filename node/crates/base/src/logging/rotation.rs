@@ -41,7 +41,7 @@ pub(super) struct Rotated {
 }
 
 impl Rotated {
-    pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotated> {
+    pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         fs::create_dir_all(dir_of(path))?;
         let file = private().create(true).open(path)?;
         let found = file.metadata()?;
@@ -59,7 +59,7 @@ impl Rotated {
             }
         })?;
         let (path, bytes, bytes_max) = (path.to_owned(), found.len(), rotation.bytes_max);
-        Ok(Rotated { path, file, bytes, bytes_max, rotated_ms: 0, rotated })
+        Ok(Self { path, file, bytes, bytes_max, rotated_ms: 0, rotated })
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {

@@ -22,7 +22,7 @@ pub struct BackupGauges {
 }
 
 impl BackupMetrics {
-    pub(super) fn register(r: &Registrar) -> BackupMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
         let last = |state| {
             let gauge = |name, help| r.labelled_gauge(name, help, [("state", state)]);
             BackupGauges {
@@ -31,7 +31,7 @@ impl BackupMetrics {
                 bytes: gauge("kuorum_backup_bytes", "The size of the newest backup."),
             }
         };
-        BackupMetrics {
+        Self {
             last: last("whole"),
             last_verified: last("verified"),
             failures: r.counter("kuorum_backup_failures_total", "Failed backup attempts of this member."),

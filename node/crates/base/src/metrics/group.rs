@@ -32,8 +32,8 @@ pub struct ServerMetrics {
 }
 
 impl ServerMetrics {
-    pub(super) fn register(r: &Registrar) -> ServerMetrics {
-        ServerMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             has_leader: r.gauge("etcd_server_has_leader", "1 if this member knows a leader, else 0."),
             is_leader: r.gauge("etcd_server_is_leader", "1 if this member is the leader, else 0."),
             is_learner: r.gauge("etcd_server_is_learner", "1 if this member is a learner, else 0."),
@@ -94,8 +94,8 @@ pub struct MvccMetrics {
 }
 
 impl MvccMetrics {
-    pub(super) fn register(r: &Registrar) -> MvccMetrics {
-        MvccMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             ranges: r.counter("etcd_mvcc_range_total", "Range reads served by this member."),
             puts: r.counter("etcd_mvcc_put_total", "Puts applied by this member."),
             deletes: r.counter("etcd_mvcc_delete_total", "Keys deleted by requests that this member applied."),
@@ -138,8 +138,8 @@ pub struct LeaseMetrics {
 }
 
 impl LeaseMetrics {
-    pub(super) fn register(r: &Registrar) -> LeaseMetrics {
-        LeaseMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             granted: r.counter("etcd_debugging_lease_granted_total", "Leases granted."),
             revoked: r.counter("etcd_debugging_lease_revoked_total", "Leases revoked, by request or by expiry."),
             renewed: r.counter("etcd_debugging_lease_renewed_total", "Lease renewals on this member."),
@@ -160,8 +160,8 @@ pub struct WatchMetrics {
 }
 
 impl WatchMetrics {
-    pub(super) fn register(r: &Registrar) -> WatchMetrics {
-        WatchMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             streams: r.gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
             watchers: r.gauge("etcd_debugging_mvcc_watcher_total", "Open watchers."),
             slow_watchers: r.gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that are catching up."),
@@ -182,8 +182,8 @@ pub struct DiskMetrics {
 }
 
 impl DiskMetrics {
-    pub(super) fn register(r: &Registrar) -> DiskMetrics {
-        DiskMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             wal_fsync_seconds: r.histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsyncs."),
             wal_write_seconds: r
                 .histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, without the fsync."),
@@ -205,9 +205,9 @@ pub struct ClientMetrics {
 }
 
 impl ClientMetrics {
-    pub(super) fn register(r: &Registrar) -> ClientMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
         r.describe_counter("etcd_server_client_requests_total", "Requests by the API version the client states.");
-        ClientMetrics {
+        Self {
             received_bytes: r.counter(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes of the messages received from gRPC clients.",
@@ -225,8 +225,8 @@ pub struct ClientBufferMetrics {
 }
 
 impl ClientBufferMetrics {
-    pub(super) fn register(r: &Registrar) -> ClientBufferMetrics {
-        ClientBufferMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             bytes: r.gauge(
                 "kuorum_client_buffer_bytes",
                 "Bytes of large responses and watch events that are buffered for clients.",
@@ -246,9 +246,9 @@ pub struct HealthMetrics {
 }
 
 impl HealthMetrics {
-    pub(super) fn register(r: &Registrar) -> HealthMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
         r.describe_counter("etcd_server_healthchecks_total", "Health checks by endpoint, check and outcome.");
-        HealthMetrics {
+        Self {
             successes: r.counter("etcd_server_health_success", "Healthy responses of /health."),
             failures: r.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
         }

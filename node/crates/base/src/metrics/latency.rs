@@ -45,12 +45,12 @@ struct LatencySeries {
 }
 
 impl Default for Latencies {
-    fn default() -> Latencies {
+    fn default() -> Self {
         let histogram = |name, help, labels: fn(&str, bool) -> String, first_us, buckets| {
             let series = [const { OnceLock::new() }; SERIES_MAX];
             LatencyHistogram { name, help, labels, first_us, buckets, series }
         };
-        Latencies {
+        Self {
             ranges: histogram(
                 "etcd_server_range_duration_seconds",
                 "Time a range read took in the store.",
@@ -108,7 +108,7 @@ impl LatencyHistogram {
     }
 
     fn append(&self, text: &mut String) {
-        let LatencyHistogram { name, help, labels, .. } = self;
+        let Self { name, help, labels, .. } = self;
         let mut series = self.series.iter().filter_map(OnceLock::get).peekable();
         if series.peek().is_none() {
             return;

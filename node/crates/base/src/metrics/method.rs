@@ -39,12 +39,12 @@ struct MethodSeries {
 }
 
 impl MethodCounts {
-    pub(super) fn register(r: &Registrar, extensive: bool) -> MethodCounts {
+    pub(super) fn register(r: &Registrar, extensive: bool) -> Self {
         r.describe_counter("grpc_server_started_total", "RPCs started.");
         r.describe_counter("grpc_server_msg_received_total", "Messages received from clients.");
         r.describe_counter("grpc_server_msg_sent_total", "Messages sent to clients.");
         r.describe_counter("grpc_server_handled_total", "RPCs completed, by status code.");
-        MethodCounts(Method::ALL.iter().map(|method| MethodSeries::register(r, *method, extensive)).collect())
+        Self(Method::ALL.iter().map(|method| MethodSeries::register(r, *method, extensive)).collect())
     }
 
     pub fn count_started(&self, method: Method) {
@@ -75,7 +75,7 @@ impl MethodCounts {
 }
 
 impl MethodSeries {
-    fn register(r: &Registrar, method: Method, extensive: bool) -> MethodSeries {
+    fn register(r: &Registrar, method: Method, extensive: bool) -> Self {
         let kind = match method.kind() {
             StreamingType::Unary => "unary",
             StreamingType::ClientStream => "client_stream",
@@ -84,7 +84,7 @@ impl MethodSeries {
         };
         let labels = [("grpc_type", kind), ("grpc_service", method.service()), ("grpc_method", method.name())];
         let [kind, service, name] = labels;
-        MethodSeries {
+        Self {
             started: r.labelled_counter("grpc_server_started_total", labels),
             received: r.labelled_counter("grpc_server_msg_received_total", labels),
             sent: r.labelled_counter("grpc_server_msg_sent_total", labels),

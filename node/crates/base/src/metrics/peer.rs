@@ -36,9 +36,9 @@ impl PeerMetrics {
     }
 
     /// Registers the series of one peer. `local` and `remote` are member ids in hexadecimal.
-    pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> PeerMetrics {
+    pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> Self {
         let (to, both) = ([("To", remote)], [("Local", local), ("Remote", remote)]);
-        PeerMetrics {
+        Self {
             sent_bytes: r.labelled_counter(SENT, to),
             sent_failures: r.labelled_counter(SENT_FAILURES, to),
             received_bytes: r.labelled_counter(RECEIVED, [("From", remote)]),
@@ -72,7 +72,7 @@ pub struct TransferMetrics {
 
 impl TransferMetrics {
     /// Registers the series of one peer. `remote` is its id in hexadecimal.
-    pub(super) fn register(r: &Registrar, direction: TransferDirection, remote: &str) -> TransferMetrics {
+    pub(super) fn register(r: &Registrar, direction: TransferDirection, remote: &str) -> Self {
         let [successes, failures, in_flight, seconds] = match direction {
             TransferDirection::Outgoing => [
                 "etcd_network_snapshot_send_success",
@@ -90,7 +90,7 @@ impl TransferMetrics {
         let member = [(if direction == TransferDirection::Outgoing { "To" } else { "From" }, remote)];
         r.describe_counter(successes, "Raft snapshot transfers that completed.");
         r.describe_counter(failures, "Raft snapshot transfers that failed.");
-        TransferMetrics {
+        Self {
             successes: r.labelled_counter(successes, member),
             failures: r.labelled_counter(failures, member),
             in_flight: r.labelled_gauge(in_flight, "Raft snapshot transfers in progress.", member),

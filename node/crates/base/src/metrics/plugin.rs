@@ -44,14 +44,14 @@ pub struct PolicyMetrics {
 }
 
 impl PolicyMetrics {
-    pub(super) fn register(r: &Registrar) -> PolicyMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
         const RECHECKED: &str = "plugin_judged_again_total";
         r.describe_counter(
             RECHECKED,
             "Admission checks repeated because the policy epoch or the read set changed before apply.",
         );
         let rechecked = |cause| r.labelled_counter(RECHECKED, [("cause", cause)]);
-        PolicyMetrics {
+        Self {
             epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is active on this member."),
             stale_epochs: rechecked("policy-epoch"),
             stale_reads: rechecked("read-set"),
@@ -92,7 +92,7 @@ pub struct PlanCounters {
 }
 
 impl PlanMetrics {
-    pub(super) fn register(r: &Registrar, plugin: &str) -> PlanMetrics {
+    pub(super) fn register(r: &Registrar, plugin: &str) -> Self {
         let outcomes = |mode| {
             let of = |outcome| r.labelled_counter(PLANS, [("plugin", plugin), ("mode", mode), ("outcome", outcome)]);
             PlanCounters {
@@ -103,7 +103,7 @@ impl PlanMetrics {
             }
         };
         let defragments = |outcome| r.labelled_counter(DEFRAGMENTS, [("plugin", plugin), ("outcome", outcome)]);
-        PlanMetrics {
+        Self {
             enforced: outcomes("enforce"),
             shadow: outcomes("shadow"),
             defragmented: defragments("done"),
@@ -173,7 +173,7 @@ impl PluginMetrics {
         r.describe_counter(SERIES_REFUSED, "Refused updates of the plugin's custom metrics.");
     }
 
-    pub(super) fn register(r: &Registrar, plugin: &str) -> PluginMetrics {
+    pub(super) fn register(r: &Registrar, plugin: &str) -> Self {
         let with = |name, label, value| r.labelled_counter(name, [("plugin", plugin), (label, value)]);
         let seconds = |kind| {
             let help = "Latency of calls to the plugin.";
@@ -187,7 +187,7 @@ impl PluginMetrics {
         let of = [("plugin", plugin)];
         let quarantined =
             r.labelled_gauge("plugin_quarantined", "1 while the plugin is quarantined for its failures, else 0.", of);
-        PluginMetrics {
+        Self {
             admissions: with(CALLS, "kind", "admission"),
             admission_seconds: seconds("admission"),
             compactions: calls("compaction"),
@@ -229,9 +229,9 @@ pub enum CustomSeries {
 impl CustomSeries {
     pub fn kind(&self) -> CustomMetricKind {
         match self {
-            CustomSeries::Counter(_) => CustomMetricKind::Counter,
-            CustomSeries::Gauge(_) => CustomMetricKind::Gauge,
-            CustomSeries::Histogram(_) => CustomMetricKind::Histogram,
+            Self::Counter(_) => CustomMetricKind::Counter,
+            Self::Gauge(_) => CustomMetricKind::Gauge,
+            Self::Histogram(_) => CustomMetricKind::Histogram,
         }
     }
 }

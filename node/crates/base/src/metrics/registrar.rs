@@ -88,8 +88,8 @@ pub(super) struct Registrar {
 }
 
 impl Registrar {
-    pub(super) fn new(recorder: PrometheusRecorder) -> Registrar {
-        Registrar { recorder }
+    pub(super) fn new(recorder: PrometheusRecorder) -> Self {
+        Self { recorder }
     }
 
     pub(super) fn counter(&self, name: &'static str, help: &'static str) -> Counter {

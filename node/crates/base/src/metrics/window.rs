@@ -21,9 +21,9 @@ pub struct LatencyWindow {
 }
 
 impl Default for LatencyWindow {
-    fn default() -> LatencyWindow {
+    fn default() -> Self {
         let slices = std::array::from_fn(|_| std::array::from_fn(|_| AtomicU32::new(0)));
-        LatencyWindow { slices, current: AtomicUsize::new(0) }
+        Self { slices, current: AtomicUsize::new(0) }
     }
 }
 

@@ -322,15 +322,15 @@ impl ApplyLag {
             return (extend_ms, !self.is_late || self.extended_ms >= EXTENDED_MS_MAX);
         }
         let extended_ms = if is_slow { self.extended_ms } else { 0 };
-        *self = ApplyLag { index: committed, since_ms: now_ms, is_late: false, extended_ms };
+        *self = Self { index: committed, since_ms: now_ms, is_late: false, extended_ms };
         (extend_ms, true)
     }
 }
 
 impl RateSampler {
-    fn new() -> RateSampler {
+    fn new() -> Self {
         let (writes, growth) = (ChangeRate::of_writes(), ChangeRate::of_growth());
-        RateSampler { writes, growth, sample_due_ms: 0, slice_due_ms: 0, version_due_ms: 0 }
+        Self { writes, growth, sample_due_ms: 0, slice_due_ms: 0, version_due_ms: 0 }
     }
 
     fn sample(&mut self, now_ms: u64, store: &Store) {
@@ -354,7 +354,7 @@ impl CommitWatchdog {
     /// fault, and a restart would wait for the disk too.
     fn check(&mut self, running: Option<u64>, disk_responds: bool, now_ms: u64) -> CommitProgress {
         if running != Some(self.sequence) {
-            *self = CommitWatchdog { sequence: running.unwrap_or(0), since_ms: now_ms, reported: false };
+            *self = Self { sequence: running.unwrap_or(0), since_ms: now_ms, reported: false };
             return CommitProgress::Good;
         }
         if !disk_responds {

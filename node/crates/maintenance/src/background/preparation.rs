@@ -94,12 +94,12 @@ struct PrepareFailure {
 }
 
 impl PrepareFailure {
-    fn permanent(text: String) -> PrepareFailure {
-        PrepareFailure { text, is_transient: false, is_local: false }
+    fn permanent(text: String) -> Self {
+        Self { text, is_transient: false, is_local: false }
     }
 
-    fn transient(text: String) -> PrepareFailure {
-        PrepareFailure { text, is_transient: true, is_local: true }
+    fn transient(text: String) -> Self {
+        Self { text, is_transient: true, is_local: true }
     }
 }
 

@@ -74,7 +74,7 @@ impl Block {
     }
 
     /// Decodes a block that [`Block::read_bytes`] returned.
-    pub(super) fn decode(bytes: Vec<u8>) -> io::Result<Block> {
+    pub(super) fn decode(bytes: Vec<u8>) -> io::Result<Self> {
         let mut rest = Bytes::from(bytes);
         if rest.len() < FRAME_BYTES + HEADER_BYTES {
             return Err(corrupt());
@@ -104,7 +104,7 @@ impl Block {
             entries.push((index, entry));
         }
         if rest.is_empty() && after <= through {
-            Ok(Block { after, through, revision, at_ms, entries })
+            Ok(Self { after, through, revision, at_ms, entries })
         } else {
             Err(corrupt())
         }

@@ -54,8 +54,8 @@ impl MetaFile {
     }
 
     /// Parses `meta.json`. `None` if it is corrupt.
-    fn read(text: &[u8]) -> Option<MetaFile> {
-        let mut meta_file: MetaFile = serde_json::from_slice(text).ok()?;
+    fn read(text: &[u8]) -> Option<Self> {
+        let mut meta_file: Self = serde_json::from_slice(text).ok()?;
         let crc = std::mem::take(&mut meta_file.crc);
         (crc32c::crc32c(&meta_file.to_json()) == crc).then_some(meta_file)
     }
@@ -63,8 +63,8 @@ impl MetaFile {
 
 impl DirectoryTarget {
     /// The directory need not exist until it is used.
-    pub(crate) fn new(path: &Path) -> DirectoryTarget {
-        DirectoryTarget { path: path.to_owned() }
+    pub(crate) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned() }
     }
 
     /// Whether this backup was ever completed. The disk may have lost a part of it since.

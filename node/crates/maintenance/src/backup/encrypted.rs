@@ -19,7 +19,7 @@ pub(super) struct EncryptedUpload<'a> {
 
 impl<'a> EncryptedUpload<'a> {
     /// Returns the file key too.
-    pub(super) fn new(upload: Box<dyn Upload + 'a>, recipients: &[Recipient]) -> (EncryptedUpload<'a>, FileKey) {
+    pub(super) fn new(upload: Box<dyn Upload + 'a>, recipients: &[Recipient]) -> (Self, FileKey) {
         let (encryptor, key) = Encryptor::new(recipients);
         (EncryptedUpload { upload, encryptor, hash: Sha256::new() }, key)
     }

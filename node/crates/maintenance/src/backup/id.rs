@@ -29,22 +29,22 @@ pub struct BackupId {
 impl BackupKind {
     pub fn as_str(self) -> &'static str {
         match self {
-            BackupKind::Full => "full",
-            BackupKind::Increment => "increment",
-            BackupKind::Marker => "proof",
+            Self::Full => "full",
+            Self::Increment => "increment",
+            Self::Marker => "proof",
         }
     }
 }
 
 impl BackupId {
     /// Parses an id. `None` if it is no backup id.
-    pub fn parse(id: &str) -> Option<BackupId> {
+    pub fn parse(id: &str) -> Option<Self> {
         let [taken, revision, kind] = <[&str; 3]>::try_from(id.split('-').collect::<Vec<_>>()).ok()?;
         let kind = [BackupKind::Full, BackupKind::Increment, BackupKind::Marker]
             .into_iter()
             .find(|known| known.as_str() == kind)?;
         let revision = Revision(revision.strip_prefix('r')?.parse().ok().filter(|revision| *revision > 0)?);
-        Some(BackupId { taken_ms: date::parse_compact(taken)?, revision, kind })
+        Some(Self { taken_ms: date::parse_compact(taken)?, revision, kind })
     }
 }
 

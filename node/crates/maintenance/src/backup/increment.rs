@@ -70,7 +70,7 @@ pub(super) struct IncrementReader<'a> {
 }
 
 impl<'a> IncrementReader<'a> {
-    pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<IncrementReader<'a>> {
+    pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<Self> {
         let mut source = DownloadReader::new(download);
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;

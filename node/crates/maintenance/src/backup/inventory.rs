@@ -42,12 +42,12 @@ impl fmt::Display for BackupFault {
 }
 
 impl InventoryItem {
-    fn complete(cluster: Option<u64>, backup: ExistingBackup) -> InventoryItem {
-        InventoryItem { cluster, history: Some(backup.history), backup, fault: None }
+    fn complete(cluster: Option<u64>, backup: ExistingBackup) -> Self {
+        Self { cluster, history: Some(backup.history), backup, fault: None }
     }
 
     /// Describes a lost backup by its id. `None` if the id is no backup's.
-    fn lost(id: &str, cluster: Option<u64>, object: Option<&ListedObject>) -> Option<InventoryItem> {
+    fn lost(id: &str, cluster: Option<u64>, object: Option<&ListedObject>) -> Option<Self> {
         let name = BackupId::parse(id).filter(|name| name.kind != BackupKind::Marker)?;
         let backup = ExistingBackup {
             id: id.to_owned(),
@@ -60,7 +60,7 @@ impl InventoryItem {
             is_verified: false,
         };
         let fault = Some(BackupFault { id: id.to_owned(), is_present: object.is_some() });
-        Some(InventoryItem { backup, cluster, history: None, fault })
+        Some(Self { backup, cluster, history: None, fault })
     }
 }
 
@@ -74,11 +74,7 @@ pub struct Inventory {
 
 impl Inventory {
     /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an unfinished one.
-    pub(super) fn new(
-        objects: &[ListedObject],
-        cluster: Option<u64>,
-        was_completed: &dyn Fn(&str) -> bool,
-    ) -> Inventory {
+    pub(super) fn new(objects: &[ListedObject], cluster: Option<u64>, was_completed: &dyn Fn(&str) -> bool) -> Self {
         let objects_by_id: BTreeMap<&str, &ListedObject> =
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
@@ -103,16 +99,16 @@ impl Inventory {
         let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
-        Inventory::of(items)
+        Self::of(items)
     }
 
     /// The inventory of the complete backups that a member knows of.
-    pub fn of_member(backups: Vec<ExistingBackup>) -> Inventory {
-        Inventory::of(backups.into_iter().map(|backup| InventoryItem::complete(None, backup)).collect())
+    pub fn of_member(backups: Vec<ExistingBackup>) -> Self {
+        Self::of(backups.into_iter().map(|backup| InventoryItem::complete(None, backup)).collect())
     }
 
     /// Adds the missing bases, and works out what can be restored.
-    fn of(mut items: Vec<InventoryItem>) -> Inventory {
+    fn of(mut items: Vec<InventoryItem>) -> Self {
         let known: BTreeSet<&str> = items.iter().map(|item| item.backup.id.as_str()).collect();
         let missing = items.iter().filter_map(|item| {
             let base = item.backup.base.as_deref().filter(|base| !known.contains(base))?;
@@ -132,7 +128,7 @@ impl Inventory {
             faults.insert(item.backup.id.clone(), item.fault.clone());
         }
         let restorable = items.iter().filter(|item| item.fault.is_none()).map(|item| item.backup.clone()).collect();
-        Inventory { items, restorable }
+        Self { items, restorable }
     }
 
     /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.

@@ -34,12 +34,12 @@ pub(super) struct BackupOrigin {
 
 impl BackupOrigin {
     /// Reads the origin of a backup, if it has one.
-    pub(super) fn of(meta: &ObjectMeta) -> Option<BackupOrigin> {
+    pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
         let format = meta.format.strip_suffix(encrypted::SUFFIX).unwrap_or(&meta.format);
         let values = |prefix: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix));
         let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
         let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        Some(BackupOrigin { history, tail: numbers('t').next(), members: numbers('m').collect() })
+        Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect() })
     }
 }
 

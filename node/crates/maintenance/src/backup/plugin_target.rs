@@ -47,8 +47,8 @@ impl PluginLabel {
 }
 
 impl PluginTarget {
-    pub fn new(prepared: PreparedPlugin) -> PluginTarget {
-        PluginTarget(prepared)
+    pub fn new(prepared: PreparedPlugin) -> Self {
+        Self(prepared)
     }
 
     fn label(&self) -> PluginLabel {
@@ -131,7 +131,7 @@ impl Upload for CountedUpload {
     }
 
     fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
-        let CountedUpload { plugin, bytes, upload } = *self;
+        let Self { plugin, bytes, upload } = *self;
         let location = upload.finish(&sha256).map_err(|failure| plugin.error(&failure))?;
         Ok(UploadReceipt { bytes, location: format!("{}: {location}", plugin.0) })
     }

@@ -45,11 +45,11 @@ pub struct RestoreRequest {
 }
 
 impl From<RestoreMoment> for RestorePoint {
-    fn from(point: RestoreMoment) -> RestorePoint {
+    fn from(point: RestoreMoment) -> Self {
         match point {
-            RestoreMoment::Newest => RestorePoint::Newest,
-            RestoreMoment::Revision(revision) => RestorePoint::Revision(Revision(revision)),
-            RestoreMoment::Time(at_ms) => RestorePoint::Time(at_ms),
+            RestoreMoment::Newest => Self::Newest,
+            RestoreMoment::Revision(revision) => Self::Revision(Revision(revision)),
+            RestoreMoment::Time(at_ms) => Self::Time(at_ms),
         }
     }
 }
@@ -321,14 +321,14 @@ enum ReplayError {
 }
 
 impl From<io::Error> for ReplayError {
-    fn from(error: io::Error) -> ReplayError {
-        ReplayError::Unreadable(error)
+    fn from(error: io::Error) -> Self {
+        Self::Unreadable(error)
     }
 }
 
 impl From<StorageError> for ReplayError {
-    fn from(error: StorageError) -> ReplayError {
-        ReplayError::Storage(error)
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
     }
 }
 
@@ -347,7 +347,7 @@ impl ChainReplay {
         }
         let mut increment = IncrementReader::open(open()?)?;
         let mut member_hash = increment.header.member_hash;
-        ChainReplay::compare_hash(&mut member_hash, replay)?;
+        Self::compare_hash(&mut member_hash, replay)?;
         while self.last.is_none_or(|last| self.reached < last) {
             let Some(block) = increment.next_block()? else { return Ok(true) };
             if !self.replay_block(block, &mut member_hash, replay)? {
@@ -381,7 +381,7 @@ impl ChainReplay {
                 )));
             }
             replay.at_ms = Some(at_ms);
-            ChainReplay::compare_hash(member_hash, replay)?;
+            Self::compare_hash(member_hash, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
             let here = replay.revision();

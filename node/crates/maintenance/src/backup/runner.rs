@@ -125,7 +125,7 @@ pub(super) struct BackupRunner {
 }
 
 impl BackupRunner {
-    pub(super) fn new(deps: BackupDeps, dir: PathBuf, collector: Collector) -> BackupRunner {
+    pub(super) fn new(deps: BackupDeps, dir: PathBuf, collector: Collector) -> Self {
         let mut state = BackupState::read(&dir);
         if deps.force_new_cluster
             && let Err(error) = state.set_forced()
@@ -142,7 +142,7 @@ impl BackupRunner {
             store: deps.store.clone(),
             plans: BTreeMap::new(),
         };
-        BackupRunner {
+        Self {
             deps,
             dir,
             collector,

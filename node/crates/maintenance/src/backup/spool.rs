@@ -80,10 +80,10 @@ pub(super) struct SpoolRun {
 }
 
 impl Spool {
-    pub(super) fn new(dir: &Path) -> Spool {
+    pub(super) fn new(dir: &Path) -> Self {
         let (dir, segments, none) = (dir.to_owned(), VecDeque::new(), Index::new(0));
         let bytes_max = SPOOL_BYTES_MAX;
-        Spool { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
+        Self { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
 
     /// Loads the segments on disk. Call it first.
@@ -302,9 +302,9 @@ impl SpoolSegment {
 }
 
 impl SpoolEnd {
-    fn with(self, block: &Block) -> SpoolEnd {
+    fn with(self, block: &Block) -> Self {
         let last = block.entries.last();
-        SpoolEnd {
+        Self {
             through: block.through,
             revision: self.revision.max(block.revision),
             at_ms: block.at_ms,
@@ -336,7 +336,7 @@ impl SpoolRun {
     }
 
     /// Ends the run with the first block that reaches this entry.
-    pub(super) fn until(self, index: Index) -> io::Result<SpoolRun> {
+    pub(super) fn until(self, index: Index) -> io::Result<Self> {
         let mut end = SpoolEnd::default();
         let mut is_reached = false;
         self.visit(&mut |_, block| {
@@ -346,7 +346,7 @@ impl SpoolRun {
             }
             Ok(())
         })?;
-        Ok(if is_reached { SpoolRun { end, ..self } } else { self })
+        Ok(if is_reached { Self { end, ..self } } else { self })
     }
 }
 

@@ -81,14 +81,14 @@ pub(super) struct BackupState {
 
 impl BackupState {
     /// Reads the state. An unreadable file counts as empty: the next backup is then a full one.
-    pub(super) fn read(dir: &Path) -> BackupState {
+    pub(super) fn read(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let content = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let mut content: StateFile = content.unwrap_or_default();
         if content.place.is_none() {
             content.newest = content.tip.as_ref().map(|tip| tip.id.clone());
         }
-        BackupState { path, content }
+        Self { path, content }
     }
 
     pub(super) fn history(&self) -> Option<u64> {

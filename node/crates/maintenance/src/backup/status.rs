@@ -82,10 +82,10 @@ impl BackupStatus {
 }
 
 impl BackupHandle {
-    pub fn new(started: Instant) -> BackupHandle {
+    pub fn new(started: Instant) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
-        BackupHandle { requests, request_rx, lists, list_rx, status: Arc::default(), started }
+        Self { requests, request_rx, lists, list_rx, status: Arc::default(), started }
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.

@@ -24,7 +24,7 @@ pub(super) struct UploadWriter<'a> {
 
 impl<'a> UploadWriter<'a> {
     /// `on_progress` gets the number of bytes written so far, and stops the backup by returning false.
-    pub(super) fn new(upload: Box<dyn Upload + 'a>, on_progress: &'a dyn Fn(u64) -> bool) -> UploadWriter<'a> {
+    pub(super) fn new(upload: Box<dyn Upload + 'a>, on_progress: &'a dyn Fn(u64) -> bool) -> Self {
         UploadWriter { upload, chunk: Vec::with_capacity(CHUNK_BYTES), hash: Sha256::new(), on_progress, bytes: 0 }
     }
 
@@ -84,7 +84,7 @@ pub(super) struct DownloadReader<'a> {
 }
 
 impl<'a> DownloadReader<'a> {
-    pub(super) fn new(download: Box<dyn Download + 'a>) -> DownloadReader<'a> {
+    pub(super) fn new(download: Box<dyn Download + 'a>) -> Self {
         DownloadReader { download, chunk: Vec::new(), offset: 0, hash: Sha256::new() }
     }
 

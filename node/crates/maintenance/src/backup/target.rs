@@ -96,7 +96,7 @@ pub enum TargetError {
 impl fmt::Display for TargetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            TargetError::Transient { text, .. } | TargetError::Permanent(text) => f.write_str(text),
+            Self::Transient { text, .. } | Self::Permanent(text) => f.write_str(text),
         }
     }
 }

@@ -34,8 +34,8 @@ pub(super) struct BackupError {
 }
 
 impl BackupError {
-    pub(super) fn new(text: impl Into<String>) -> BackupError {
-        BackupError { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
     }
 }
 
@@ -46,29 +46,29 @@ impl fmt::Display for BackupError {
 }
 
 impl From<TargetError> for BackupError {
-    fn from(error: TargetError) -> BackupError {
+    fn from(error: TargetError) -> Self {
         match error {
-            TargetError::Transient { text, retry_ms } => BackupError { retry_ms, ..BackupError::new(text) },
-            TargetError::Permanent(text) => BackupError { is_permanent: true, ..BackupError::new(text) },
+            TargetError::Transient { text, retry_ms } => Self { retry_ms, ..Self::new(text) },
+            TargetError::Permanent(text) => Self { is_permanent: true, ..Self::new(text) },
         }
     }
 }
 
 impl From<io::Error> for BackupError {
-    fn from(error: io::Error) -> BackupError {
+    fn from(error: io::Error) -> Self {
         target_error(error).into()
     }
 }
 
 impl From<snapshot::SnapshotError> for BackupError {
-    fn from(failure: snapshot::SnapshotError) -> BackupError {
-        BackupError::new(failure.to_string())
+    fn from(failure: snapshot::SnapshotError) -> Self {
+        Self::new(failure.to_string())
     }
 }
 
 impl From<StorageError> for BackupError {
-    fn from(error: StorageError) -> BackupError {
-        BackupError::new(error.to_string())
+    fn from(error: StorageError) -> Self {
+        Self::new(error.to_string())
     }
 }
 

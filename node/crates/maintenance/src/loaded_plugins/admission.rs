@@ -42,7 +42,7 @@ pub enum CallSite {
 impl CallSite {
     /// Whether the thread belongs to the pool for slow plugins.
     pub fn is_slow_pool(self) -> bool {
-        matches!(self, CallSite::SlowPool | CallSite::BusySlowPool)
+        matches!(self, Self::SlowPool | Self::BusySlowPool)
     }
 }
 
@@ -70,7 +70,7 @@ impl RetainedValues {
     pub fn of_puts<'a, E>(
         puts: impl IntoIterator<Item = &'a PutRequest>,
         mut newest: impl FnMut(&PutRequest) -> Result<Option<KeyValue>, E>,
-    ) -> Result<RetainedValues, E> {
+    ) -> Result<Self, E> {
         let mut retained = HashMap::new();
         for put in puts {
             // A key may be put in both branches, and one of the puts may keep only the lease.
@@ -79,7 +79,7 @@ impl RetainedValues {
                 retained.insert(put.key.clone(), newest(put)?.unwrap_or_default());
             }
         }
-        Ok(RetainedValues(retained))
+        Ok(Self(retained))
     }
 
     /// The keys that were looked up. The verdicts depend on them.

@@ -47,9 +47,9 @@ struct AllowRateLimit {
 }
 
 impl Default for Broadcaster {
-    fn default() -> Broadcaster {
+    fn default() -> Self {
         let (lines, _) = broadcast::channel(LINES_MAX);
-        Broadcaster(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed: Mutex::default() }))
+        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed: Mutex::default() }))
     }
 }
 

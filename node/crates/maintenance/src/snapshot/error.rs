@@ -66,98 +66,95 @@ impl RestoreError {
     /// Whether the source is corrupt. With any other error, another attempt may succeed.
     pub fn is_corruption(&self) -> bool {
         match self {
-            RestoreError::File(error) => matches!(error, BoltReadError::File { .. } | BoltReadError::Page { .. }),
-            RestoreError::Wal(_)
-            | RestoreError::NotEtcd
-            | RestoreError::InvalidUsers
-            | RestoreError::InvalidRecord { .. } => true,
-            RestoreError::Open(_)
-            | RestoreError::NoWal(_)
-            | RestoreError::UnsupportedTxn { .. }
-            | RestoreError::Backups(_)
-            | RestoreError::Increment { .. }
-            | RestoreError::NoHash
-            | RestoreError::LongKey { .. }
-            | RestoreError::NewerVersion { .. }
-            | RestoreError::BumpTooLarge
-            | RestoreError::RevisionsExhausted { .. }
-            | RestoreError::Mismatch
-            | RestoreError::Disk(_)
-            | RestoreError::Storage(_) => false,
+            Self::File(error) => matches!(error, BoltReadError::File { .. } | BoltReadError::Page { .. }),
+            Self::Wal(_) | Self::NotEtcd | Self::InvalidUsers | Self::InvalidRecord { .. } => true,
+            Self::Open(_)
+            | Self::NoWal(_)
+            | Self::UnsupportedTxn { .. }
+            | Self::Backups(_)
+            | Self::Increment { .. }
+            | Self::NoHash
+            | Self::LongKey { .. }
+            | Self::NewerVersion { .. }
+            | Self::BumpTooLarge
+            | Self::RevisionsExhausted { .. }
+            | Self::Mismatch
+            | Self::Disk(_)
+            | Self::Storage(_) => false,
         }
     }
 }
 
 impl From<BoltReadError> for RestoreError {
-    fn from(error: BoltReadError) -> RestoreError {
-        RestoreError::File(error)
+    fn from(error: BoltReadError) -> Self {
+        Self::File(error)
     }
 }
 
 impl From<StorageError> for RestoreError {
-    fn from(error: StorageError) -> RestoreError {
-        RestoreError::Storage(error)
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
     }
 }
 
 impl From<io::Error> for RestoreError {
-    fn from(error: io::Error) -> RestoreError {
-        RestoreError::Disk(error)
+    fn from(error: io::Error) -> Self {
+        Self::Disk(error)
     }
 }
 
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RestoreError::Open(error) => write!(f, "can't be opened ({error})"),
-            RestoreError::File(error) => error.fmt(f),
-            RestoreError::Wal(reason) => write!(f, "the WAL does not continue from the database: {reason}"),
-            RestoreError::NoWal(reason) => write!(f, "the database's WAL is missing: {reason}"),
-            RestoreError::UnsupportedTxn { index } => write!(
+            Self::Open(error) => write!(f, "can't be opened ({error})"),
+            Self::File(error) => error.fmt(f),
+            Self::Wal(reason) => write!(f, "the WAL does not continue from the database: {reason}"),
+            Self::NoWal(reason) => write!(f, "the database's WAL is missing: {reason}"),
+            Self::UnsupportedTxn { index } => write!(
                 f,
                 "entry {index} of the WAL is a transaction that deletes a key and writes it, which Kuorum can't apply: start \
                  etcd once more and stop it, so that the database has the entry"
             ),
-            RestoreError::Backups(reason) => f.write_str(reason),
-            RestoreError::Increment { id, reason } => write!(f, "increment {id}: {reason}"),
-            RestoreError::NoHash => write!(
+            Self::Backups(reason) => f.write_str(reason),
+            Self::Increment { id, reason } => write!(f, "increment {id}: {reason}"),
+            Self::NoHash => write!(
                 f,
                 "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check takes it \
                  all the same"
             ),
-            RestoreError::NotEtcd => {
+            Self::NotEtcd => {
                 write!(f, "a bbolt database, but not etcd's: take a file that snapshot save has written")
             }
-            RestoreError::NewerVersion { version } => {
+            Self::NewerVersion { version } => {
                 write!(f, "its storage version is {version}, which this release does not know: use a newer one")
             }
-            RestoreError::InvalidUsers => write!(
+            Self::InvalidUsers => write!(
                 f,
                 "a user or a role in it has a name that is no text of 1 to {} bytes: delete it there, and save again",
                 kuorum_state::auth::NAME_BYTES_MAX
             ),
-            RestoreError::InvalidRecord { bucket, key } => {
+            Self::InvalidRecord { bucket, key } => {
                 let key = &key[..key.len().min(KEY_BYTES_SHOWN)];
                 write!(f, "record {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
             }
-            RestoreError::LongKey { key } => write!(
+            Self::LongKey { key } => write!(
                 f,
                 "a key in it has {} bytes, and Kuorum takes at most {KEY_BYTES_MAX}: delete it there, compact, and save \
                  again; it begins with {}",
                 key.len(),
                 key[..KEY_BYTES_SHOWN].escape_ascii()
             ),
-            RestoreError::BumpTooLarge => {
+            Self::BumpTooLarge => {
                 write!(f, "--bump-revision is too large: too few revisions would be left for writes")
             }
-            RestoreError::RevisionsExhausted { revision } => write!(
+            Self::RevisionsExhausted { revision } => write!(
                 f,
                 "its revision is {revision}, which leaves too few for writes; an earlier --bump-revision was too large: take \
                  a snapshot from before that, or copy the keys into a new cluster with `etcdctl make-mirror`"
             ),
-            RestoreError::Mismatch => write!(f, "the restored store differs from it; check the disk, and try again"),
-            RestoreError::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
-            RestoreError::Storage(error) => {
+            Self::Mismatch => write!(f, "the restored store differs from it; check the disk, and try again"),
+            Self::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
+            Self::Storage(error) => {
                 write!(f, "no store can be made of it: {error}; check the new store's disk")
             }
         }

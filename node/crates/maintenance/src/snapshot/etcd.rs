@@ -94,7 +94,7 @@ pub(super) struct EncodedKeyValue {
 impl EncodedKeyValue {
     /// Replaces the content by this version. Leaves out fields that are 0 or empty, as etcd always does.
     pub(super) fn set(&mut self, past: &ExportedVersion<'_>) {
-        let EncodedKeyValue { head, tail } = self;
+        let Self { head, tail } = self;
         head.clear();
         tail.clear();
         head.push(0x0a);

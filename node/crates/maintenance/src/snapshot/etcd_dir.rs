@@ -51,7 +51,7 @@ impl MemberRecords {
 
 impl EtcdDataDir {
     /// Opens the database and the WAL. Keeps at most `bytes_max` of the entries that the database has already applied.
-    pub fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<EtcdDataDir, RestoreError> {
+    pub fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<Self, RestoreError> {
         let mut database = RestoreSource::database(&snap_dir.join(DATABASE_FILE))?;
         let mut index = database.index()?;
         let unreadable = |error| {
@@ -94,12 +94,12 @@ impl EtcdDataDir {
         }
         let v2 = history.into_store(snap_dir, index);
         v2.warn_of_keys(snap_dir);
-        EtcdDataDir { database, index, log, v2 }.without_unsupported()
+        Self { database, index, log, v2 }.without_unsupported()
     }
 
     /// Drops the entries up to the last one that Kuorum would apply differently. The database has applied it, and other members
     /// get a Raft snapshot instead of these entries.
-    fn without_unsupported(mut self) -> Result<EtcdDataDir, RestoreError> {
+    fn without_unsupported(mut self) -> Result<Self, RestoreError> {
         let log = &mut self.log;
         if let Some(last) = log.entries.iter().rposition(is_unsupported) {
             let LogEntry { index, term, .. } = log.entries[last];

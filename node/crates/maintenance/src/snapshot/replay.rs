@@ -42,14 +42,14 @@ impl Replay {
         writer: StoreWriter,
         applied: LastApplied,
         ttl_seconds_min: i64,
-    ) -> Result<Replay, StorageError> {
+    ) -> Result<Self, StorageError> {
         let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
         apply::recover(store, &leases, &alarms, &registry)?;
         let auth = Auth::default();
         apply::auth::recover(store, &auth)?;
         let epoch = registry.epoch();
         let applier = Applier::new(writer, leases, alarms, Members::new(Vec::new()), registry);
-        Ok(Replay {
+        Ok(Self {
             store: store.clone(),
             applier: applier.with_auth(&auth, None),
             epoch,

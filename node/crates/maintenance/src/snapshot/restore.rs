@@ -118,7 +118,7 @@ struct Compactions {
 impl RestoreSource {
     /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching hash, unless
     /// `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
-    pub fn open(path: &Path, skip_hash_check: bool, keys: &DecryptionKeys) -> Result<RestoreSource, RestoreError> {
+    pub fn open(path: &Path, skip_hash_check: bool, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         if path.is_dir() {
             return Ok(EtcdDataDir::open(&path.join(SNAP_DIR), &path.join(WAL_DIR), 0)?.into_source());
         }
@@ -131,16 +131,16 @@ impl RestoreSource {
         if !skip_hash_check && !reader.check_hash()? {
             return Err(RestoreError::NoHash);
         }
-        RestoreSource::new(reader)
+        Self::new(reader)
     }
 
     /// Opens the database of a stopped etcd, which has no trailing hash.
-    pub(super) fn database(path: &Path) -> Result<RestoreSource, RestoreError> {
-        RestoreSource::new(BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?)
+    pub(super) fn database(path: &Path) -> Result<Self, RestoreError> {
+        Self::new(BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?)
     }
 
-    fn new(reader: BoltReader) -> Result<RestoreSource, RestoreError> {
-        let source = RestoreSource { reader, replay_fn: None };
+    fn new(reader: BoltReader) -> Result<Self, RestoreError> {
+        let source = Self { reader, replay_fn: None };
         if source.bucket(etcd::META)?.is_none() || source.bucket(etcd::KEY)?.is_none() {
             return Err(RestoreError::NotEtcd);
         }
@@ -173,8 +173,8 @@ impl RestoreSource {
     }
 
     /// Sets the entries to replay once the store is built.
-    pub(crate) fn followed_by(self, replay_fn: ReplayFn) -> RestoreSource {
-        RestoreSource { replay_fn: Some(replay_fn), ..self }
+    pub(crate) fn followed_by(self, replay_fn: ReplayFn) -> Self {
+        Self { replay_fn: Some(replay_fn), ..self }
     }
 
     /// Builds a store in the empty `store_dir`, with temporary sort files in `dir`. A bump raises the revision by that amount and

@@ -64,36 +64,36 @@ pub enum SnapshotError {
 }
 
 impl From<StorageError> for SnapshotError {
-    fn from(error: StorageError) -> SnapshotError {
-        SnapshotError::Storage(error)
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
     }
 }
 
 impl From<io::Error> for SnapshotError {
-    fn from(error: io::Error) -> SnapshotError {
-        SnapshotError::Sorting(error)
+    fn from(error: io::Error) -> Self {
+        Self::Sorting(error)
     }
 }
 
 impl From<BoltWriteError> for SnapshotError {
-    fn from(error: BoltWriteError) -> SnapshotError {
-        SnapshotError::Writing(error)
+    fn from(error: BoltWriteError) -> Self {
+        Self::Writing(error)
     }
 }
 
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SnapshotError::Storage(error) => error.fmt(f),
-            SnapshotError::Sorting(error) => write!(f, "sorting the history on disk: {error}"),
-            SnapshotError::Writing(error) => error.fmt(f),
-            SnapshotError::NoSpace { needed_bytes, free_bytes } => write!(
+            Self::Storage(error) => error.fmt(f),
+            Self::Sorting(error) => write!(f, "sorting the history on disk: {error}"),
+            Self::Writing(error) => error.fmt(f),
+            Self::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
                 "a snapshot needs {} MiB of free disk on this member, which has {}; free some space, or use another member",
                 needed_bytes >> 20,
                 free_bytes >> 20
             ),
-            SnapshotError::Cancelled => write!(f, "the snapshot was cancelled"),
+            Self::Cancelled => write!(f, "the snapshot was cancelled"),
         }
     }
 }
@@ -109,7 +109,7 @@ impl PreparedSnapshot {
         let stored_bytes = store.in_use_bytes();
         let needed_bytes = stored_bytes + stored_bytes / OVERHEAD_DIVISOR;
         let free_bytes = disk_reserve::available_bytes(dir);
-        if needed_bytes <= PreparedSnapshot::MEMORY_BYTES || needed_bytes <= free_bytes {
+        if needed_bytes <= Self::MEMORY_BYTES || needed_bytes <= free_bytes {
             return Ok(());
         }
         Err(SnapshotError::NoSpace { needed_bytes, free_bytes })
@@ -117,7 +117,7 @@ impl PreparedSnapshot {
 
     /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_upgrade`
     /// returns false.
-    pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<PreparedSnapshot, SnapshotError> {
+    pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
         let export = store.export()?;
         let (revision, applied, buckets) = (export.revision, export.applied, buckets(&export)?);
         let history = history(export, dir, is_wanted)?;
@@ -132,7 +132,7 @@ impl PreparedSnapshot {
             plan.bucket(bucket.name);
             bucket.records.iter().for_each(|(key, value)| plan.record(RecordSize::of(key, value)));
         }
-        Ok(PreparedSnapshot { revision, applied, history, buckets, plan })
+        Ok(Self { revision, applied, history, buckets, plan })
     }
 
     /// The size of the file, without the trailing hash.

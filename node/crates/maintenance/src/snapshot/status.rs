@@ -29,7 +29,7 @@ pub struct SnapshotStatus {
 
 impl SnapshotStatus {
     /// Reads the whole file. Holds all keys in memory, like etcd.
-    pub fn read(path: &Path) -> Result<SnapshotStatus, RestoreError> {
+    pub fn read(path: &Path) -> Result<Self, RestoreError> {
         let reader = BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
         reader.check_hash()?;
         let root = reader.root()?;
@@ -61,6 +61,6 @@ impl SnapshotStatus {
             }
         }
         let version = String::from_utf8_lossy(&version).trim_end_matches('\0').to_owned();
-        Ok(SnapshotStatus { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version })
+        Ok(Self { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version })
     }
 }

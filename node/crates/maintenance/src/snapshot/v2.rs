@@ -78,7 +78,7 @@ impl V2History {
         match passed {
             SkippedItem::Entry(entry) => {
                 if entry.index != self.last.0.next() {
-                    *self = V2History { start: Index::new(entry.index.get() - 1), ..V2History::default() };
+                    *self = Self { start: Index::new(entry.index.get() - 1), ..Self::default() };
                 }
                 self.last = (entry.index, entry.term);
                 self.events.extend(V2Event::of(entry).map(|event| (entry.index, event)));
@@ -87,7 +87,7 @@ impl V2History {
                 let at = (mark.index, mark.term);
                 if mark.index >= self.last.0 && at != self.last {
                     // The leader sent a Raft snapshot instead of entries.
-                    *self = V2History { start: mark.index, last: at, ..V2History::default() };
+                    *self = Self { start: mark.index, last: at, ..Self::default() };
                 }
                 if mark.index >= self.start {
                     self.marks.push(at);
@@ -206,9 +206,9 @@ struct WrappedRequest {
 }
 
 impl V2Request {
-    fn of(entry: &LogEntry) -> Option<V2Request> {
-        let is_request = |request: &V2Request| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
-        let bare = V2Request::decode(entry.data.clone()).ok().filter(is_request);
+    fn of(entry: &LogEntry) -> Option<Self> {
+        let is_request = |request: &Self| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
+        let bare = Self::decode(entry.data.clone()).ok().filter(is_request);
         bare.or_else(|| WrappedRequest::decode(entry.data.clone()).ok()?.request.filter(is_request))
     }
 }
@@ -219,7 +219,7 @@ pub(super) fn is_not_for_v3(entry: &LogEntry) -> bool {
 }
 
 impl V2Event {
-    fn of(entry: &LogEntry) -> Option<V2Event> {
+    fn of(entry: &LogEntry) -> Option<Self> {
         if entry.kind == EntryKind::ConfChange {
             return MemberChange::decode(&entry.data).ok().map(V2Event::Change);
         }
@@ -227,14 +227,14 @@ impl V2Event {
         let path = String::from_utf8_lossy(&request.path);
         if let Some(id) = path.strip_prefix(MEMBERS_PREFIX).and_then(|rest| rest.strip_suffix("/attributes")) {
             let attributes = serde_json::from_slice(&request.value).ok()?;
-            return Some(V2Event::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
+            return Some(Self::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
         }
         let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
         // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be reported.
         let has_condition = request.must_exist || request.previous_index > 0 || !request.previous_value.is_empty();
         match &*request.method {
-            "PUT" | "POST" if !has_condition => Some(V2Event::Set(key)),
-            "DELETE" if !has_condition => Some(V2Event::Deleted { key, is_recursive: request.is_recursive }),
+            "PUT" | "POST" if !has_condition => Some(Self::Set(key)),
+            "DELETE" if !has_condition => Some(Self::Deleted { key, is_recursive: request.is_recursive }),
             _ => None,
         }
     }
@@ -266,15 +266,15 @@ struct V2Namespaces<K> {
 #[serde(rename_all = "PascalCase", default)]
 struct V2Node {
     value: String,
-    children: Option<BTreeMap<String, V2Node>>,
+    children: Option<BTreeMap<String, Self>>,
 }
 
 impl V2Node {
-    fn child(&self, name: &str) -> Option<&V2Node> {
+    fn child(&self, name: &str) -> Option<&Self> {
         self.children.as_ref()?.get(name)
     }
 
-    fn children(&self) -> impl Iterator<Item = (&String, &V2Node)> {
+    fn children(&self) -> impl Iterator<Item = (&String, &Self)> {
         self.children.iter().flatten()
     }
 
@@ -292,25 +292,25 @@ impl V2Node {
 
 impl V2Snapshot {
     /// Reads the `.snap` file of an entry. Skips one that is missing or corrupt, as etcd does.
-    fn read(snap_dir: &Path, index: Index, term: Term) -> Option<V2Snapshot> {
+    fn read(snap_dir: &Path, index: Index, term: Term) -> Option<Self> {
         let path = snap_dir.join(format!("{:016x}-{:016x}.snap", term.get(), index.get()));
         if !path.is_file() {
             return None;
         }
-        let saved = fs::read(&path).ok().and_then(|file| V2Snapshot::decode(file.into()));
+        let saved = fs::read(&path).ok().and_then(|file| Self::decode(file.into()));
         if saved.is_none() {
             warn!("a snapshot file of etcd can't be read; it is skipped", path = path.display().to_string());
         }
         saved
     }
 
-    fn decode(file: Bytes) -> Option<V2Snapshot> {
+    fn decode(file: Bytes) -> Option<Self> {
         let frame = snappb::Snapshot::decode(file).ok()?;
         let content = frame.data.filter(|content| Some(crc32c::crc32c(content)) == frame.crc)?;
         let snapshot = raftpb::Snapshot::decode(content).ok()?;
         let (json, membership) = (snapshot.data?, snapshot.metadata?.conf_state?);
         let cluster = serde_json::from_slice::<V2Json<IgnoredAny>>(&json).ok()?.root.children.cluster?;
-        let mut saved = V2Snapshot::default();
+        let mut saved = Self::default();
         for (id, node) in cluster.child("members")?.children() {
             saved.members.push(member(etcd::parse_member_key(id.as_bytes())?, node)?);
         }

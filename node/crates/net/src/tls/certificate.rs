@@ -66,7 +66,7 @@ pub(super) struct IssuerSignature {
 impl Certificate {
     /// # Errors
     /// A message fragment that says which part is wrong.
-    pub(super) fn parse(der: &[u8]) -> Result<Certificate, String> {
+    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
         let unreadable = || "it is not X.509 in DER".to_owned();
         let parts = AnyRef::from_der(der).ok().and_then(asn1::fields).ok_or_else(unreadable)?;
         let [signed, outer_algorithm, signature, ..] = parts[..] else { return Err(unreadable()) };
@@ -91,7 +91,7 @@ impl Certificate {
         let extensions = optional.iter().find(|field| is_version_3 && field.tag() == asn1::explicit(3));
         let key_der = key.to_der().map_err(|_| unreadable())?;
         let signature: BitStringRef<'_> = signature.decode_as().map_err(|_| malformed("signature"))?;
-        Ok(Certificate {
+        Ok(Self {
             subject: X509Name::parse(subject).ok_or_else(|| malformed("subject"))?,
             issuer: X509Name::parse(issuer).ok_or_else(|| malformed("issuer"))?,
             serial: asn1::trimmed(serial.as_bytes()).to_vec(),
@@ -131,7 +131,7 @@ impl fmt::Display for Certificate {
 }
 
 impl X509Name {
-    fn parse(name: AnyRef<'_>) -> Option<X509Name> {
+    fn parse(name: AnyRef<'_>) -> Option<Self> {
         let mut labels = Vec::new();
         let mut common_name = String::new();
         for attribute in name.decode_as::<x509_cert::name::Name>().ok()?.iter() {
@@ -144,7 +144,7 @@ impl X509Name {
                 common_name = value;
             }
         }
-        Some(X509Name { text: labels.join(","), common_name, der: name.to_der().ok()? })
+        Some(Self { text: labels.join(","), common_name, der: name.to_der().ok()? })
     }
 }
 

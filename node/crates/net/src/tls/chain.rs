@@ -30,8 +30,8 @@ pub(super) enum TlsSide {
 pub(super) struct CertificatePool(HashMap<Vec<u8>, Vec<Certificate>>);
 
 impl FromIterator<Certificate> for CertificatePool {
-    fn from_iter<I: IntoIterator<Item = Certificate>>(certificates: I) -> CertificatePool {
-        let mut pool = CertificatePool::default();
+    fn from_iter<I: IntoIterator<Item = Certificate>>(certificates: I) -> Self {
+        let mut pool = Self::default();
         for certificate in certificates {
             if !pool.contains(&certificate) {
                 pool.0.entry(certificate.subject.der.clone()).or_default().push(certificate);
@@ -89,7 +89,7 @@ impl<'a> PathBuilder<'a> {
         intermediates: &'a CertificatePool,
         side: TlsSide,
         now_unix_s: i64,
-    ) -> PathBuilder<'a> {
+    ) -> Self {
         PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
     }
 

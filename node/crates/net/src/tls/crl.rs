@@ -23,7 +23,7 @@ impl CrlSet {
     ///
     /// # Errors
     /// A message fragment about the file. A corrupt CRL is never skipped, since that would admit revoked certificates.
-    pub(super) fn parse(file: &[u8]) -> Result<CrlSet, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
         let lists = match from_der(file) {
             Some(lists) => Some(lists),
             None => {
@@ -61,7 +61,7 @@ fn from_der(file: &[u8]) -> Option<Vec<Crl>> {
 }
 
 impl Crl {
-    fn parse(list: AnyRef<'_>) -> Option<Crl> {
+    fn parse(list: AnyRef<'_>) -> Option<Self> {
         let fields = asn1::fields(*asn1::fields(list)?.first()?)?;
         // Version 1 has no field for its version.
         let versions = usize::from(fields.first()?.tag() == Tag::Integer);
@@ -71,6 +71,6 @@ impl Crl {
         let serial =
             |entry| Some(asn1::trimmed(asn1::contents(*asn1::fields(entry)?.first()?, Tag::Integer)?).to_vec());
         let serials = entries.map_or(Some(Vec::new()), |entries| asn1::fields(*entries))?.into_iter().map(serial);
-        Some(Crl { issuer: issuer.to_der().ok()?, serials: serials.collect::<Option<_>>()? })
+        Some(Self { issuer: issuer.to_der().ok()?, serials: serials.collect::<Option<_>>()? })
     }
 }

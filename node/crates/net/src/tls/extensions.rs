@@ -45,8 +45,8 @@ pub(super) struct Extensions {
 impl Extensions {
     /// # Errors
     /// A message fragment that names the invalid extension.
-    pub(super) fn parse(der: &[u8]) -> Result<Extensions, String> {
-        let mut extensions = Extensions::default();
+    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
+        let mut extensions = Self::default();
         let mut seen = BTreeSet::new();
         for extension in asn1::sequence(der).ok_or_else(|| malformed("list of extensions"))? {
             let (oid, is_critical, value) = split(extension).ok_or_else(|| malformed("list of extensions"))?;

@@ -41,7 +41,7 @@ pub(super) struct TlsIdentity {
 impl TlsFiles {
     /// # Errors
     /// A message about the first file that can't be read.
-    pub(super) fn read(settings: &SecurityConfig) -> Result<TlsFiles, String> {
+    pub(super) fn read(settings: &SecurityConfig) -> Result<Self, String> {
         let pairs = [&settings.own, &settings.when_calling].into_iter().flatten();
         let paths = pairs.flat_map(|files| [&files.certificate, &files.key]);
         let paths = paths.chain(&settings.authorities).chain(&settings.revoked);
@@ -53,7 +53,7 @@ impl TlsFiles {
     }
 
     /// Refuses a file that ends inside a PEM block, unless it did so before. It may be half written and lack CAs.
-    pub(super) fn check_not_truncated(&self, before: &TlsFiles) -> Result<(), String> {
+    pub(super) fn check_not_truncated(&self, before: &Self) -> Result<(), String> {
         let is_truncated = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_truncated);
         match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.of(path))) {
             Some((path, _)) => Err(with_path(path, "its last block has no END line; the file was cut short")),
@@ -120,7 +120,7 @@ impl TlsIdentity {
         chain: &[u8],
         key: &[u8],
         warnings: &mut TlsWarnings,
-    ) -> Result<TlsIdentity, String> {
+    ) -> Result<Self, String> {
         let in_chain_file = |message: &str| with_path(&files.certificate, message);
         let pem = Pem::parse(chain).map_err(|message| in_chain_file(&message))?;
         let blocks: Vec<&PemBlock> = pem.blocks.iter().filter(|block| block.label == CERTIFICATE).collect();
@@ -145,7 +145,7 @@ impl TlsIdentity {
             warnings.extend(Certificate::parse(&block.der).err().map(|flaw| in_chain_file(&unusable(block, &flaw))));
         }
         let chain = blocks.iter().map(|block| CertificateDer::from(block.der.clone())).collect();
-        Ok(TlsIdentity { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
+        Ok(Self { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
     }
 }
 

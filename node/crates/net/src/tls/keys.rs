@@ -37,7 +37,7 @@ impl PrivateKey {
     ///
     /// # Errors
     /// A message fragment about the file.
-    pub fn from_pem(file: &[u8]) -> Result<PrivateKey, String> {
+    pub fn from_pem(file: &[u8]) -> Result<Self, String> {
         let pem = Pem::parse(file)?;
         let Some(block) = pem.blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY")) else {
             return pem.blocks.iter().find_map(|block| parse(&block.der)).ok_or_else(|| pem.missing_message("key"));
@@ -54,11 +54,11 @@ impl PrivateKey {
     /// Whether this private key matches a certificate's public key.
     pub(super) fn matches(&self, certificate: &Certificate) -> bool {
         let public = match self {
-            PrivateKey::Rsa(key) => key.to_public_key().to_public_key_der(),
-            PrivateKey::P256(key) => key.public_key().to_public_key_der(),
-            PrivateKey::P384(key) => key.public_key().to_public_key_der(),
-            PrivateKey::P521(key) => key.public_key().to_public_key_der(),
-            PrivateKey::Ed25519(key) => key.verifying_key().to_public_key_der(),
+            Self::Rsa(key) => key.to_public_key().to_public_key_der(),
+            Self::P256(key) => key.public_key().to_public_key_der(),
+            Self::P384(key) => key.public_key().to_public_key_der(),
+            Self::P521(key) => key.public_key().to_public_key_der(),
+            Self::Ed25519(key) => key.verifying_key().to_public_key_der(),
         };
         public.is_ok_and(|public| PublicKey::parse(public.as_bytes()).is_ok_and(|public| public == certificate.key))
     }
@@ -66,11 +66,11 @@ impl PrivateKey {
     /// Converts the key into a signer for handshakes.
     pub(super) fn into_signer(self) -> Arc<dyn SigningKey> {
         let pkcs8 = match &self {
-            PrivateKey::Rsa(key) => key.to_pkcs8_der(),
-            PrivateKey::P256(key) => key.to_pkcs8_der(),
-            PrivateKey::P384(key) => key.to_pkcs8_der(),
-            PrivateKey::P521(key) => key.to_pkcs8_der(),
-            PrivateKey::Ed25519(key) => key.to_pkcs8_der(),
+            Self::Rsa(key) => key.to_pkcs8_der(),
+            Self::P256(key) => key.to_pkcs8_der(),
+            Self::P384(key) => key.to_pkcs8_der(),
+            Self::P521(key) => key.to_pkcs8_der(),
+            Self::Ed25519(key) => key.to_pkcs8_der(),
         };
         let pkcs8 = pkcs8.ok().map(|der| PrivatePkcs8KeyDer::from(der.as_bytes().to_vec()));
         let by_ring = pkcs8.and_then(|der| ring().key_provider.load_private_key(der.into()).ok());

@@ -40,8 +40,8 @@ struct Subtrees {
 
 impl AltNames {
     /// `None` if the extension is malformed. Other kinds of names are skipped unread.
-    pub(super) fn parse(der: &[u8]) -> Option<AltNames> {
-        let mut names = AltNames::default();
+    pub(super) fn parse(der: &[u8]) -> Option<Self> {
+        let mut names = Self::default();
         for name in asn1::sequence(der)? {
             let Tag::ContextSpecific { constructed: false, number: TagNumber(kind) } = name.tag() else { continue };
             let bytes = name.value();
@@ -108,13 +108,13 @@ fn is_host_name(name: &str) -> bool {
 
 impl NameConstraints {
     /// `None` if the extension is malformed or empty.
-    pub(super) fn parse(der: &[u8]) -> Option<NameConstraints> {
+    pub(super) fn parse(der: &[u8]) -> Option<Self> {
         let read = x509_cert::ext::pkix::NameConstraints::from_der(der).ok()?;
         let [permitted, excluded] = [read.permitted_subtrees, read.excluded_subtrees].map(Option::unwrap_or_default);
         let count = permitted.len() + excluded.len();
         let (permitted, excluded) = (Subtrees::parse(permitted)?, Subtrees::parse(excluded)?);
         let has_unknown_kind = permitted.count() + excluded.count() < count;
-        (count > 0).then_some(NameConstraints { permitted, excluded, has_unknown_kind })
+        (count > 0).then_some(Self { permitted, excluded, has_unknown_kind })
     }
 
     pub(super) fn count(&self) -> usize {
@@ -168,8 +168,8 @@ impl NameConstraints {
 }
 
 impl Subtrees {
-    fn parse(list: GeneralSubtrees) -> Option<Subtrees> {
-        let mut subtrees = Subtrees::default();
+    fn parse(list: GeneralSubtrees) -> Option<Self> {
+        let mut subtrees = Self::default();
         let is_subtree = |name: &str| name != "." && is_domain(name.strip_prefix('.').unwrap_or(name));
         for subtree in list {
             let is_valid = match subtree.base {

@@ -42,10 +42,10 @@ struct OpenBlock<'a> {
 impl Pem {
     /// # Errors
     /// When the file is invalid UTF-16.
-    pub(super) fn parse(file: &[u8]) -> Result<Pem, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
         let text = files::text::normalize(file).map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&text);
-        let mut pem = Pem::default();
+        let mut pem = Self::default();
         let mut open = None;
         for (number, line) in (1..).zip(text.lines()) {
             // `cat` joins two files in one line if the first lacks its last newline.

@@ -22,19 +22,19 @@ pub(super) enum Alert {
 }
 
 impl TlsRefusal {
-    pub(super) fn new(alert: Alert, message: impl Into<String>) -> TlsRefusal {
-        TlsRefusal { alert, message: message.into() }
+    pub(super) fn new(alert: Alert, message: impl Into<String>) -> Self {
+        Self { alert, message: message.into() }
     }
 
-    pub(super) fn bad(message: impl Into<String>) -> TlsRefusal {
-        TlsRefusal::new(Alert::BadCertificate, message)
+    pub(super) fn bad(message: impl Into<String>) -> Self {
+        Self::new(Alert::BadCertificate, message)
     }
 
-    pub(super) fn unknown_issuer(issuer: &str) -> TlsRefusal {
+    pub(super) fn unknown_issuer(issuer: &str) -> Self {
         let message = format!(
             "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted CA"
         );
-        TlsRefusal::new(Alert::UnknownCa, message)
+        Self::new(Alert::UnknownCa, message)
     }
 
     /// An error for which rustls sends the right alert. It cannot carry the message.

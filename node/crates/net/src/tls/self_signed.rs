@@ -30,20 +30,20 @@ impl GeneratedCertificate {
     ///
     /// # Errors
     /// When a host is not a valid SAN.
-    pub(super) fn load_or_generate(settings: &SelfSigned) -> Result<GeneratedCertificate, String> {
+    pub(super) fn load_or_generate(settings: &SelfSigned) -> Result<Self, String> {
         let read = |file| fs::read_to_string(settings.dir.join(file)).ok();
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
-            let found = GeneratedCertificate { certificate, key, is_saved: true };
+            let found = Self { certificate, key, is_saved: true };
             let now_unix_s = OffsetDateTime::now_utc().unix_timestamp();
             if found.identity().is_ok_and(|own| check_certificate(&own.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
                 return Ok(found);
             }
         }
-        GeneratedCertificate::new(settings)
+        Self::new(settings)
             .map_err(|error| format!("cannot generate a certificate for {}: {error}", settings.hosts.join(", ")))
     }
 
-    fn new(settings: &SelfSigned) -> Result<GeneratedCertificate, rcgen::Error> {
+    fn new(settings: &SelfSigned) -> Result<Self, rcgen::Error> {
         let mut parameters = CertificateParams::new(settings.hosts.clone())?;
         parameters.not_before = OffsetDateTime::now_utc();
         let days = i64::try_from(settings.years).unwrap_or(i64::MAX).saturating_mul(365);
@@ -57,7 +57,7 @@ impl GeneratedCertificate {
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
         let certificate = parameters.self_signed(&key)?;
-        Ok(GeneratedCertificate { certificate: certificate.pem(), key: key.serialize_pem(), is_saved: false })
+        Ok(Self { certificate: certificate.pem(), key: key.serialize_pem(), is_saved: false })
     }
 
     /// # Errors

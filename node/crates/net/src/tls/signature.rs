@@ -76,24 +76,24 @@ pub(super) enum PublicKey {
 }
 
 impl Algorithm {
-    pub(super) fn of(id: AlgorithmIdentifierRef<'_>) -> Algorithm {
+    pub(super) fn of(id: AlgorithmIdentifierRef<'_>) -> Self {
         match id.oid {
-            rfc5912::SHA_256_WITH_RSA_ENCRYPTION => Algorithm::RsaPkcs1(Hash::Sha256),
-            rfc5912::SHA_384_WITH_RSA_ENCRYPTION => Algorithm::RsaPkcs1(Hash::Sha384),
-            rfc5912::SHA_512_WITH_RSA_ENCRYPTION => Algorithm::RsaPkcs1(Hash::Sha512),
-            rfc5912::ECDSA_WITH_SHA_256 => Algorithm::Ecdsa(Hash::Sha256),
-            rfc5912::ECDSA_WITH_SHA_384 => Algorithm::Ecdsa(Hash::Sha384),
-            rfc5912::ECDSA_WITH_SHA_512 => Algorithm::Ecdsa(Hash::Sha512),
-            rfc8410::ID_ED_25519 if id.parameters.is_none() => Algorithm::Ed25519,
+            rfc5912::SHA_256_WITH_RSA_ENCRYPTION => Self::RsaPkcs1(Hash::Sha256),
+            rfc5912::SHA_384_WITH_RSA_ENCRYPTION => Self::RsaPkcs1(Hash::Sha384),
+            rfc5912::SHA_512_WITH_RSA_ENCRYPTION => Self::RsaPkcs1(Hash::Sha512),
+            rfc5912::ECDSA_WITH_SHA_256 => Self::Ecdsa(Hash::Sha256),
+            rfc5912::ECDSA_WITH_SHA_384 => Self::Ecdsa(Hash::Sha384),
+            rfc5912::ECDSA_WITH_SHA_512 => Self::Ecdsa(Hash::Sha512),
+            rfc8410::ID_ED_25519 if id.parameters.is_none() => Self::Ed25519,
             rfc5912::ID_RSASSA_PSS => id.parameters.and_then(pss_hash).map_or(
-                Algorithm::Refused("RSA-PSS, but not with SHA-256, SHA-384 or SHA-512 and a salt of that size"),
+                Self::Refused("RSA-PSS, but not with SHA-256, SHA-384 or SHA-512 and a salt of that size"),
                 Algorithm::RsaPss,
             ),
             rfc5912::SHA_1_WITH_RSA_ENCRYPTION | ISO_SHA_1_WITH_RSA | ECDSA_WITH_SHA_1 => {
-                Algorithm::Refused("SHA-1, which is insecure")
+                Self::Refused("SHA-1, which is insecure")
             }
-            rfc5912::MD_5_WITH_RSA_ENCRYPTION => Algorithm::Refused("MD5, which is insecure"),
-            _ => Algorithm::Refused("an unsupported algorithm"),
+            rfc5912::MD_5_WITH_RSA_ENCRYPTION => Self::Refused("MD5, which is insecure"),
+            _ => Self::Refused("an unsupported algorithm"),
         }
     }
 }
@@ -114,9 +114,9 @@ fn pss_hash(parameters: AnyRef<'_>) -> Option<Hash> {
 impl Hash {
     pub(super) fn of(self, message: &[u8]) -> Vec<u8> {
         match self {
-            Hash::Sha256 => Sha256::digest(message).to_vec(),
-            Hash::Sha384 => Sha384::digest(message).to_vec(),
-            Hash::Sha512 => Sha512::digest(message).to_vec(),
+            Self::Sha256 => Sha256::digest(message).to_vec(),
+            Self::Sha384 => Sha384::digest(message).to_vec(),
+            Self::Sha512 => Sha512::digest(message).to_vec(),
         }
     }
 }
@@ -126,7 +126,7 @@ impl PublicKey {
     ///
     /// # Errors
     /// A message fragment about the certificate's key.
-    pub(super) fn parse(der: &[u8]) -> Result<PublicKey, String> {
+    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
         let bad = || malformed("public key");
         let SubjectPublicKeyInfoRef { algorithm, subject_public_key } =
             SubjectPublicKeyInfoRef::from_der(der).map_err(|_| bad())?;
@@ -134,7 +134,7 @@ impl PublicKey {
         let key = match algorithm.oid {
             rfc5912::RSA_ENCRYPTION => {
                 let key = asn1::first(bytes).filter(|_| algorithm.parameters.is_some_and(AnyRef::is_null));
-                key.map(|key: RsaPublicKeyRef<'_>| PublicKey::Rsa {
+                key.map(|key: RsaPublicKeyRef<'_>| Self::Rsa {
                     modulus: asn1::trimmed(key.modulus.as_bytes()).to_vec(),
                     exponent: asn1::trimmed(key.public_exponent.as_bytes()).to_vec(),
                 })
@@ -146,47 +146,47 @@ impl PublicKey {
                 let point = bytes.to_vec();
                 match algorithm.parameters_oid() {
                     Ok(rfc5912::SECP_256_R_1) => {
-                        p256::PublicKey::from_sec1_bytes(bytes).ok().map(|_| PublicKey::P256(point))
+                        p256::PublicKey::from_sec1_bytes(bytes).ok().map(|_| Self::P256(point))
                     }
                     Ok(rfc5912::SECP_384_R_1) => {
-                        p384::PublicKey::from_sec1_bytes(bytes).ok().map(|_| PublicKey::P384(point))
+                        p384::PublicKey::from_sec1_bytes(bytes).ok().map(|_| Self::P384(point))
                     }
                     Ok(rfc5912::SECP_521_R_1) => {
-                        p521::PublicKey::from_sec1_bytes(bytes).ok().map(|_| PublicKey::P521(point))
+                        p521::PublicKey::from_sec1_bytes(bytes).ok().map(|_| Self::P521(point))
                     }
-                    Ok(rfc5912::SECP_224_R_1) => Some(PublicKey::Unsupported),
+                    Ok(rfc5912::SECP_224_R_1) => Some(Self::Unsupported),
                     _ => return Err("its key does not name the curve P-256, P-384 or P-521".to_owned()),
                 }
             }
             rfc8410::ID_ED_25519 => {
-                (algorithm.parameters.is_none() && bytes.len() == 32).then(|| PublicKey::Ed25519(bytes.to_vec()))
+                (algorithm.parameters.is_none() && bytes.len() == 32).then(|| Self::Ed25519(bytes.to_vec()))
             }
-            _ => Some(PublicKey::Unsupported),
+            _ => Some(Self::Unsupported),
         };
         key.ok_or_else(bad)
     }
 
     /// The size of an RSA key. 0 for other keys.
     pub(super) fn rsa_bits(&self) -> usize {
-        let PublicKey::Rsa { modulus, .. } = self else { return 0 };
+        let Self::Rsa { modulus, .. } = self else { return 0 };
         modulus.first().map_or(0, |top| modulus.len() * 8 - top.leading_zeros() as usize)
     }
 
     /// The reason why this key cannot verify signatures, if there is one.
     pub(super) fn flaw(&self) -> Option<String> {
         match self {
-            PublicKey::Rsa { .. } if !(RSA_BITS_MIN..=RSA_BITS_MAX).contains(&self.rsa_bits()) => {
+            Self::Rsa { .. } if !(RSA_BITS_MIN..=RSA_BITS_MAX).contains(&self.rsa_bits()) => {
                 Some(format!("an RSA key of {} bits; use 2048 to 4096", self.rsa_bits()))
             }
             // Go accepts odd exponents from 3 to 2^31 - 1.
-            PublicKey::Rsa { exponent, .. } => match exponent[..] {
+            Self::Rsa { exponent, .. } => match exponent[..] {
                 [] | [1] | [0x80..=0xff, _, _, _] | [_, _, _, _, _, ..] => {
                     Some("an RSA key with a bad exponent".to_owned())
                 }
                 [.., last] => (last & 1 == 0).then(|| "an RSA key with an even exponent".to_owned()),
             },
-            PublicKey::Unsupported => Some("a key that is not RSA, P-256, P-384, P-521 or Ed25519".to_owned()),
-            PublicKey::P256(_) | PublicKey::P384(_) | PublicKey::P521(_) | PublicKey::Ed25519(_) => None,
+            Self::Unsupported => Some("a key that is not RSA, P-256, P-384, P-521 or Ed25519".to_owned()),
+            Self::P256(_) | Self::P384(_) | Self::P521(_) | Self::Ed25519(_) => None,
         }
     }
 
@@ -194,11 +194,11 @@ impl PublicKey {
     pub(super) fn fits_tls13(&self, algorithm: Algorithm) -> bool {
         matches!(
             (self, algorithm),
-            (PublicKey::Rsa { .. }, Algorithm::RsaPss(_))
-                | (PublicKey::P256(_), Algorithm::Ecdsa(Hash::Sha256))
-                | (PublicKey::P384(_), Algorithm::Ecdsa(Hash::Sha384))
-                | (PublicKey::P521(_), Algorithm::Ecdsa(Hash::Sha512))
-                | (PublicKey::Ed25519(_), Algorithm::Ed25519)
+            (Self::Rsa { .. }, Algorithm::RsaPss(_))
+                | (Self::P256(_), Algorithm::Ecdsa(Hash::Sha256))
+                | (Self::P384(_), Algorithm::Ecdsa(Hash::Sha384))
+                | (Self::P521(_), Algorithm::Ecdsa(Hash::Sha512))
+                | (Self::Ed25519(_), Algorithm::Ed25519)
         )
     }
 
@@ -215,15 +215,15 @@ impl PublicKey {
             }};
         }
         match (self, algorithm) {
-            (PublicKey::P256(point), Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&fast::ECDSA_P256_SHA256_ASN1, point),
-            (PublicKey::P256(point), Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&fast::ECDSA_P256_SHA384_ASN1, point),
-            (PublicKey::P384(point), Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&fast::ECDSA_P384_SHA256_ASN1, point),
-            (PublicKey::P384(point), Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&fast::ECDSA_P384_SHA384_ASN1, point),
-            (PublicKey::P256(point), Algorithm::Ecdsa(hash)) => by_crate!(p256, point, hash),
-            (PublicKey::P384(point), Algorithm::Ecdsa(hash)) => by_crate!(p384, point, hash),
-            (PublicKey::P521(point), Algorithm::Ecdsa(hash)) => by_crate!(p521, point, hash),
-            (PublicKey::Ed25519(key), Algorithm::Ed25519) => by_ring(&fast::ED25519, key),
-            (PublicKey::Rsa { modulus, exponent }, _) if self.flaw().is_none() => {
+            (Self::P256(point), Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&fast::ECDSA_P256_SHA256_ASN1, point),
+            (Self::P256(point), Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&fast::ECDSA_P256_SHA384_ASN1, point),
+            (Self::P384(point), Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&fast::ECDSA_P384_SHA256_ASN1, point),
+            (Self::P384(point), Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&fast::ECDSA_P384_SHA384_ASN1, point),
+            (Self::P256(point), Algorithm::Ecdsa(hash)) => by_crate!(p256, point, hash),
+            (Self::P384(point), Algorithm::Ecdsa(hash)) => by_crate!(p384, point, hash),
+            (Self::P521(point), Algorithm::Ecdsa(hash)) => by_crate!(p521, point, hash),
+            (Self::Ed25519(key), Algorithm::Ed25519) => by_ring(&fast::ED25519, key),
+            (Self::Rsa { modulus, exponent }, _) if self.flaw().is_none() => {
                 let key = RsaPublicKeyComponents { n: &modulus[..], e: &exponent[..] };
                 match self.rsa_bits() {
                     2_048..=8_192 => rsa_by_ring(key, algorithm, message, signature),

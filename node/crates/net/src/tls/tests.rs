@@ -34,7 +34,7 @@ const VALID: LeafSpec =
     LeafSpec { name: "fine", usage: ExtendedKeyUsagePurpose::ClientAuth, until_year: 4000, serial: 7 };
 
 impl TestCa {
-    fn new(dir: &Path, name: &str) -> TestCa {
+    fn new(dir: &Path, name: &str) -> Self {
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -43,7 +43,7 @@ impl TestCa {
         let dir = dir.join(name);
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(dir.join("ca.pem"), issuer.pem()).unwrap();
-        TestCa { issuer, dir }
+        Self { issuer, dir }
     }
 
     fn file(&self) -> Option<PathBuf> {

@@ -45,7 +45,7 @@ impl TrustPolicy {
         contents: &TlsFiles,
         settings: &SecurityConfig,
         warnings: &mut TlsWarnings,
-    ) -> Result<TrustPolicy, String> {
+    ) -> Result<Self, String> {
         let is_served = settings.own.is_some() || settings.self_signed.is_some();
         let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
         let roots = settings
@@ -66,7 +66,7 @@ impl TrustPolicy {
             }));
             subjects.clear();
         }
-        Ok(TrustPolicy {
+        Ok(Self {
             ca_names: subjects.into_iter().map(|subject| subject.to_vec().into()).collect(),
             roots: roots.map(CertificatePool::from_iter),
             revoked: settings.revoked.as_ref().map(|path| contents.revoked(path)).transpose()?.unwrap_or_default(),

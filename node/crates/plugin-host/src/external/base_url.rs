@@ -28,7 +28,7 @@ pub(super) struct RequestTarget {
 
 impl BaseUrl {
     /// Parses a base URL. The error is a sentence.
-    pub(crate) fn parse(url: &str) -> Result<BaseUrl, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (None, Some(rest)) => (false, rest),
@@ -45,14 +45,14 @@ impl BaseUrl {
         let path = if path.is_empty() { "/" } else { path };
         let prefix = canonical_path(path).ok_or_else(|| wrong("valid path"))?.trim_end_matches('/').to_owned();
         let port = port.unwrap_or(if is_https { 443 } else { 80 });
-        Ok(BaseUrl { is_https, host, port, prefix })
+        Ok(Self { is_https, host, port, prefix })
     }
 
     /// Parses the URL of a single request, which may have a query.
-    pub(super) fn parse_request_url(url: &str) -> Result<(BaseUrl, RequestTarget), String> {
+    pub(super) fn parse_request_url(url: &str) -> Result<(Self, RequestTarget), String> {
         let host_start = url.find("://").map_or(0, |at| at + "://".len());
         let (origin, rest) = url.split_at(url[host_start..].find(['/', '?']).map_or(url.len(), |at| host_start + at));
-        let base = BaseUrl::parse(origin)?;
+        let base = Self::parse(origin)?;
         let target = base.target(&format!("/{}", rest.trim_start_matches('/')));
         Ok((base, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
     }
@@ -75,7 +75,7 @@ impl BaseUrl {
     }
 
     /// Whether both have the same scheme, host and port.
-    pub(super) fn is_same_server(&self, other: &BaseUrl) -> bool {
+    pub(super) fn is_same_server(&self, other: &Self) -> bool {
         (self.is_https, &self.host, self.port) == (other.is_https, &other.host, other.port)
     }
 

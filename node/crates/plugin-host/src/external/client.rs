@@ -57,14 +57,14 @@ pub(crate) struct HttpFailure {
 }
 
 impl HttpFailure {
-    pub(crate) fn denied(text: impl Into<String>) -> HttpFailure {
-        HttpFailure { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
+    pub(crate) fn denied(text: impl Into<String>) -> Self {
+        Self { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
     }
 }
 
 impl HttpClient {
     /// Builds the client without connecting. The error is a sentence.
-    pub(super) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<HttpClient, String> {
+    pub(super) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<Self, String> {
         let is_https = base_url.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
         let connector = https::connector((is_https || is_proxy_https).then(|| tls_config(route)).transpose()?);
@@ -85,7 +85,7 @@ impl HttpClient {
         let via = via.unwrap_or_default();
         let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) else {
             let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-            return Ok(HttpClient { agent, origin, headers: Vec::new(), via });
+            return Ok(Self { agent, origin, headers: Vec::new(), via });
         };
         let mut headers = vec![("host".to_owned(), base_url.authority())];
         if let Some(user) = proxy.username() {
@@ -94,7 +94,7 @@ impl HttpClient {
         }
         let connector = connector.chain(AbsoluteForm(origin));
         let scheme = if is_proxy_https { "https" } else { "http" };
-        Ok(HttpClient {
+        Ok(Self {
             agent: Agent::with_parts(config, connector, DefaultResolver::default()),
             origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()),
             headers,

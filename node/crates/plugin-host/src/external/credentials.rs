@@ -94,9 +94,9 @@ struct BasicAuth {
 
 impl CredentialsFile {
     /// Reads the file. The error names it.
-    pub(super) fn open(path: &Path) -> Result<CredentialsFile, String> {
+    pub(super) fn open(path: &Path) -> Result<Self, String> {
         let read = read(path)?;
-        Ok(CredentialsFile(Arc::new(SharedFile { path: path.to_owned(), read: Mutex::new(read) })))
+        Ok(Self(Arc::new(SharedFile { path: path.to_owned(), read: Mutex::new(read) })))
     }
 
     /// Returns an entry, after reloading the file if it has changed. The error is a sentence.
@@ -120,8 +120,8 @@ impl CredentialsFile {
 }
 
 impl FileVersion {
-    fn of(file: &Metadata) -> FileVersion {
-        FileVersion { file: (file.dev(), file.ino()), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) }
+    fn of(file: &Metadata) -> Self {
+        Self { file: (file.dev(), file.ino()), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) }
     }
 }
 

@@ -58,9 +58,9 @@ pub(crate) struct Writer {
 }
 
 impl GrantedDirectory {
-    pub(super) fn open(path: &Path) -> io::Result<GrantedDirectory> {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
         match File::open(path)?.metadata()?.is_dir() {
-            true => Ok(GrantedDirectory(path.into())),
+            true => Ok(Self(path.into())),
             false => Err(io::Error::new(io::ErrorKind::NotADirectory, "it is no directory")),
         }
     }
@@ -159,8 +159,8 @@ struct BoundedListing {
 }
 
 impl BoundedListing {
-    fn new(entries_max: usize) -> BoundedListing {
-        BoundedListing { entries: BTreeMap::new(), entries_max, paths_bytes: 0 }
+    fn new(entries_max: usize) -> Self {
+        Self { entries: BTreeMap::new(), entries_max, paths_bytes: 0 }
     }
 
     fn add(&mut self, path: String, size_and_mtime: (u64, u64)) {

@@ -51,14 +51,14 @@ impl GrantedServer {
         base_url: BaseUrl,
         methods: Vec<String>,
         secrets: Option<(CredentialsFile, String)>,
-    ) -> Result<GrantedServer, String> {
+    ) -> Result<Self, String> {
         if secrets.is_none() && !base_url.is_confidential() {
             let server = base_url.authority();
             return Err(format!(
                 "http is for this machine alone, unless an entry of the credentials is for http://{server}"
             ));
         }
-        let server = GrantedServer { base_url, methods, secrets, session: Mutex::new(None) };
+        let server = Self { base_url, methods, secrets, session: Mutex::new(None) };
         server.session().map(|_| server)
     }
 

@@ -71,7 +71,7 @@ impl Host for HostState {
 impl HostWriter for HostState {
     fn append(&mut self, writer: Resource<Writer>, chunk: Vec<u8>) -> FsResult<()> {
         self.count_host_call(chunk.len())?;
-        let append = |state: &mut HostState| -> FsResult<()> {
+        let append = |state: &mut Self| -> FsResult<()> {
             let file = state.writers.get_mut(&writer)?.0.as_mut();
             Ok(file.map_or(Err(FsError::Denied), |file| file.append(&chunk)))
         };

@@ -114,10 +114,10 @@ impl RequestedServer {
         let describe =
             |what: &str, requested: &str| Err(format!("the server {:?} must have the {what} {requested}", self.name));
         match self {
-            RequestedServer { scheme: Some(scheme), .. } if scheme != base_url.scheme() => describe("scheme", scheme),
-            RequestedServer { host: Some(host), .. } if !is_host(host, base_url) => describe("host", host),
-            RequestedServer { port: Some(port), .. } if *port != base_url.port() => describe("port", &port.to_string()),
-            RequestedServer { path_prefix: Some(prefix), .. } if !base_url.is_below(prefix) => describe("path", prefix),
+            Self { scheme: Some(scheme), .. } if scheme != base_url.scheme() => describe("scheme", scheme),
+            Self { host: Some(host), .. } if !is_host(host, base_url) => describe("host", host),
+            Self { port: Some(port), .. } if *port != base_url.port() => describe("port", &port.to_string()),
+            Self { path_prefix: Some(prefix), .. } if !base_url.is_below(prefix) => describe("path", prefix),
             _ => Ok(()),
         }
     }

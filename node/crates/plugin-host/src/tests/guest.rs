@@ -24,26 +24,23 @@ pub(crate) struct TestPlugin {
 
 impl TestPlugin {
     /// A plugin that matches puts below "/a/", and allows them.
-    pub(crate) fn new(name: &'static str) -> TestPlugin {
+    pub(crate) fn new(name: &'static str) -> Self {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
-        TestPlugin {
-            manifest: vec![("admission", format!("{{{admission}}}"))],
-            ..TestPlugin::of("admission-check", name)
-        }
+        Self { manifest: vec![("admission", format!("{{{admission}}}"))], ..Self::of("admission-check", name) }
     }
 
     /// A plugin that plans nothing.
-    pub(crate) fn compaction(name: &'static str) -> TestPlugin {
-        TestPlugin::of("compaction-policy", name)
+    pub(crate) fn compaction(name: &'static str) -> Self {
+        Self::of("compaction-policy", name)
     }
 
     /// A plugin that decides that there is space, and sets no limits.
-    pub(crate) fn quota(name: &'static str) -> TestPlugin {
-        TestPlugin::of("quota-policy", name)
+    pub(crate) fn quota(name: &'static str) -> Self {
+        Self::of("quota-policy", name)
     }
 
-    fn of(world: &'static str, name: &'static str) -> TestPlugin {
-        TestPlugin {
+    fn of(world: &'static str, name: &'static str) -> Self {
+        Self {
             name,
             world,
             answer: String::new(),
@@ -56,34 +53,34 @@ impl TestPlugin {
         }
     }
 
-    pub(crate) fn check(mut self, body: &str) -> TestPlugin {
+    pub(crate) fn check(mut self, body: &str) -> Self {
         body.clone_into(&mut self.answer);
         self
     }
 
-    pub(crate) fn validate(mut self, body: &str) -> TestPlugin {
+    pub(crate) fn validate(mut self, body: &str) -> Self {
         body.clone_into(&mut self.validate);
         self
     }
 
-    pub(crate) fn configure(mut self, body: &str) -> TestPlugin {
+    pub(crate) fn configure(mut self, body: &str) -> Self {
         body.clone_into(&mut self.configure);
         self
     }
 
-    pub(crate) fn items(mut self, items: &str) -> TestPlugin {
+    pub(crate) fn items(mut self, items: &str) -> Self {
         items.clone_into(&mut self.items);
         self
     }
 
     /// Sets how much of a value the plugin asks for.
-    pub(crate) fn value(mut self, json: &str) -> TestPlugin {
+    pub(crate) fn value(mut self, json: &str) -> Self {
         let admission = format!(r#"{{"match":[{{"ops":["put"],"prefix":"/a/"}}],"value":{json}}}"#);
         self.manifest = vec![("admission", admission)];
         self
     }
 
-    pub(crate) fn kv_read(mut self, prefixes: &[&'static str]) -> TestPlugin {
+    pub(crate) fn kv_read(mut self, prefixes: &[&'static str]) -> Self {
         self.manifest.push(("kv_read", format!("{prefixes:?}")));
         self.grants = prefixes.to_vec();
         self
@@ -119,7 +116,7 @@ impl TestPlugin {
             manifest.push_str(&format!(r#","{field}":{json}"#));
         }
         let manifest = format!("{manifest}}}").replace('\\', "\\\\").replace('"', "\\\"");
-        let TestPlugin { answer, validate, configure, items, .. } = self;
+        let Self { answer, validate, configure, items, .. } = self;
         format!(
             r#"(module
             (@custom "kuorum-manifest" "{manifest}")

@@ -182,29 +182,25 @@ impl Submission {
     /// The Raft entry for the command.
     fn entry(&self) -> Entry {
         let (kind, data) = match self {
-            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
-                (payload.kind, &payload.data)
-            }
-            Submission::Internal(data) => (EntryKind::Normal, data),
+            Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => (payload.kind, &payload.data),
+            Self::Internal(data) => (EntryKind::Normal, data),
         };
         convert::to_entry(LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() })
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
-                payload.data.len()
-            }
-            Submission::Internal(data) => data.len(),
+            Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => payload.data.len(),
+            Self::Internal(data) => data.len(),
         }
     }
 
     fn is_conf_change(&self) -> bool {
         match self {
-            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
+            Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => {
                 payload.kind != EntryKind::Normal
             }
-            Submission::Internal(_) => false,
+            Self::Internal(_) => false,
         }
     }
 }
@@ -249,7 +245,7 @@ impl RaftDriver {
     ///
     /// # Errors
     /// A message if the log, the commit index and the applied index contradict each other.
-    pub fn new(tail: LogTail, options: DriverOptions) -> Result<RaftDriver, String> {
+    pub fn new(tail: LogTail, options: DriverOptions) -> Result<Self, String> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             return Err(format!(
                 "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",
@@ -279,7 +275,7 @@ impl RaftDriver {
         }
         node.mut_store().set_applied(options.applied);
         let jitter = ElectionJitter::new(options.seed);
-        let mut driver = RaftDriver {
+        let mut driver = Self {
             node,
             options,
             now_ticks: 0,

@@ -100,7 +100,7 @@ pub struct WalAppend {
 
 impl WalAppend {
     /// Whether this append and one that follows it can be one write.
-    pub(crate) fn can_join(&self, later: &WalAppend) -> bool {
+    pub(crate) fn can_join(&self, later: &Self) -> bool {
         self.mark.is_none() && later.mark.is_none()
     }
 
@@ -109,7 +109,7 @@ impl WalAppend {
     }
 
     /// Makes one write of this append and the one that follows it.
-    pub(crate) fn join(&mut self, later: WalAppend) {
+    pub(crate) fn join(&mut self, later: Self) {
         assert!(later.number > self.number, "append {} is joined to append {}", later.number, self.number);
         self.number = later.number;
         self.entries.extend(later.entries);

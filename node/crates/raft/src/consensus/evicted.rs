@@ -35,14 +35,14 @@ pub struct WalReadRequest {
 
 impl EvictedEntries {
     /// Starts empty, after the entry `before`.
-    pub(super) fn new(before: (Index, Term)) -> EvictedEntries {
+    pub(super) fn new(before: (Index, Term)) -> Self {
         let (terms, conf_changes) = (vec![before], Vec::new());
-        EvictedEntries { terms, conf_changes, chunk: Vec::new(), requested: Cell::default(), reading: None }
+        Self { terms, conf_changes, chunk: Vec::new(), requested: Cell::default(), reading: None }
     }
 
     /// Restarts after the entry `before`. A running read still reports back, and must not satisfy a later fetch.
     pub(super) fn restart(&mut self, before: (Index, Term)) {
-        *self = EvictedEntries { reading: self.reading.take(), ..EvictedEntries::new(before) };
+        *self = Self { reading: self.reading.take(), ..Self::new(before) };
     }
 
     /// The index before the first entry in the WAL.

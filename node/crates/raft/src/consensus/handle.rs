@@ -37,9 +37,9 @@ pub struct SharedStatus {
 
 impl SharedStatus {
     /// `first_request_id` must be random.
-    pub fn new(applied: Index, first_request_id: u64) -> SharedStatus {
+    pub fn new(applied: Index, first_request_id: u64) -> Self {
         let (applied, next_request_id) = (AtomicU64::new(applied.get()), AtomicU64::new(first_request_id));
-        SharedStatus { applied, next_request_id, ..SharedStatus::default() }
+        Self { applied, next_request_id, ..Self::default() }
     }
 
     /// Returns whether leader or term changed.
@@ -118,8 +118,8 @@ struct ProposalTimer {
 }
 
 impl ProposalTimer {
-    fn begin(command: &Admitted) -> ProposalTimer {
-        ProposalTimer { command: command.name(), begun: Stopwatch::start(), is_decided: false }
+    fn begin(command: &Admitted) -> Self {
+        Self { command: command.name(), begun: Stopwatch::start(), is_decided: false }
     }
 
     /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command was
@@ -153,8 +153,8 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    pub fn new(inbox: Arc<Inbox<RaftEvent>>, shared: Arc<SharedStatus>) -> RaftHandle {
-        RaftHandle { inbox, shared }
+    pub fn new(inbox: Arc<Inbox<RaftEvent>>, shared: Arc<SharedStatus>) -> Self {
+        Self { inbox, shared }
     }
 
     /// Proposes the command, and resolves when this member has applied it. Poll it on an I/O worker.

@@ -46,8 +46,8 @@ impl RaftPeerHandler {
         peer_rpcs: Arc<dyn PeerRpcHandler>,
         snapshots: snapshot_transfer::SnapshotReceiver,
         is_removed: Box<dyn Fn() -> bool + Send + Sync>,
-    ) -> RaftPeerHandler {
-        RaftPeerHandler { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0) }
+    ) -> Self {
+        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0) }
     }
 }
 

@@ -62,9 +62,9 @@ pub struct Mailbox {
 pub struct Mailboxes(Arc<Vec<Mailbox>>);
 
 impl Mailboxes {
-    pub fn new(workers: u16) -> Mailboxes {
+    pub fn new(workers: u16) -> Self {
         let boxes = (0..workers).map(|_| Mailbox { results: Mutex::new(Vec::new()), posted: Notify::new() });
-        Mailboxes(Arc::new(boxes.collect()))
+        Self(Arc::new(boxes.collect()))
     }
 
     pub fn workers(&self) -> u16 {
@@ -109,9 +109,9 @@ pub struct ResultBatch {
 }
 
 impl ResultBatch {
-    pub fn new(mailboxes: Mailboxes) -> ResultBatch {
+    pub fn new(mailboxes: Mailboxes) -> Self {
         let by_worker = (0..mailboxes.workers()).map(|_| Vec::new()).collect();
-        ResultBatch { mailboxes, by_worker }
+        Self { mailboxes, by_worker }
     }
 
     pub(crate) fn add(&mut self, waiter: Waiter, answer: ProposalResult) {
@@ -218,7 +218,7 @@ impl PendingTable {
 
 impl SlotState {
     fn answer(&mut self, answer: ProposalResult) {
-        if let SlotState::Waiting(Some(waker)) = std::mem::replace(self, SlotState::Answered(answer)) {
+        if let Self::Waiting(Some(waker)) = std::mem::replace(self, Self::Answered(answer)) {
             waker.wake();
         }
     }
@@ -232,7 +232,7 @@ impl PendingResult {
     ///
     /// # Errors
     /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
-    pub(crate) fn open() -> Result<PendingResult, Refusal> {
+    pub(crate) fn open() -> Result<Self, Refusal> {
         TABLE.with_borrow_mut(PendingTable::open).map(PendingResult).ok_or(Refusal::TooManyRequests)
     }
 

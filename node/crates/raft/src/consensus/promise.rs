@@ -13,17 +13,17 @@ pub enum Promise {
 }
 
 impl Promise {
-    pub fn of(message: &Message) -> Option<Promise> {
+    pub fn of(message: &Message) -> Option<Self> {
         match message.get_msg_type() {
             MessageType::MsgRequestVoteResponse if !message.reject => {
-                Some(Promise::Vote { term: Term::new(message.term), to: message.to })
+                Some(Self::Vote { term: Term::new(message.term), to: message.to })
             }
             // A candidate or leader has voted for itself, and must not vote again in that term.
             MessageType::MsgRequestVote | MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                Some(Promise::Vote { term: Term::new(message.term), to: message.from })
+                Some(Self::Vote { term: Term::new(message.term), to: message.from })
             }
             MessageType::MsgAppendResponse if !message.reject => {
-                Some(Promise::Holds { term: Term::new(message.term), index: Index::new(message.index) })
+                Some(Self::Holds { term: Term::new(message.term), index: Index::new(message.index) })
             }
             _ => None,
         }

@@ -118,9 +118,9 @@ impl Declined {
     /// The refusal for the waiter. `None` if the proposal should go to another leader.
     pub(super) fn refusal(self) -> Option<Refusal> {
         match self {
-            Declined::NotLeader => None,
-            Declined::TooManyRequests => Some(Refusal::TooManyRequests),
-            Declined::ReconfigurationPending => Some(Refusal::ReconfigurationPending),
+            Self::NotLeader => None,
+            Self::TooManyRequests => Some(Refusal::TooManyRequests),
+            Self::ReconfigurationPending => Some(Refusal::ReconfigurationPending),
         }
     }
 }

@@ -108,9 +108,9 @@ pub struct RaftRound<O> {
 }
 
 impl<O: RaftIo> RaftRound<O> {
-    pub fn new(parts: RoundParts<O>) -> RaftRound<O> {
+    pub fn new(parts: RoundParts<O>) -> Self {
         let next_tick = parts.tick;
-        RaftRound { parts, queued: 0, persisted: 0, next_tick }
+        Self { parts, queued: 0, persisted: 0, next_tick }
     }
 
     pub fn io_mut(&mut self) -> &mut O {

@@ -241,8 +241,8 @@ struct HeartbeatMonitor {
 
 impl HeartbeatMonitor {
     /// `tick` is the heartbeat interval. A heartbeat is late after twice that, as in etcd.
-    fn new(tick: Duration) -> HeartbeatMonitor {
-        HeartbeatMonitor { late_after: 2 * tick, last: BTreeMap::new() }
+    fn new(tick: Duration) -> Self {
+        Self { late_after: 2 * tick, last: BTreeMap::new() }
     }
 
     /// Records a heartbeat that is sent now, and returns whether it is late.

@@ -37,10 +37,10 @@ pub struct LogTail {
 
 impl LogTail {
     /// A tail that starts after the entry `before` (index, term).
-    pub(crate) fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> LogTail {
+    pub(crate) fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Self {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let conf_state = convert::to_conf_state(&SnapshotMark { voters, learners, ..SnapshotMark::default() });
-        LogTail {
+        Self {
             entries: VecDeque::new(),
             before,
             evicted: EvictedEntries::new(before),
@@ -55,13 +55,13 @@ impl LogTail {
     }
 
     /// The tail of a recovered WAL, with the members that the store has at the index `applied`.
-    pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> LogTail {
+    pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> Self {
         let mut hard_state = recovered.hard_state;
         // An applied entry was committed, though the process may have died before the WAL recorded that.
         hard_state.commit = hard_state.commit.max(applied);
         let before = (recovered.snapshot.index, recovered.snapshot.term);
         let SnapshotMark { voters, learners, .. } = members.snapshot_mark(applied, Term::new(0));
-        let mut tail = LogTail::new(before, &hard_state, &voters, &learners);
+        let mut tail = Self::new(before, &hard_state, &voters, &learners);
         tail.extend(recovered.entries);
         tail
     }

@@ -50,8 +50,8 @@ pub struct WalWriter {
 }
 
 impl WalWriter {
-    pub fn new(wal: Log, free_space: FreeSpace) -> WalWriter {
-        WalWriter { wal: Arc::new(Mutex::new(wal)), free_space }
+    pub fn new(wal: Log, free_space: FreeSpace) -> Self {
+        Self { wal: Arc::new(Mutex::new(wal)), free_space }
     }
 
     pub fn wal(&self) -> MutexGuard<'_, Log> {

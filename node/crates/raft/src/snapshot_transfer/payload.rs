@@ -25,7 +25,7 @@ pub(super) struct SnapshotHeader {
 
 impl SnapshotHeader {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let SnapshotHeader { term, mark } = self;
+        let Self { term, mark } = self;
         for number in [term.get(), mark.index.get(), mark.term.get()] {
             out.put_u64_le(number);
         }
@@ -35,7 +35,7 @@ impl SnapshotHeader {
         }
     }
 
-    pub(super) fn decode(mut bytes: &[u8]) -> Result<SnapshotHeader, &'static str> {
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, &'static str> {
         const TRUNCATED: &str = "a head cut short";
         let number = |bytes: &mut &[u8]| bytes.try_get_u64_le().map_err(|_| TRUNCATED);
         let (term, index, mark_term) = (number(&mut bytes)?, number(&mut bytes)?, number(&mut bytes)?);
@@ -54,7 +54,7 @@ impl SnapshotHeader {
             return Err("a head that no leader sends");
         }
         let mark = SnapshotMark { index: Index::new(index), term: Term::new(mark_term), voters, learners };
-        Ok(SnapshotHeader { term: Term::new(term), mark })
+        Ok(Self { term: Term::new(term), mark })
     }
 }
 

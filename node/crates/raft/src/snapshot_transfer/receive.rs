@@ -69,15 +69,8 @@ impl SnapshotReceiver {
         compaction_records_max: usize,
         shared: Arc<SharedStatus>,
         inbox: Arc<Inbox<RaftEvent>>,
-    ) -> SnapshotReceiver {
-        SnapshotReceiver(Arc::new(ReceiverInner {
-            dir,
-            identity,
-            compaction_records_max,
-            shared,
-            inbox,
-            state: Mutex::default(),
-        }))
+    ) -> Self {
+        Self(Arc::new(ReceiverInner { dir, identity, compaction_records_max, shared, inbox, state: Mutex::default() }))
     }
 
     /// Takes the received snapshot at this index.

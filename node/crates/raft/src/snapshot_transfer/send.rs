@@ -47,13 +47,8 @@ struct SenderInner {
 }
 
 impl SnapshotSender {
-    pub fn new(
-        store: CurrentStore,
-        peers: Peers,
-        shared: Arc<SharedStatus>,
-        inbox: Arc<Inbox<RaftEvent>>,
-    ) -> SnapshotSender {
-        SnapshotSender(Arc::new(SenderInner { store, peers, shared, inbox, transfer: Mutex::default() }))
+    pub fn new(store: CurrentStore, peers: Peers, shared: Arc<SharedStatus>, inbox: Arc<Inbox<RaftEvent>>) -> Self {
+        Self(Arc::new(SenderInner { store, peers, shared, inbox, transfer: Mutex::default() }))
     }
 
     /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer.
@@ -235,8 +230,8 @@ struct TransferThrottle {
 
 impl TransferThrottle {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of transfers: their pace")]
-    fn begin() -> TransferThrottle {
-        TransferThrottle { begun: Instant::now(), bytes: 0 }
+    fn begin() -> Self {
+        Self { begun: Instant::now(), bytes: 0 }
     }
 
     fn wait_for(&mut self, bytes: u64) {

@@ -55,7 +55,7 @@ pub(super) enum DialError {
 }
 
 impl DialError {
-    fn new(name: &dyn Display, error: &io::Error) -> DialError {
+    fn new(name: &dyn Display, error: &io::Error) -> Self {
         let text = format!("{name}: {error}");
         match error.kind() {
             io::ErrorKind::ConnectionRefused
@@ -64,27 +64,25 @@ impl DialError {
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::UnexpectedEof
             // The file of a unix socket is removed when its process exits.
-            | io::ErrorKind::NotFound => DialError::NotListening(text),
-            _ => DialError::Io(text),
+            | io::ErrorKind::NotFound => Self::NotListening(text),
+            _ => Self::Io(text),
         }
     }
 }
 
 impl ResolvedPeer {
     /// Resolves a URL. A host name may have several addresses, of which one is served.
-    fn resolve(url: &str, credentials: &TlsCredentials) -> Result<Vec<ResolvedPeer>, String> {
+    fn resolve(url: &str, credentials: &TlsCredentials) -> Result<Vec<Self>, String> {
         let parsed = Url::parse(url)?;
         let host = match parsed.scheme() {
             Scheme::Http | Scheme::Unix => None,
             Scheme::Https | Scheme::Unixs => Some(credentials.server_name(&parsed)?),
         };
         if let Scheme::Unix | Scheme::Unixs = parsed.scheme() {
-            return Ok(vec![ResolvedPeer { address: PeerAddress::File(parsed.host().into()), host }]);
+            return Ok(vec![Self { address: PeerAddress::File(parsed.host().into()), host }]);
         }
         let addresses = (parsed.host(), parsed.port()).to_socket_addrs().map_err(|error| error.to_string())?;
-        Ok(addresses
-            .map(|address| ResolvedPeer { address: PeerAddress::Network(address), host: host.clone() })
-            .collect())
+        Ok(addresses.map(|address| Self { address: PeerAddress::Network(address), host: host.clone() }).collect())
     }
 }
 
@@ -92,9 +90,9 @@ impl PeerAddress {
     /// `from` is the local address to bind, if any.
     fn connect(&self, from: Option<IpAddr>) -> io::Result<TcpStream> {
         let address = match self {
-            PeerAddress::Network(address) => address,
+            Self::Network(address) => address,
             // Reads and writes are the same system calls on TCP and unix sockets.
-            PeerAddress::File(path) => return Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
+            Self::File(path) => return Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
         };
         let socket = socket2::Socket::new(Domain::for_address(*address), Type::STREAM, None)?;
         if let Some(from) = from.filter(|from| from.is_ipv4() == address.is_ipv4()) {
@@ -118,8 +116,8 @@ impl PeerAddress {
 impl Display for PeerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PeerAddress::Network(address) => address.fmt(f),
-            PeerAddress::File(path) => path.display().fmt(f),
+            Self::Network(address) => address.fmt(f),
+            Self::File(path) => path.display().fmt(f),
         }
     }
 }

@@ -106,8 +106,8 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    pub(super) fn new(source: R) -> FrameReader<R> {
-        FrameReader { source, buffer: Vec::new(), start: 0, end: 0, frame_bytes_max: FRAME_BYTES_MAX }
+    pub(super) fn new(source: R) -> Self {
+        Self { source, buffer: Vec::new(), start: 0, end: 0, frame_bytes_max: FRAME_BYTES_MAX }
     }
 
     /// The underlying connection, which may be written to as well.

@@ -32,7 +32,7 @@ pub enum PeerStream {
 }
 
 impl PeerStream {
-    pub(crate) const ALL: [PeerStream; 3] = [PeerStream::Messages, PeerStream::Requests, PeerStream::Snapshot];
+    pub(crate) const ALL: [Self; 3] = [Self::Messages, Self::Requests, Self::Snapshot];
 }
 
 /// The handshake request.
@@ -80,7 +80,7 @@ impl Handshake {
 
     /// # Errors
     /// Why the handshake is malformed.
-    pub(super) fn decode(mut bytes: &[u8]) -> Result<Handshake, (RefusalReason, String)> {
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, (RefusalReason, String)> {
         let wrong = |what: String| (RefusalReason::Protocol, what);
         if bytes.len() < 2 {
             return Err(wrong("a greeting cut short".to_owned()));
@@ -102,7 +102,7 @@ impl Handshake {
         let data_dir = number();
         let urls = str::from_utf8(bytes).map_err(|_| wrong("a greeting with URLs that are no text".to_owned()))?;
         let peer_urls = urls.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect();
-        Ok(Handshake { stream, cluster, from, to, data_dir, peer_urls })
+        Ok(Self { stream, cluster, from, to, data_dir, peer_urls })
     }
 }
 

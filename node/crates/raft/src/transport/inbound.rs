@@ -63,12 +63,12 @@ impl InboundState {
 }
 
 impl InboundConnections {
-    pub(super) fn new(peers: Weak<PeersInner>, handler: Arc<dyn PeerHandler>) -> InboundConnections {
-        InboundConnections { open: Mutex::default(), peers, handler }
+    pub(super) fn new(peers: Weak<PeersInner>, handler: Arc<dyn PeerHandler>) -> Self {
+        Self { open: Mutex::default(), peers, handler }
     }
 
     /// Serves a connection that begins with [`MAGIC`], on a thread of its own. `permit` is dropped when it ends.
-    pub(super) fn accept(self: &Arc<InboundConnections>, connection: PeerSocket, permit: impl Send + 'static) {
+    pub(super) fn accept(self: &Arc<Self>, connection: PeerSocket, permit: impl Send + 'static) {
         let Some(serial) = self.open.lock().begin_handshake(&connection) else { return };
         let inbound = Arc::clone(self);
         let thread = std::thread::Builder::new().name("peer-in".into()).spawn(move || {

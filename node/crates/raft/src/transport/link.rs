@@ -79,7 +79,7 @@ struct LinkQueue {
 
 impl PeerLink {
     /// Starts a link that dials these URLs.
-    pub(super) fn start(params: DialParams, urls: Vec<String>, handler: Arc<dyn PeerHandler>) -> io::Result<PeerLink> {
+    pub(super) fn start(params: DialParams, urls: Vec<String>, handler: Arc<dyn PeerHandler>) -> io::Result<Self> {
         let own_urls = params.hello.peer_urls.clone();
         let queue = Mutex::new(LinkQueue { urls, own_urls, ..LinkQueue::default() });
         let shared = Arc::new(LinkShared { queue, changed: Condvar::new(), peer_metrics: OnceLock::new() });
@@ -94,7 +94,7 @@ impl PeerLink {
             is_claimed: false,
         };
         let thread = std::thread::Builder::new().name("peer-out".into()).spawn(move || dialer.run())?;
-        Ok(PeerLink { stream, shared, thread })
+        Ok(Self { stream, shared, thread })
     }
 
     /// Queues a frame. Returns false if it was dropped because the queue is full.

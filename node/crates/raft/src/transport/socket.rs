@@ -37,8 +37,8 @@ impl SocketCloser {
 }
 
 impl From<TcpStream> for PeerSocket {
-    fn from(tcp: TcpStream) -> PeerSocket {
-        PeerSocket { tcp: Arc::new(tcp), tls: None, deadline: None }
+    fn from(tcp: TcpStream) -> Self {
+        Self { tcp: Arc::new(tcp), tls: None, deadline: None }
     }
 }
 
@@ -48,8 +48,8 @@ impl PeerSocket {
     }
 
     /// An inbound connection whose TLS handshake is complete.
-    pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> PeerSocket {
-        PeerSocket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }
+    pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> Self {
+        Self { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }
     }
 
     /// Performs the TLS handshake on an outbound connection.
@@ -60,13 +60,13 @@ impl PeerSocket {
         tcp: TcpStream,
         credentials: &TlsCredentials,
         host: ServerName<'static>,
-    ) -> io::Result<PeerSocket> {
+    ) -> io::Result<Self> {
         let mut tls = ClientConnection::new(credentials.for_outgoing(&[PROTOCOL]), host).map_err(io::Error::other)?;
         while tls.is_handshaking() {
             tls.complete_io(&mut &tcp).map_err(explain_error)?;
         }
         match tls.alpn_protocol() {
-            Some(PROTOCOL) => Ok(PeerSocket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }),
+            Some(PROTOCOL) => Ok(Self { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }),
             _ => Err(io::Error::other(NO_MEMBER)),
         }
     }

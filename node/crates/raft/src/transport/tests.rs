@@ -14,9 +14,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct RecordingHandler(Mutex<Vec<String>>, crossbeam_channel::Sender<String>);
 
 impl RecordingHandler {
-    fn new() -> (Arc<RecordingHandler>, crossbeam_channel::Receiver<String>) {
+    fn new() -> (Arc<Self>, crossbeam_channel::Receiver<String>) {
         let (sender, receiver) = crossbeam_channel::unbounded();
-        (Arc::new(RecordingHandler(Mutex::default(), sender)), receiver)
+        (Arc::new(Self(Mutex::default(), sender)), receiver)
     }
 
     fn note(&self, text: String) {
@@ -87,7 +87,7 @@ fn member(id: u64, url: &str, data_dir: u64) -> Member {
 }
 
 impl TestPeer {
-    fn new(cluster: u64, id: u64, data_dir: u64, listener: TcpListener, members: &Members) -> TestPeer {
+    fn new(cluster: u64, id: u64, data_dir: u64, listener: TcpListener, members: &Members) -> Self {
         let (handler, events) = RecordingHandler::new();
         let identity = MemberIdentity { cluster_id: ClusterId(cluster), member_id: MemberId(id) };
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -98,7 +98,7 @@ impl TestPeer {
             // The thread ends with the test process.
             move || listener.incoming().for_each(|connection| peers.accept(connection.unwrap().into(), ()))
         });
-        TestPeer { peers, members: members.clone(), events, recorder, url }
+        Self { peers, members: members.clone(), events, recorder, url }
     }
 
     fn send(&self, to: u64, text: &str) -> bool {

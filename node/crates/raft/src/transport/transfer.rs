@@ -18,8 +18,8 @@ pub struct TransferConnection {
 }
 
 impl TransferConnection {
-    pub(super) fn new(connection: FrameReader<PeerSocket>, is_with_member: bool) -> TransferConnection {
-        TransferConnection { connection, buffer: Vec::new(), is_with_member }
+    pub(super) fn new(connection: FrameReader<PeerSocket>, is_with_member: bool) -> Self {
+        Self { connection, buffer: Vec::new(), is_with_member }
     }
 
     /// # Errors

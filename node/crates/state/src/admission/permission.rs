@@ -19,7 +19,7 @@ pub struct PermissionCheck<'a> {
 }
 
 impl<'a> PermissionCheck<'a> {
-    pub fn new(state: &'a AuthState, author: &'a Author, leases: &'a Leases) -> PermissionCheck<'a> {
+    pub fn new(state: &'a AuthState, author: &'a Author, leases: &'a Leases) -> Self {
         PermissionCheck { state, author, leases, rights: OnceCell::new() }
     }
 

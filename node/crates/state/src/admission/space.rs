@@ -72,9 +72,9 @@ struct FreeSpaceState {
 }
 
 impl Default for FreeSpaceState {
-    fn default() -> FreeSpaceState {
+    fn default() -> Self {
         // Everything is admitted until the first measurement.
-        FreeSpaceState {
+        Self {
             spare_bytes: AtomicU64::new(u64::MAX),
             admitted_bytes: AtomicU64::new(0),
             is_wal_blocked: AtomicBool::new(false),

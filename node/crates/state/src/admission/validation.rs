@@ -140,7 +140,7 @@ impl<'a> TxnWrites<'a> {
 
     /// Adds the keys of a nested transaction. Moves the smaller set into the larger one, because otherwise each level
     /// would cost as much as all levels below it.
-    fn append(&mut self, nested: TxnWrites<'a>) {
+    fn append(&mut self, nested: Self) {
         append(&mut self.puts, nested.puts);
         append(&mut self.deletes, nested.deletes);
         self.ranges.append(nested.ranges);

@@ -41,8 +41,8 @@ pub(super) fn author_of(header: RequestHeader) -> Author {
 
 impl Applier {
     /// Makes the applier authorize entries by `auth`, and publish RBAC changes there.
-    pub fn with_auth(self, auth: &Auth, tokens: Option<SimpleTokens>) -> Applier {
-        Applier { auth_state: AuthApplyState { writer: auth.writer(), tokens }, ..self }
+    pub fn with_auth(self, auth: &Auth, tokens: Option<SimpleTokens>) -> Self {
+        Self { auth_state: AuthApplyState { writer: auth.writer(), tokens }, ..self }
     }
 
     /// Refuses a command that its author may not run, or whose auth revision is stale.
@@ -144,7 +144,7 @@ mod tests {
     }
 
     impl TestMember {
-        fn new() -> TestMember {
+        fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
@@ -154,7 +154,7 @@ mod tests {
             let applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
             let (auth, tokens) = (Auth::default(), SimpleTokens::new(1_000));
             let applier = applier.with_auth(&auth, Some(tokens.clone()));
-            TestMember { _dir: dir, store, applier, auth, tokens, applied }
+            Self { _dir: dir, store, applier, auth, tokens, applied }
         }
 
         /// Applies a command in the open batch.
@@ -178,8 +178,8 @@ mod tests {
         }
 
         /// Root, and Ann who may write `a`.
-        fn with_ann() -> TestMember {
-            let mut member = TestMember::new();
+        fn with_ann() -> Self {
+            let mut member = Self::new();
             let anonymous = Author::default();
             let permission =
                 Permission { perm_type: permission::Type::Write.into(), key: "a".into(), ..Permission::default() };

@@ -15,9 +15,9 @@ pub struct CompactionQueue {
 
 impl CompactionQueue {
     /// `newest` is the last compaction before this start. If a crash interrupted it, it resumes.
-    pub fn new(newest: Revision) -> CompactionQueue {
+    pub fn new(newest: Revision) -> Self {
         let (sender, due) = crossbeam_channel::bounded(COMPACTIONS_MAX);
-        let compactions = CompactionQueue { sender, due };
+        let compactions = Self { sender, due };
         compactions.push(newest);
         compactions
     }

@@ -30,8 +30,8 @@ pub(super) struct CompareBudget {
 }
 
 impl CompareBudget {
-    pub(super) fn new() -> CompareBudget {
-        CompareBudget { keys: KEYS_MAX, value_bytes: VALUE_BYTES_MAX }
+    pub(super) fn new() -> Self {
+        Self { keys: KEYS_MAX, value_bytes: VALUE_BYTES_MAX }
     }
 
     fn charge_key(&mut self) -> Result<(), Refusal> {
@@ -115,7 +115,7 @@ pub(super) struct CompareScan<'a> {
 }
 
 impl<'a> CompareScan<'a> {
-    pub(super) fn new(compare: &'a Compare) -> CompareScan<'a> {
+    pub(super) fn new(compare: &'a Compare) -> Self {
         let by_value = compare.target() == compare::CompareTarget::Value;
         CompareScan { compare, by_value, has_keys: false, all_hold: true }
     }

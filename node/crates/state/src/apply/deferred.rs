@@ -48,8 +48,8 @@ struct PendingRead {
 }
 
 impl ResponseReads {
-    pub(super) fn new(origin: EntryOrigin) -> ResponseReads {
-        ResponseReads { origin, inline_bytes: 0, operations: 0, reads: Vec::new() }
+    pub(super) fn new(origin: EntryOrigin) -> Self {
+        Self { origin, inline_bytes: 0, operations: 0, reads: Vec::new() }
     }
 
     /// Call after each operation.
@@ -223,7 +223,7 @@ mod tests {
     }
 
     impl TestApplier {
-        fn new(origin: EntryOrigin) -> TestApplier {
+        fn new(origin: EntryOrigin) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
@@ -233,7 +233,7 @@ mod tests {
             let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
             let (leases, registry) = (Leases::new(1), PluginRegistry::default());
             let applier = Applier::new(writer, leases, Alarms::default(), Members::new(Vec::new()), registry);
-            TestApplier { _dir: dir, store, applier, applied, origin }
+            Self { _dir: dir, store, applier, applied, origin }
         }
 
         /// Applies the commands as one batch.

@@ -79,11 +79,11 @@ pub fn is_command(entry: &LogEntry) -> bool {
 
 impl BackupTap {
     /// Makes an open tap for a store applied up to `through`. The first run covers what the previous process applied.
-    pub fn new(refused: RefusedEntries, through: Index, revision: Revision) -> BackupTap {
+    pub fn new(refused: RefusedEntries, through: Index, revision: Revision) -> Self {
         let (after, at_ms) = (refused.after(), unix_ms());
         let first = AppliedRun { after, through, revision, at_ms, entries: Vec::new(), is_in_wal: true };
         let buffer = Mutex::new(RunBuffer { runs: vec![first], ..RunBuffer::default() });
-        BackupTap(Arc::new(TapState { is_open: AtomicBool::new(true), buffer, refused }))
+        Self(Arc::new(TapState { is_open: AtomicBool::new(true), buffer, refused }))
     }
 
     /// Starts buffering entries.

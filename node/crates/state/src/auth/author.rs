@@ -16,8 +16,8 @@ pub const ANY_REVISION: u64 = u64::MAX;
 
 impl Author {
     /// The cluster itself, which is root at any auth revision: a lease must expire even while users change.
-    pub fn cluster() -> Author {
-        Author { user: ROOT.to_owned(), revision: ANY_REVISION }
+    pub fn cluster() -> Self {
+        Self { user: ROOT.to_owned(), revision: ANY_REVISION }
     }
 
     pub fn is_anonymous(&self) -> bool {

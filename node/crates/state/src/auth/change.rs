@@ -55,8 +55,8 @@ pub struct AuthOutcome {
 
 impl AuthOutcome {
     /// There was nothing to do.
-    fn nothing() -> AuthOutcome {
-        AuthOutcome { records: Vec::new(), invalidated: InvalidatedTokens::Nobody }
+    fn nothing() -> Self {
+        Self { records: Vec::new(), invalidated: InvalidatedTokens::Nobody }
     }
 }
 
@@ -64,58 +64,58 @@ impl AuthChange {
     /// Sets the field of the request that etcd uses for this change.
     pub(crate) fn put_into(self, request: &mut InternalRaftRequest) {
         match self {
-            AuthChange::Enable => request.auth_enable = Some(Box::new(AuthEnableRequest {})),
-            AuthChange::Disable => request.auth_disable = Some(Box::new(AuthDisableRequest {})),
-            AuthChange::Authenticate(login) => request.authenticate = Some(Box::new(login)),
-            AuthChange::AddUser(add) => request.auth_user_add = Some(Box::new(add)),
-            AuthChange::DeleteUser(delete) => request.auth_user_delete = Some(Box::new(delete)),
-            AuthChange::SetPassword(change) => request.auth_user_change_password = Some(Box::new(change)),
-            AuthChange::GrantRole(grant) => request.auth_user_grant_role = Some(Box::new(grant)),
-            AuthChange::RevokeRole(revoke) => request.auth_user_revoke_role = Some(Box::new(revoke)),
-            AuthChange::AddRole(add) => request.auth_role_add = Some(Box::new(add)),
-            AuthChange::DeleteRole(delete) => request.auth_role_delete = Some(Box::new(delete)),
-            AuthChange::GrantPermission(grant) => request.auth_role_grant_permission = Some(Box::new(grant)),
-            AuthChange::RevokePermission(revoke) => request.auth_role_revoke_permission = Some(Box::new(revoke)),
+            Self::Enable => request.auth_enable = Some(Box::new(AuthEnableRequest {})),
+            Self::Disable => request.auth_disable = Some(Box::new(AuthDisableRequest {})),
+            Self::Authenticate(login) => request.authenticate = Some(Box::new(login)),
+            Self::AddUser(add) => request.auth_user_add = Some(Box::new(add)),
+            Self::DeleteUser(delete) => request.auth_user_delete = Some(Box::new(delete)),
+            Self::SetPassword(change) => request.auth_user_change_password = Some(Box::new(change)),
+            Self::GrantRole(grant) => request.auth_user_grant_role = Some(Box::new(grant)),
+            Self::RevokeRole(revoke) => request.auth_user_revoke_role = Some(Box::new(revoke)),
+            Self::AddRole(add) => request.auth_role_add = Some(Box::new(add)),
+            Self::DeleteRole(delete) => request.auth_role_delete = Some(Box::new(delete)),
+            Self::GrantPermission(grant) => request.auth_role_grant_permission = Some(Box::new(grant)),
+            Self::RevokePermission(revoke) => request.auth_role_revoke_permission = Some(Box::new(revoke)),
         }
     }
 
     /// The label of the change in etcd's metrics.
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            AuthChange::Enable => "AuthEnable",
-            AuthChange::Disable => "AuthDisable",
-            AuthChange::Authenticate(_) => "Authenticate",
-            AuthChange::AddUser(_) => "AuthUserAdd",
-            AuthChange::DeleteUser(_) => "AuthUserDelete",
-            AuthChange::SetPassword(_) => "AuthUserChangePassword",
-            AuthChange::GrantRole(_) => "AuthUserGrantRole",
-            AuthChange::RevokeRole(_) => "AuthUserRevokeRole",
-            AuthChange::AddRole(_) => "AuthRoleAdd",
-            AuthChange::DeleteRole(_) => "AuthRoleDelete",
-            AuthChange::GrantPermission(_) => "AuthRoleGrantPermission",
-            AuthChange::RevokePermission(_) => "AuthRoleRevokePermission",
+            Self::Enable => "AuthEnable",
+            Self::Disable => "AuthDisable",
+            Self::Authenticate(_) => "Authenticate",
+            Self::AddUser(_) => "AuthUserAdd",
+            Self::DeleteUser(_) => "AuthUserDelete",
+            Self::SetPassword(_) => "AuthUserChangePassword",
+            Self::GrantRole(_) => "AuthUserGrantRole",
+            Self::RevokeRole(_) => "AuthUserRevokeRole",
+            Self::AddRole(_) => "AuthRoleAdd",
+            Self::DeleteRole(_) => "AuthRoleDelete",
+            Self::GrantPermission(_) => "AuthRoleGrantPermission",
+            Self::RevokePermission(_) => "AuthRoleRevokePermission",
         }
     }
 
     /// Takes the change out of a request. `None` if it has none.
-    pub(crate) fn take_from(request: &mut InternalRaftRequest) -> Option<AuthChange> {
+    pub(crate) fn take_from(request: &mut InternalRaftRequest) -> Option<Self> {
         if request.auth_enable.is_some() {
-            return Some(AuthChange::Enable);
+            return Some(Self::Enable);
         }
         if request.auth_disable.is_some() {
-            return Some(AuthChange::Disable);
+            return Some(Self::Disable);
         }
-        let login = request.authenticate.take().map(|login| AuthChange::Authenticate(*login));
+        let login = request.authenticate.take().map(|login| Self::Authenticate(*login));
         login
-            .or_else(|| request.auth_user_add.take().map(|add| AuthChange::AddUser(*add)))
-            .or_else(|| request.auth_user_delete.take().map(|delete| AuthChange::DeleteUser(*delete)))
-            .or_else(|| request.auth_user_change_password.take().map(|change| AuthChange::SetPassword(*change)))
-            .or_else(|| request.auth_user_grant_role.take().map(|grant| AuthChange::GrantRole(*grant)))
-            .or_else(|| request.auth_user_revoke_role.take().map(|revoke| AuthChange::RevokeRole(*revoke)))
-            .or_else(|| request.auth_role_add.take().map(|add| AuthChange::AddRole(*add)))
-            .or_else(|| request.auth_role_delete.take().map(|delete| AuthChange::DeleteRole(*delete)))
-            .or_else(|| request.auth_role_grant_permission.take().map(|grant| AuthChange::GrantPermission(*grant)))
-            .or_else(|| request.auth_role_revoke_permission.take().map(|revoke| AuthChange::RevokePermission(*revoke)))
+            .or_else(|| request.auth_user_add.take().map(|add| Self::AddUser(*add)))
+            .or_else(|| request.auth_user_delete.take().map(|delete| Self::DeleteUser(*delete)))
+            .or_else(|| request.auth_user_change_password.take().map(|change| Self::SetPassword(*change)))
+            .or_else(|| request.auth_user_grant_role.take().map(|grant| Self::GrantRole(*grant)))
+            .or_else(|| request.auth_user_revoke_role.take().map(|revoke| Self::RevokeRole(*revoke)))
+            .or_else(|| request.auth_role_add.take().map(|add| Self::AddRole(*add)))
+            .or_else(|| request.auth_role_delete.take().map(|delete| Self::DeleteRole(*delete)))
+            .or_else(|| request.auth_role_grant_permission.take().map(|grant| Self::GrantPermission(*grant)))
+            .or_else(|| request.auth_role_revoke_permission.take().map(|revoke| Self::RevokePermission(*revoke)))
     }
 
     /// Bytes of the request in the entry.

@@ -36,8 +36,8 @@ pub(super) struct RoleKeys {
 }
 
 impl Permissions {
-    pub(super) fn of(roles: Vec<Arc<Role>>) -> Permissions {
-        Permissions(roles)
+    pub(super) fn of(roles: Vec<Arc<Role>>) -> Self {
+        Self(roles)
     }
 
     /// Whether `access` is permitted for every key in the range.
@@ -57,8 +57,8 @@ impl KeySet for PermittedKeys<'_> {
 }
 
 impl RoleKeys {
-    pub(super) fn of(permissions: &[Permission]) -> RoleKeys {
-        let mut joined = RoleKeys::default();
+    pub(super) fn of(permissions: &[Permission]) -> Self {
+        let mut joined = Self::default();
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
             // As in etcd, an unknown permission type permits nothing.

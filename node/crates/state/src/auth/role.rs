@@ -18,18 +18,18 @@ pub(crate) struct Role {
 
 impl PartialEq for Role {
     /// Ignores `keys`, which is derived from the permissions.
-    fn eq(&self, other: &Role) -> bool {
+    fn eq(&self, other: &Self) -> bool {
         self.stored == other.stored
     }
 }
 
 impl Role {
-    pub(super) fn new(stored: authpb::Role) -> Role {
-        Role { stored, keys: OnceLock::new() }
+    pub(super) fn new(stored: authpb::Role) -> Self {
+        Self { stored, keys: OnceLock::new() }
     }
 
-    pub(super) fn named(name: &str) -> Role {
-        Role::new(authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() })
+    pub(super) fn named(name: &str) -> Self {
+        Self::new(authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() })
     }
 
     /// The permissions, sorted by key.

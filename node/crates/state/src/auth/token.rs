@@ -67,8 +67,8 @@ struct SimpleToken {
 }
 
 impl SimpleTokens {
-    pub fn new(ttl_ms: u64) -> SimpleTokens {
-        SimpleTokens(Arc::new(RwLock::new(TokenTable { ttl_ms, tokens: BTreeMap::new(), next_sweep_ms: 0 })))
+    pub fn new(ttl_ms: u64) -> Self {
+        Self(Arc::new(RwLock::new(TokenTable { ttl_ms, tokens: BTreeMap::new(), next_sweep_ms: 0 })))
     }
 
     // ---- applied commands

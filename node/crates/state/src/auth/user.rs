@@ -16,20 +16,20 @@ pub(crate) struct User {
 
 impl PartialEq for User {
     /// Ignores `permissions`, which is derived from the roles.
-    fn eq(&self, other: &User) -> bool {
+    fn eq(&self, other: &Self) -> bool {
         self.stored == other.stored
     }
 }
 
 impl User {
-    pub(super) fn new(mut stored: authpb::User) -> User {
+    pub(super) fn new(mut stored: authpb::User) -> Self {
         stored.roles.sort_unstable();
-        User { stored, permissions: Permissions::default() }
+        Self { stored, permissions: Permissions::default() }
     }
 
-    pub(super) fn named(name: &str, options: UserAddOptions, password: Bytes) -> User {
+    pub(super) fn named(name: &str, options: UserAddOptions, password: Bytes) -> Self {
         let name = Bytes::copy_from_slice(name.as_bytes());
-        User::new(authpb::User { name, password, roles: Vec::new(), options: Some(options) })
+        Self::new(authpb::User { name, password, roles: Vec::new(), options: Some(options) })
     }
 
     /// The role names, sorted.

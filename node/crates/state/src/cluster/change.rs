@@ -83,10 +83,7 @@ impl MemberChange {
     /// The member that the change is about.
     pub fn id(&self) -> MemberId {
         match self {
-            MemberChange::Add { id, .. }
-            | MemberChange::Promote(id)
-            | MemberChange::Remove(id)
-            | MemberChange::Update { id, .. } => *id,
+            Self::Add { id, .. } | Self::Promote(id) | Self::Remove(id) | Self::Update { id, .. } => *id,
         }
     }
 
@@ -94,14 +91,14 @@ impl MemberChange {
     pub fn encode(&self, request_id: u64) -> Bytes {
         let id = self.id().0;
         let context = match self {
-            MemberChange::Add { peer_urls, is_learner, learners_max, .. } => {
+            Self::Add { peer_urls, is_learner, learners_max, .. } => {
                 let learners_max = is_learner.then_some(*learners_max);
                 let peer_urls = Some(peer_urls.clone());
                 Some(ChangeContext { id, peer_urls, is_learner: *is_learner, learners_max, ..ChangeContext::default() })
             }
-            MemberChange::Promote(_) => Some(ChangeContext { id, is_promote: true, ..ChangeContext::default() }),
-            MemberChange::Remove(_) => None,
-            MemberChange::Update { peer_urls, .. } => Some(ChangeContext {
+            Self::Promote(_) => Some(ChangeContext { id, is_promote: true, ..ChangeContext::default() }),
+            Self::Remove(_) => None,
+            Self::Update { peer_urls, .. } => Some(ChangeContext {
                 id,
                 peer_urls: Some(peer_urls.clone()),
                 is_update: true,
@@ -122,7 +119,7 @@ impl MemberChange {
     ///
     /// # Errors
     /// Returns a description of the fault.
-    pub fn decode(payload: &[u8]) -> Result<MemberChange, String> {
+    pub fn decode(payload: &[u8]) -> Result<Self, String> {
         let change = ConfChange::decode(payload).map_err(|error| error.to_string())?;
         let id = MemberId(change.node_id.unwrap_or(0));
         if id.0 == 0 {
@@ -130,7 +127,7 @@ impl MemberChange {
         }
         let kind = ConfChangeType::try_from(change.r#type.unwrap_or(0)).map_err(|error| error.to_string())?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
-            return Ok(MemberChange::Remove(id));
+            return Ok(Self::Remove(id));
         }
         let context: ChangeContext =
             serde_json::from_slice(&change.context.unwrap_or_default()).map_err(|error| error.to_string())?;
@@ -139,14 +136,14 @@ impl MemberChange {
         }
         let peer_urls = context.peer_urls.unwrap_or_default();
         if context.is_update || kind == ConfChangeType::ConfChangeUpdateNode {
-            return Ok(MemberChange::Update { id, peer_urls });
+            return Ok(Self::Update { id, peer_urls });
         }
         if context.is_promote {
-            return Ok(MemberChange::Promote(id));
+            return Ok(Self::Promote(id));
         }
         let is_learner = context.is_learner || kind == ConfChangeType::ConfChangeAddLearnerNode;
         let learners_max = context.learners_max.unwrap_or(usize::MAX);
-        Ok(MemberChange::Add { id, peer_urls, is_learner, learners_max })
+        Ok(Self::Add { id, peer_urls, is_learner, learners_max })
     }
 }
 

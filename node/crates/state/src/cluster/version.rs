@@ -20,17 +20,17 @@ pub struct EtcdVersion {
 
 impl EtcdVersion {
     /// The etcd version that this release implements.
-    pub(crate) const CURRENT: EtcdVersion = EtcdVersion::new(3, 7);
+    pub(crate) const CURRENT: Self = Self::new(3, 7);
 
-    pub const fn new(major: u64, minor: u64) -> EtcdVersion {
-        EtcdVersion { major, minor }
+    pub const fn new(major: u64, minor: u64) -> Self {
+        Self { major, minor }
     }
 
     /// Reads `3.6` or `3.6.1`, as etcd does.
     ///
     /// # Errors
     /// `NoVersion`.
-    pub fn parse(text: &str) -> Result<EtcdVersion, MembershipError> {
+    pub fn parse(text: &str) -> Result<Self, MembershipError> {
         let whole = |text: &str| {
             let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
             let (text, pre_release) = text.split_once('-').map_or((text, None), |(text, rest)| (text, Some(rest)));
@@ -40,7 +40,7 @@ impl EtcdVersion {
             }
             let parts: Vec<u64> = text.split('.').map(|part| part.parse().ok()).collect::<Option<_>>()?;
             let [major, minor, _] = parts[..] else { return None };
-            Some(EtcdVersion { major, minor })
+            Some(Self { major, minor })
         };
         whole(text).or_else(|| whole(&format!("{text}.0"))).ok_or(MembershipError::NoVersion)
     }
@@ -70,8 +70,8 @@ pub struct ClusterVersions {
 }
 
 impl Default for ClusterVersions {
-    fn default() -> ClusterVersions {
-        ClusterVersions { cluster: EtcdVersion::CURRENT, target: None }
+    fn default() -> Self {
+        Self { cluster: EtcdVersion::CURRENT, target: None }
     }
 }
 
@@ -84,13 +84,13 @@ pub enum VersionChange {
 }
 
 impl VersionChange {
-    pub(crate) fn from_cluster(request: &ClusterVersionSetRequest) -> Result<VersionChange, MembershipError> {
+    pub(crate) fn from_cluster(request: &ClusterVersionSetRequest) -> Result<Self, MembershipError> {
         EtcdVersion::parse(&request.ver).map(VersionChange::Cluster)
     }
 
-    pub(crate) fn from_downgrade(request: &DowngradeInfoSetRequest) -> Result<VersionChange, MembershipError> {
+    pub(crate) fn from_downgrade(request: &DowngradeInfoSetRequest) -> Result<Self, MembershipError> {
         let target = request.enabled.then(|| EtcdVersion::parse(&request.ver)).transpose()?;
-        Ok(VersionChange::Downgrade(target))
+        Ok(Self::Downgrade(target))
     }
 }
 

@@ -76,13 +76,13 @@ pub struct BackupAge {
 impl BackupAge {
     /// Tracks a backup. `since_ms` is the monotonic time of the last listing, which did not include it.
     pub fn track(&mut self, backup: Option<&ExistingBackup>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
-        let Some(backup) = backup else { return *self = BackupAge::default() };
+        let Some(backup) = backup else { return *self = Self::default() };
         if self.id.as_ref() == Some(&backup.id) {
             return;
         }
         let by_clock_ms = clock_ms.saturating_sub(backup.taken_ms);
         let age_ms = since_ms.map_or(by_clock_ms, |since_ms| by_clock_ms.min(now_ms - since_ms));
-        *self = BackupAge { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
+        *self = Self { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
     }
 
     /// The age at a monotonic time. `u64::MAX` without a backup.
@@ -109,9 +109,9 @@ pub enum BackupAction {
 impl BackupAction {
     pub fn as_str(&self) -> &'static str {
         match self {
-            BackupAction::Full => "full",
-            BackupAction::Increment(_) => "increment",
-            BackupAction::Nothing => "nothing",
+            Self::Full => "full",
+            Self::Increment(_) => "increment",
+            Self::Nothing => "nothing",
         }
     }
 }
@@ -126,10 +126,10 @@ pub struct BackupPlan {
 
 impl BackupPlan {
     /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is distrusted.
-    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock) -> BackupPlan {
+    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock) -> Self {
         let action = if ages.tip_ms < INTERVAL_MS_MIN { BackupAction::Nothing } else { self.action };
         let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
-        BackupPlan { action, delete, ..self }
+        Self { action, delete, ..self }
     }
 }
 
@@ -154,8 +154,8 @@ pub struct RetentionClock {
 
 impl RetentionClock {
     /// Resumes from the time that an earlier process reached.
-    pub fn from(time_ms: u64) -> RetentionClock {
-        RetentionClock { time_ms, ..RetentionClock::default() }
+    pub fn from(time_ms: u64) -> Self {
+        Self { time_ms, ..Self::default() }
     }
 
     /// Advances towards the wall clock. `monotonic_ms` is the time since the process started.

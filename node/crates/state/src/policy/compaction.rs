@@ -38,20 +38,13 @@ pub struct CompactionSchedule {
 }
 
 impl CompactionSchedule {
-    pub fn new(mode: AutoCompactionMode, now_ms: u64) -> CompactionSchedule {
+    pub fn new(mode: AutoCompactionMode, now_ms: u64) -> Self {
         let next_ms = match mode {
             AutoCompactionMode::Off => u64::MAX,
             AutoCompactionMode::Periodic { .. } => now_ms,
             AutoCompactionMode::Revision { .. } => now_ms + REVISION_INTERVAL_MS,
         };
-        CompactionSchedule {
-            mode,
-            samples: VecDeque::new(),
-            next_ms,
-            last_compaction_ms: now_ms,
-            last: None,
-            before_last_ms: now_ms,
-        }
+        Self { mode, samples: VecDeque::new(), next_ms, last_compaction_ms: now_ms, last: None, before_last_ms: now_ms }
     }
 
     /// The revision to compact to now, if any.

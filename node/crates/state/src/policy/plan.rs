@@ -134,13 +134,13 @@ pub struct ChangeRate {
 
 impl ChangeRate {
     /// The rate of revisions.
-    pub fn of_writes() -> ChangeRate {
-        ChangeRate { window_ms: WRITE_WINDOW_MS, window_ms_min: 1, samples: VecDeque::new() }
+    pub fn of_writes() -> Self {
+        Self { window_ms: WRITE_WINDOW_MS, window_ms_min: 1, samples: VecDeque::new() }
     }
 
     /// The growth rate of the bytes in use.
-    pub fn of_growth() -> ChangeRate {
-        ChangeRate { window_ms: GROWTH_WINDOW_MS, window_ms_min: GROWTH_WINDOW_MS_MIN, samples: VecDeque::new() }
+    pub fn of_growth() -> Self {
+        Self { window_ms: GROWTH_WINDOW_MS, window_ms_min: GROWTH_WINDOW_MS_MIN, samples: VecDeque::new() }
     }
 
     /// Adds a sample. Returns the mean change per second.

@@ -109,13 +109,13 @@ impl RegistryState {
     pub(crate) fn from_records(
         components: Option<&[u8]>,
         plugins: impl IntoIterator<Item = (Bytes, Bytes)>,
-    ) -> Option<RegistryState> {
+    ) -> Option<Self> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
         let plugin = |(_, record): (Bytes, Bytes)| {
             let plugin = Plugin::decode(record).ok()?;
             Some((plugin.name.clone(), plugin))
         };
-        Some(RegistryState { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
+        Some(Self { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
     }
 
     /// Every stored revision, with its plugin's name.

@@ -38,9 +38,9 @@ pub struct BenchResponses(Vec<Outbox>);
 
 impl BenchWatchers {
     /// Makes an empty set of watchers over this store.
-    pub fn new(store: Store) -> BenchWatchers {
+    pub fn new(store: Store) -> Self {
         let facts = Arc::new(HeaderFields::new(ClusterId(1), MemberId(1)));
-        BenchWatchers { core: WatchCore::new(store, facts, options()), responses: BenchResponses::default() }
+        Self { core: WatchCore::new(store, facts, options()), responses: BenchResponses::default() }
     }
 
     pub fn watch(&mut self, key: Bytes, range_end: Bytes) {

@@ -132,9 +132,9 @@ pub(super) struct WatchCore {
 }
 
 impl WatchCore {
-    pub(super) fn new(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> WatchCore {
+    pub(super) fn new(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> Self {
         let (revision, compacted) = (store.revision(), store.compacted());
-        WatchCore {
+        Self {
             store,
             header_fields,
             recent: RecentChanges::new(revision, options.recent_bytes_max),

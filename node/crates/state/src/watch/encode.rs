@@ -24,16 +24,16 @@ pub struct EncodedWatchResponse {
 
 impl EncodedWatchResponse {
     /// Makes a response without events.
-    pub(super) fn control(response: &WatchResponse) -> EncodedWatchResponse {
-        EncodedWatchResponse { head: [0; HEAD_BYTES_MAX], head_bytes: 0, rest: response.encode_to_vec().into() }
+    pub(super) fn control(response: &WatchResponse) -> Self {
+        Self { head: [0; HEAD_BYTES_MAX], head_bytes: 0, rest: response.encode_to_vec().into() }
     }
 
-    fn with_events(head: &WatchResponse, events: Bytes) -> EncodedWatchResponse {
+    fn with_events(head: &WatchResponse, events: Bytes) -> Self {
         let mut bytes = [0; HEAD_BYTES_MAX];
         let mut free = &mut bytes[..];
         head.encode(&mut free).expect("HEAD_BYTES_MAX is the longest head");
         let head_bytes = u8::try_from(HEAD_BYTES_MAX - free.len()).expect("HEAD_BYTES_MAX is below 256");
-        EncodedWatchResponse { head: bytes, head_bytes, rest: events }
+        Self { head: bytes, head_bytes, rest: events }
     }
 
     pub fn head(&self) -> &[u8] {

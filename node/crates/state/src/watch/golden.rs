@@ -78,8 +78,8 @@ struct ScriptState {
 }
 
 impl ScriptRunner {
-    fn new() -> ScriptRunner {
-        let mut world = ScriptRunner {
+    fn new() -> Self {
+        let mut world = Self {
             dir: TempDir::new().unwrap(),
             core: None,
             applied: LastApplied::default(),

@@ -18,22 +18,22 @@ pub(super) enum IntervalEnd {
 impl IntervalEnd {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
-            IntervalEnd::Before(end) => key < end.as_ref(),
-            IntervalEnd::Unbounded => true,
+            Self::Before(end) => key < end.as_ref(),
+            Self::Unbounded => true,
         }
     }
 
-    fn max<'a>(&'a self, other: &'a IntervalEnd) -> &'a IntervalEnd {
+    fn max<'a>(&'a self, other: &'a Self) -> &'a Self {
         match (self, other) {
-            (IntervalEnd::Before(a), IntervalEnd::Before(b)) => {
+            (Self::Before(a), Self::Before(b)) => {
                 if a >= b {
                     self
                 } else {
                     other
                 }
             }
-            (IntervalEnd::Unbounded, _) => self,
-            (_, IntervalEnd::Unbounded) => other,
+            (Self::Unbounded, _) => self,
+            (_, Self::Unbounded) => other,
         }
     }
 }
@@ -72,8 +72,8 @@ pub(super) struct IntervalTree<T> {
 }
 
 impl<T> Default for IntervalTree<T> {
-    fn default() -> IntervalTree<T> {
-        IntervalTree { root: None, inserted: 0 }
+    fn default() -> Self {
+        Self { root: None, inserted: 0 }
     }
 }
 

@@ -84,7 +84,7 @@ struct WatchHarness {
 }
 
 impl WatchHarness {
-    fn new(options: WatchOptions) -> WatchHarness {
+    fn new(options: WatchOptions) -> Self {
         let directory = TempDir::new().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
@@ -92,7 +92,7 @@ impl WatchHarness {
         let (store, writer, applied) = mvcc::open(storage, floor, mvcc_options).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
         let core = WatchCore::new(store.clone(), header_fields, options);
-        WatchHarness { store, writer, core, outboxes: BTreeMap::new(), applied, _directory: directory }
+        Self { store, writer, core, outboxes: BTreeMap::new(), applied, _directory: directory }
     }
 
     fn open(&mut self, stream: u64) {
@@ -152,7 +152,7 @@ struct WatchModel {
 }
 
 impl WatchModel {
-    fn new(seed: u64) -> WatchModel {
+    fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let options = WatchOptions {
             recent_bytes_max: [0, 400, 5_000, 1 << 20][random.random_range(0..4)],
@@ -161,7 +161,7 @@ impl WatchModel {
         };
         let mut harness = WatchHarness::new(options);
         (0..STREAMS).for_each(|stream| harness.open(stream));
-        WatchModel {
+        Self {
             seed,
             random,
             harness,

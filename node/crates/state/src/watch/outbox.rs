@@ -68,7 +68,7 @@ pub(super) struct EventOrigin {
 impl QueuedResponse {
     /// The approximate memory that a response holds. Counts shared events in full.
     fn bytes(&self) -> usize {
-        size_of::<QueuedResponse>() + self.response.rest().len()
+        size_of::<Self>() + self.response.rest().len()
     }
 }
 

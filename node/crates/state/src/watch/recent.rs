@@ -25,8 +25,8 @@ pub(super) struct CachedChange {
 }
 
 impl CachedChange {
-    pub(super) fn new(change: Change) -> CachedChange {
-        CachedChange { change, plain: OnceCell::new(), with_previous: OnceCell::new() }
+    pub(super) fn new(change: Change) -> Self {
+        Self { change, plain: OnceCell::new(), with_previous: OnceCell::new() }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -88,8 +88,8 @@ pub(super) struct RecentChanges {
 }
 
 impl RecentChanges {
-    pub(super) fn new(complete_after: Revision, bytes_max: usize) -> RecentChanges {
-        RecentChanges { changes: VecDeque::new(), bytes: 0, bytes_max, complete_after }
+    pub(super) fn new(complete_after: Revision, bytes_max: usize) -> Self {
+        Self { changes: VecDeque::new(), bytes: 0, bytes_max, complete_after }
     }
 
     pub(super) fn push(&mut self, change: Rc<CachedChange>) {
@@ -110,7 +110,7 @@ impl RecentChanges {
 
     /// Forgets all changes. The changes up to and including `revision` never came here.
     pub(super) fn reset(&mut self, revision: Revision) {
-        *self = RecentChanges::new(revision, self.bytes_max);
+        *self = Self::new(revision, self.bytes_max);
     }
 
     /// Returns true when all changes since `from` are here.

@@ -71,8 +71,8 @@ impl ProgressNotifications {
 }
 
 impl WatchStream {
-    pub(super) fn new(outbox: Outbox, next_progress_ms: u64) -> WatchStream {
-        WatchStream {
+    pub(super) fn new(outbox: Outbox, next_progress_ms: u64) -> Self {
+        Self {
             outbox,
             watchers: BTreeMap::new(),
             without_watcher: 0,

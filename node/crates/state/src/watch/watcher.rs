@@ -15,9 +15,9 @@ pub(super) struct WatchId(pub(super) i64);
 
 impl WatchId {
     /// The id in responses that concern no watcher, or all watchers of a stream.
-    pub(super) const NONE: WatchId = WatchId(-1);
+    pub(super) const NONE: Self = Self(-1);
     /// The id in a request that lets the server choose one.
-    pub(super) const AUTO: WatchId = WatchId(0);
+    pub(super) const AUTO: Self = Self(0);
 }
 
 /// The approximate memory of a watcher, without its keys.
@@ -33,24 +33,24 @@ pub(super) enum WatchedKeys {
 impl WatchedKeys {
     /// Reads the keys from a request. `None` when the range is empty. An empty key means the smallest one, as in
     /// etcd.
-    pub(super) fn from_wire(key: &[u8], range_end: &[u8]) -> Option<WatchedKeys> {
+    pub(super) fn from_wire(key: &[u8], range_end: &[u8]) -> Option<Self> {
         // Copies the keys, because a watcher outlives by far the buffer of its request.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(key) };
         let range_end = Bytes::copy_from_slice(range_end);
         if range_end.is_empty() {
-            return Some(WatchedKeys::One(key));
+            return Some(Self::One(key));
         }
         if range_end.as_ref() == [0] {
-            return Some(WatchedKeys::Range(key, IntervalEnd::Unbounded));
+            return Some(Self::Range(key, IntervalEnd::Unbounded));
         }
-        (key < range_end).then_some(WatchedKeys::Range(key, IntervalEnd::Before(range_end)))
+        (key < range_end).then_some(Self::Range(key, IntervalEnd::Before(range_end)))
     }
 
     /// The memory that a watcher takes, with the keys that the request named.
     pub(super) fn bytes(&self) -> usize {
         let keys_bytes = match self {
-            WatchedKeys::One(key) | WatchedKeys::Range(key, IntervalEnd::Unbounded) => key.len(),
-            WatchedKeys::Range(key, IntervalEnd::Before(end)) => key.len() + end.len(),
+            Self::One(key) | Self::Range(key, IntervalEnd::Unbounded) => key.len(),
+            Self::Range(key, IntervalEnd::Before(end)) => key.len() + end.len(),
         };
         WATCHER_BYTES + keys_bytes
     }
@@ -66,9 +66,9 @@ pub(super) struct WatcherOptions {
 }
 
 impl WatcherOptions {
-    pub(super) fn from_wire(request: &WatchCreateRequest) -> WatcherOptions {
+    pub(super) fn from_wire(request: &WatchCreateRequest) -> Self {
         let has = |filter: watch_create_request::FilterType| request.filters.contains(&i32::from(filter));
-        WatcherOptions {
+        Self {
             no_puts: has(watch_create_request::FilterType::Noput),
             no_deletes: has(watch_create_request::FilterType::Nodelete),
             previous: request.prev_kv,

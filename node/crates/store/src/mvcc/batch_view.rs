@@ -23,7 +23,7 @@ use crate::storage::StorageView;
 pub struct BatchView(Arc<OnceLock<(Store, StorageView)>>);
 
 impl PartialEq for BatchView {
-    fn eq(&self, other: &BatchView) -> bool {
+    fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }

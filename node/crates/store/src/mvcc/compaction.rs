@@ -50,16 +50,16 @@ pub(super) struct CompactionState {
 }
 
 impl CompactionState {
-    pub(super) const NONE: CompactionState = CompactionState { revision: Revision(-1), freed_bytes: 0 };
+    pub(super) const NONE: Self = Self { revision: Revision(-1), freed_bytes: 0 };
 
     pub(super) fn encode(self) -> Vec<u8> {
         [self.revision.0.to_be_bytes(), self.freed_bytes.to_be_bytes()].concat()
     }
 
-    pub(super) fn decode(record: &[u8]) -> Option<CompactionState> {
+    pub(super) fn decode(record: &[u8]) -> Option<Self> {
         let (revision, freed) = record.split_first_chunk::<8>()?;
         let freed_bytes = u64::from_be_bytes(freed.try_into().ok()?);
-        Some(CompactionState { revision: Revision(i64::from_be_bytes(*revision)), freed_bytes })
+        Some(Self { revision: Revision(i64::from_be_bytes(*revision)), freed_bytes })
     }
 }
 

@@ -75,7 +75,7 @@ pub struct InitialState {
 impl InitialState {
     /// Encodes the state as records of the `sys` keyspace.
     pub fn to_records(self) -> Vec<(&'static [u8], Vec<u8>)> {
-        let InitialState { applied, revision, compacted, removed, written_bytes } = self;
+        let Self { applied, revision, compacted, removed, written_bytes } = self;
         let mut records = vec![(STATE_RECORD, StoreState { applied, revision, written_bytes }.encode())];
         if compacted.0 > 0 {
             records.push((COMPACTED_RECORD, compacted.0.to_be_bytes().to_vec()));

@@ -12,8 +12,8 @@ use crate::mvcc::Store;
 pub struct CurrentStore(Arc<RwLock<Store>>);
 
 impl CurrentStore {
-    pub fn new(store: Store) -> CurrentStore {
-        CurrentStore(Arc::new(RwLock::new(store)))
+    pub fn new(store: Store) -> Self {
+        Self(Arc::new(RwLock::new(store)))
     }
 
     pub fn get(&self) -> Store {

@@ -16,8 +16,8 @@ use crate::storage::{FilterFactory, RecordFilter};
 pub struct CompactionFloor(Arc<AtomicI64>);
 
 impl CompactionFloor {
-    pub fn new() -> CompactionFloor {
-        CompactionFloor(Arc::new(AtomicI64::new(0)))
+    pub fn new() -> Self {
+        Self(Arc::new(AtomicI64::new(0)))
     }
 
     pub(crate) fn raise(&self, to: i64) {

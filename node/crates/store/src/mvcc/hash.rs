@@ -35,21 +35,21 @@ struct RecordCrc {
 impl RecordCrc {
     const BYTES: usize = 9;
 
-    fn encode(self) -> [u8; RecordCrc::BYTES] {
-        let mut bytes = [0; RecordCrc::BYTES];
+    fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
         bytes[..4].copy_from_slice(&self.crc.to_le_bytes());
         bytes[4..8].copy_from_slice(&self.length.to_le_bytes());
         bytes[8] = self.retention as u8;
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<RecordCrc> {
+    fn decode(bytes: &[u8]) -> Option<Self> {
         let (crc, rest) = bytes.split_first_chunk()?;
         let (length, retention) = rest.split_first_chunk()?;
         let retention = [Retention::Always, Retention::Visible, Retention::Superseded]
             .into_iter()
             .find(|known| [*known as u8] == retention)?;
-        Some(RecordCrc { crc: u32::from_le_bytes(*crc), length: u32::from_le_bytes(*length), retention })
+        Some(Self { crc: u32::from_le_bytes(*crc), length: u32::from_le_bytes(*length), retention })
     }
 }
 
@@ -143,8 +143,8 @@ static ZERO_TABLES: LazyLock<Vec<ZeroTable>> = LazyLock::new(|| {
 struct ZeroTable([[u32; 256]; 4]);
 
 impl ZeroTable {
-    fn of(advance: impl Fn(u32) -> u32) -> ZeroTable {
-        let mut zeros = ZeroTable([[0; 256]; 4]);
+    fn of(advance: impl Fn(u32) -> u32) -> Self {
+        let mut zeros = Self([[0; 256]; 4]);
         for (byte, table) in zeros.0.iter_mut().enumerate() {
             for (value, advanced) in (0_u32..).zip(table) {
                 *advanced = advance(value << (8 * byte));

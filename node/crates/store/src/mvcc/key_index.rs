@@ -49,7 +49,7 @@ pub struct KeyIndex {
 impl KeyIndex {
     #[cfg(test)]
     pub(crate) fn new() -> Self {
-        KeyIndex { root: InnerNode::empty(), len: 0 }
+        Self { root: InnerNode::empty(), len: 0 }
     }
 
     pub fn get(&self, key: &[u8]) -> Option<KeyState> {

@@ -74,7 +74,7 @@ impl KeyRanges {
     }
 
     /// Adds all ranges of another set.
-    pub fn append(&mut self, mut other: KeyRanges) {
+    pub fn append(&mut self, mut other: Self) {
         if other.0.len() > self.0.len() {
             std::mem::swap(self, &mut other);
         }

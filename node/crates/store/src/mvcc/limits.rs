@@ -91,7 +91,7 @@ impl OverLimit {
 
 impl fmt::Display for OverLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OverLimit { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, then, shows_usage } = self;
+        let Self { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, then, shows_usage } = self;
         let (max, unit, usage, now, then) = match keys_max {
             Some(max) if then.keys > *max && then.keys > now.keys => (*max, "keys", "there are", now.keys, then.keys),
             Some(_) | None => (bytes_max.unwrap_or(0), "bytes", "keys and values take", now.bytes, then.bytes),
@@ -127,7 +127,7 @@ impl UsageDelta {
 }
 
 impl PrefixLimits {
-    pub fn new(mut limits: Vec<PrefixLimit>) -> PrefixLimits {
+    pub fn new(mut limits: Vec<PrefixLimit>) -> Self {
         limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
         let mut nodes: Vec<LimitNode> = Vec::with_capacity(limits.len());
         for limit in limits {
@@ -139,7 +139,7 @@ impl PrefixLimits {
             }
             nodes.push(LimitNode { end: prefix_end(&limit.prefix), limit, parent });
         }
-        PrefixLimits(nodes)
+        Self(nodes)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -217,8 +217,8 @@ pub(super) trait UsageSource {
 pub(super) struct UsageCache(Vec<OnceLock<Usage>>);
 
 impl UsageCache {
-    pub(super) fn new(limits: &PrefixLimits) -> UsageCache {
-        UsageCache(limits.0.iter().map(|_| OnceLock::new()).collect())
+    pub(super) fn new(limits: &PrefixLimits) -> Self {
+        Self(limits.0.iter().map(|_| OnceLock::new()).collect())
     }
 
     /// The usage of the prefix with this index. `count` queries the key index.
@@ -233,8 +233,8 @@ pub(super) struct BatchUsage(Vec<UsageDelta>);
 
 impl BatchUsage {
     /// An empty tally for these limits.
-    pub(super) fn new(limits: &PrefixLimits) -> BatchUsage {
-        BatchUsage(vec![UsageDelta::default(); limits.0.len()])
+    pub(super) fn new(limits: &PrefixLimits) -> Self {
+        Self(vec![UsageDelta::default(); limits.0.len()])
     }
 
     /// Adds the change of a key. Each side is the bytes of the key with its value.

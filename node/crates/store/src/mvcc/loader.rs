@@ -28,7 +28,7 @@ pub(super) struct ValueLoader<'a> {
 type RecordScan = Box<dyn Iterator<Item = Result<Record, StorageError>>>;
 
 impl<'a> ValueLoader<'a> {
-    pub(super) fn new(inner: &'a StoreInner) -> ValueLoader<'a> {
+    pub(super) fn new(inner: &'a StoreInner) -> Self {
         ValueLoader { inner, misses: 0, scan: None }
     }
 

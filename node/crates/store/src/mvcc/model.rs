@@ -121,8 +121,8 @@ struct TestStore {
 }
 
 impl TestStore {
-    fn new() -> TestStore {
-        let mut subject = TestStore { dir: TempDir::new().unwrap(), open: None, applied: LastApplied::default() };
+    fn new() -> Self {
+        let mut subject = Self { dir: TempDir::new().unwrap(), open: None, applied: LastApplied::default() };
         subject.reopen();
         subject
     }

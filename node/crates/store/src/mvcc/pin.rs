@@ -30,8 +30,8 @@ struct PinState {
 }
 
 impl RevisionPins {
-    pub(super) fn new(removed: Revision) -> RevisionPins {
-        RevisionPins(Mutex::new(PinState { readers: BTreeMap::new(), removed }))
+    pub(super) fn new(removed: Revision) -> Self {
+        Self(Mutex::new(PinState { readers: BTreeMap::new(), removed }))
     }
 
     /// Notes that versions superseded at or below this revision are removed from now on.

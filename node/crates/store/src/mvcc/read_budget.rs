@@ -22,8 +22,8 @@ pub struct ReadBudget {
 }
 
 impl ReadBudget {
-    pub const UNBOUNDED: ReadBudget =
-        ReadBudget { keys: usize::MAX, bytes: usize::MAX, allows_scans: true, result_bytes: usize::MAX };
+    pub const UNBOUNDED: Self =
+        Self { keys: usize::MAX, bytes: usize::MAX, allows_scans: true, result_bytes: usize::MAX };
 
     /// Charges one key or record of this size.
     ///

@@ -149,8 +149,8 @@ pub(crate) fn unescape_into(prefix: &[u8], key: &mut Vec<u8>) {
 impl VersionRecord {
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            VersionRecord::Tombstone => vec![TOMBSTONE],
-            VersionRecord::Value { created, version, lease, value } => {
+            Self::Tombstone => vec![TOMBSTONE],
+            Self::Value { created, version, lease, value } => {
                 let mut out = Vec::with_capacity(value.len() + 16);
                 out.push(0);
                 encode_varint(created.0.cast_unsigned(), &mut out);
@@ -163,12 +163,12 @@ impl VersionRecord {
     }
 
     /// Decodes a record. The user value is a slice of it.
-    pub(crate) fn decode(record: &Bytes) -> Option<VersionRecord> {
+    pub(crate) fn decode(record: &Bytes) -> Option<Self> {
         if is_tombstone(record) {
-            return Some(VersionRecord::Tombstone);
+            return Some(Self::Tombstone);
         }
         let ValueRecord { created, version, lease, value } = value_record(record)?;
-        Some(VersionRecord::Value { created, version, lease, value: record.slice_ref(value) })
+        Some(Self::Value { created, version, lease, value: record.slice_ref(value) })
     }
 }
 
@@ -223,7 +223,7 @@ impl ChangeRecord {
         out
     }
 
-    pub(crate) fn decode(record: &Bytes) -> Option<ChangeRecord> {
+    pub(crate) fn decode(record: &Bytes) -> Option<Self> {
         let mut rest = record.clone();
         if !rest.has_remaining() {
             return None;
@@ -238,7 +238,7 @@ impl ChangeRecord {
             let created = Revision(created.cast_signed());
             Some(PutMetadata { created, version: version.cast_signed(), lease: lease.cast_signed() })
         };
-        Some(ChangeRecord { tombstone: flags & TOMBSTONE != 0, record_bytes, superseded_bytes, put, key: rest })
+        Some(Self { tombstone: flags & TOMBSTONE != 0, record_bytes, superseded_bytes, put, key: rest })
     }
 }
 

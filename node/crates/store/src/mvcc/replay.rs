@@ -50,10 +50,8 @@ pub(super) fn replay(
 
 impl ReplayChunk {
     /// Returns `None` when a put's record lacks the key's metadata.
-    fn read(
-        records: &mut impl Iterator<Item = Result<Record, StorageError>>,
-    ) -> Result<Option<ReplayChunk>, StorageError> {
-        let mut chunk = ReplayChunk::default();
+    fn read(records: &mut impl Iterator<Item = Result<Record, StorageError>>) -> Result<Option<Self>, StorageError> {
+        let mut chunk = Self::default();
         while chunk.keys.len() + size_of_val(&chunk.changes[..]) < CHUNK_BYTES {
             let Some((record_key, value)) = records.next().transpose()? else {
                 chunk.is_last = true;

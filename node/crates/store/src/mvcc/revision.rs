@@ -10,14 +10,14 @@ pub struct Revision(pub i64);
 
 impl Revision {
     /// The revision of an empty store.
-    pub const INITIAL: Revision = Revision(1);
+    pub const INITIAL: Self = Self(1);
     /// The highest revision that a restored store may begin at. A million writes a second then last for 200,000 years.
-    pub const RESTORED_MAX: Revision = Revision(i64::MAX / 4);
+    pub const RESTORED_MAX: Self = Self(i64::MAX / 4);
     /// Clients' writes are refused from this revision on. Leases still expire, and each needs a revision.
-    pub const LAST_FOR_WRITES: Revision = Revision(i64::MAX - (1 << 32));
+    pub const LAST_FOR_WRITES: Self = Self(i64::MAX - (1 << 32));
 
-    pub fn next(self) -> Revision {
-        Revision(self.0 + 1)
+    pub fn next(self) -> Self {
+        Self(self.0 + 1)
     }
 }
 
@@ -36,7 +36,7 @@ pub struct ChangeId {
 
 impl ChangeId {
     /// An id at or after every change of this revision.
-    pub fn end_of(main: Revision) -> ChangeId {
-        ChangeId { main, sub: u32::MAX }
+    pub fn end_of(main: Revision) -> Self {
+        Self { main, sub: u32::MAX }
     }
 }

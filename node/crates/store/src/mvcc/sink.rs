@@ -20,7 +20,7 @@ pub struct KeyValueRef<'a> {
 }
 
 impl<'a> KeyValueRef<'a> {
-    pub fn of(kv: &'a KeyValue) -> KeyValueRef<'a> {
+    pub fn of(kv: &'a KeyValue) -> Self {
         KeyValueRef {
             key: &kv.key,
             created: Revision(kv.create_revision),
@@ -44,12 +44,12 @@ impl<'a> KeyValueRef<'a> {
     }
 
     /// A key without its value and without its lease, as in etcd 3.7.
-    pub(super) fn key_only(key: &'a [u8], state: &KeyState) -> KeyValueRef<'a> {
+    pub(super) fn key_only(key: &'a [u8], state: &KeyState) -> Self {
         let (created, modified, version) = (state.created, state.modified.main, state.version);
         KeyValueRef { key, created, modified, version, lease: 0, value: &[] }
     }
 
-    pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> KeyValueRef<'a> {
+    pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> Self {
         KeyValueRef { lease: state.lease, value, ..KeyValueRef::key_only(key, state) }
     }
 }

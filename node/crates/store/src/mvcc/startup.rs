@@ -57,9 +57,9 @@ pub struct LoadedCheckpoint {
 
 impl LoadedCheckpoint {
     /// Reads a checkpoint. Returns `None` if it is missing or corrupt.
-    pub fn read(path: &Path) -> Option<LoadedCheckpoint> {
+    pub fn read(path: &Path) -> Option<Self> {
         match KeyIndex::load(&mut BufReader::new(File::open(path).ok()?)) {
-            Ok((CheckpointHeader { revision, .. }, index)) => Some(LoadedCheckpoint { revision, index }),
+            Ok((CheckpointHeader { revision, .. }, index)) => Some(Self { revision, index }),
             Err(error) => {
                 warn!(
                     "the key index is rebuilt from the store; nothing is lost, but this start takes longer",

@@ -55,7 +55,7 @@ pub struct Store(pub(super) Arc<StoreInner>);
 
 impl PartialEq for Store {
     /// Compares identity, not content.
-    fn eq(&self, other: &Store) -> bool {
+    fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
@@ -126,8 +126,8 @@ pub struct StoreSizes {
 
 impl StoreSizes {
     /// Adds bytes that are in use outside the keys, and that the caller counts.
-    pub fn plus_in_use(self, in_use_bytes: u64) -> StoreSizes {
-        StoreSizes { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
+    pub fn plus_in_use(self, in_use_bytes: u64) -> Self {
+        Self { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
     }
 
     /// The bytes in use, capped at the allocated bytes as clients expect.
@@ -550,8 +550,8 @@ pub(super) struct KeyStates {
 }
 
 impl KeyStates {
-    pub(super) fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> KeyStates {
-        let mut found = KeyStates { keys: Vec::new(), states: Vec::with_capacity(limit) };
+    pub(super) fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> Self {
+        let mut found = Self { keys: Vec::new(), states: Vec::with_capacity(limit) };
         if limit > 0 {
             index.visit(keys, |key, state| {
                 found.keys.extend_from_slice(key);

@@ -11,27 +11,27 @@ pub struct Usage {
 }
 
 impl Add for Usage {
-    type Output = Usage;
+    type Output = Self;
 
-    fn add(self, other: Usage) -> Usage {
-        Usage { keys: self.keys + other.keys, bytes: self.bytes + other.bytes }
+    fn add(self, other: Self) -> Self {
+        Self { keys: self.keys + other.keys, bytes: self.bytes + other.bytes }
     }
 }
 
 impl AddAssign for Usage {
-    fn add_assign(&mut self, other: Usage) {
+    fn add_assign(&mut self, other: Self) {
         *self = *self + other;
     }
 }
 
 impl SubAssign for Usage {
-    fn sub_assign(&mut self, other: Usage) {
-        *self = Usage { keys: self.keys - other.keys, bytes: self.bytes - other.bytes };
+    fn sub_assign(&mut self, other: Self) {
+        *self = Self { keys: self.keys - other.keys, bytes: self.bytes - other.bytes };
     }
 }
 
 impl Sum for Usage {
-    fn sum<I: Iterator<Item = Usage>>(parts: I) -> Usage {
-        parts.fold(Usage::default(), Usage::add)
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), Self::add)
     }
 }

@@ -26,7 +26,7 @@ impl Weighter<Bytes, (ChangeId, Bytes)> for EntryWeight {
 pub(super) struct ValueCache(Cache<Bytes, (ChangeId, Bytes), EntryWeight>);
 
 impl ValueCache {
-    pub(super) fn new(bytes: u64) -> ValueCache {
+    pub(super) fn new(bytes: u64) -> Self {
         let cache = Cache::with(
             ITEMS_ESTIMATED,
             bytes,
@@ -34,7 +34,7 @@ impl ValueCache {
             DefaultHashBuilder::default(),
             quick_cache::sync::DefaultLifecycle::default(),
         );
-        ValueCache(cache)
+        Self(cache)
     }
 
     /// The value of exactly this version.

@@ -39,14 +39,14 @@ pub struct WriteTxn<'a> {
 }
 
 impl<'a> WriteTxn<'a> {
-    pub(super) fn new(writer: &'a mut StoreWriter) -> WriteTxn<'a> {
+    pub(super) fn new(writer: &'a mut StoreWriter) -> Self {
         let base = writer.revision;
         WriteTxn { writer, base, changed: 0, buffer_bytes: 0 }
     }
 
     /// Declares that keys and values are slices of a Raft log entry of this size. Small slices are then copied, so that the
     /// value cache and the watchers' recent changes do not keep the whole entry alive.
-    pub fn with_buffer_bytes(self, buffer_bytes: usize) -> WriteTxn<'a> {
+    pub fn with_buffer_bytes(self, buffer_bytes: usize) -> Self {
         WriteTxn { buffer_bytes, ..self }
     }
 

@@ -90,7 +90,7 @@ pub(super) struct StoreState {
 }
 
 impl StoreState {
-    pub(super) const EMPTY: StoreState = StoreState {
+    pub(super) const EMPTY: Self = Self {
         applied: LastApplied { index: Index::new(0), term: Term::new(0) },
         revision: Revision::INITIAL,
         written_bytes: 0,
@@ -102,10 +102,10 @@ impl StoreState {
         numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
     }
 
-    pub(super) fn decode(record: &[u8]) -> Option<StoreState> {
+    pub(super) fn decode(record: &[u8]) -> Option<Self> {
         let (numbers, rest) = record.as_chunks::<8>();
         let [index, term, revision, written] = numbers else { return None };
-        rest.is_empty().then(|| StoreState {
+        rest.is_empty().then(|| Self {
             applied: LastApplied {
                 index: Index::new(u64::from_be_bytes(*index)),
                 term: Term::new(u64::from_be_bytes(*term)),
@@ -117,9 +117,9 @@ impl StoreState {
 }
 
 impl StoreWriter {
-    pub(super) fn new(store: Store, state: StoreState, compacted: Revision) -> StoreWriter {
+    pub(super) fn new(store: Store, state: StoreState, compacted: Revision) -> Self {
         let batch = store.0.storage.batch();
-        StoreWriter {
+        Self {
             store,
             revision: state.revision,
             compacted,

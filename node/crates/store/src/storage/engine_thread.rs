@@ -20,13 +20,13 @@ pub(super) struct EngineThread {
 
 impl EngineThread {
     /// Starts the thread. `run` must return once its channel is closed.
-    pub(super) fn start(name: &str, run: impl FnOnce(&Receiver<()>) + Send + 'static) -> std::io::Result<EngineThread> {
+    pub(super) fn start(name: &str, run: impl FnOnce(&Receiver<()>) + Send + 'static) -> std::io::Result<Self> {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
             throttle::lower_priority(WORKER_NICENESS);
             run(&stopped);
         })?;
-        Ok(EngineThread { stop: Some(stop), thread: Some(thread) })
+        Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 }
 

@@ -48,38 +48,38 @@ pub enum StorageError {
 impl fmt::Display for StorageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StorageError::Open { path, source } => match source.as_ref() {
+            Self::Open { path, source } => match source.as_ref() {
                 fjall::Error::Locked => write!(f, "{}: the store is open in another process", path.display()),
                 fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
                     write!(f, "{}: the store can't be opened ({error})", path.display())
                 }
                 error => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
             },
-            StorageError::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            StorageError::ForeignFile { path } => {
+            Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::ForeignFile { path } => {
                 write!(f, "{}: not a part of the store; move it elsewhere", path.display())
             }
-            StorageError::Engine { what, source } => match source.as_ref() {
+            Self::Engine { what, source } => match source.as_ref() {
                 fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
                     write!(f, "{what}: {error}")
                 }
                 error => write!(f, "{what}: {error:?}"),
             },
-            StorageError::NoSpace { needed_bytes, free_bytes } => write!(
+            Self::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
                 "this takes up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
                 needed_bytes >> 20,
                 free_bytes >> 20
             ),
-            StorageError::CorruptFile { path, offset, what } => {
+            Self::CorruptFile { path, offset, what } => {
                 write!(f, "{}: the store is corrupt at offset {offset}: {what}", path.display())
             }
-            StorageError::FlushTimeout => write!(
+            Self::FlushTimeout => write!(
                 f,
                 "memtables have not been flushed for {} s; check the disk, or restart this member",
                 major_compaction::FLUSH_TIMEOUT.as_secs()
             ),
-            StorageError::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
+            Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
         }
     }
 }
@@ -90,8 +90,8 @@ impl StorageError {
     /// Whether the disk failed to read. The error may be transient.
     pub fn is_unreadable(&self) -> bool {
         match self {
-            StorageError::Io { source, .. } => files::is_unreadable(source),
-            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
+            Self::Io { source, .. } => files::is_unreadable(source),
+            Self::Open { source, .. } | Self::Engine { source, .. } => match source.as_ref() {
                 fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
                     files::is_unreadable(error)
                 }
@@ -104,18 +104,15 @@ impl StorageError {
     /// Whether the store is corrupt, so that a retry does not help.
     pub fn is_corruption(&self) -> bool {
         match self {
-            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
+            Self::Open { source, .. } | Self::Engine { source, .. } => match source.as_ref() {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
                 fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
                     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
                 }
                 _ => true,
             },
-            StorageError::CorruptFile { .. } | StorageError::CorruptRecord { .. } => true,
-            StorageError::Io { .. }
-            | StorageError::ForeignFile { .. }
-            | StorageError::NoSpace { .. }
-            | StorageError::FlushTimeout => false,
+            Self::CorruptFile { .. } | Self::CorruptRecord { .. } => true,
+            Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::FlushTimeout => false,
         }
     }
 }

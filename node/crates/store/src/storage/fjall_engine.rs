@@ -123,7 +123,7 @@ impl FjallEngine {
             pace: _write_back.pace(),
             worker_merges: merging.worker_merges(),
         });
-        Ok(Arc::new(FjallEngine {
+        Ok(Arc::new(Self {
             _flush_thread: flusher.map_err(no_thread)?,
             merging,
             path: path.to_owned(),

@@ -60,8 +60,8 @@ pub(super) struct TrimmedJournal {
 }
 
 impl TrimmedJournal {
-    pub(super) fn new(flushed: FlushedSeqnos) -> TrimmedJournal {
-        TrimmedJournal { flushed, ..TrimmedJournal::default() }
+    pub(super) fn new(flushed: FlushedSeqnos) -> Self {
+        Self { flushed, ..Self::default() }
     }
 
     /// The shorter journal. `None` if no record was left out.
@@ -164,9 +164,9 @@ struct Torn {
 }
 
 impl Torn {
-    fn at_start_of(rest: &[u8]) -> Torn {
+    fn at_start_of(rest: &[u8]) -> Self {
         let Some(header) = rest.first_chunk::<BATCH_BYTES>().filter(|header| header[0] == BATCH) else {
-            return Torn { seqno: 0, bytes: 0 };
+            return Self { seqno: 0, bytes: 0 };
         };
         let seqno = u64::from_le_bytes(header[5..].try_into().expect("eight bytes are left"));
         let mut at = BATCH_BYTES;
@@ -174,7 +174,7 @@ impl Torn {
             let Some(bytes) = rest.get(at..).and_then(item_bytes) else { break };
             at += bytes;
         }
-        Torn { seqno, bytes: at }
+        Self { seqno, bytes: at }
     }
 }
 

@@ -52,9 +52,9 @@ pub(super) struct MemoryScan {
 
 impl Storage {
     /// Opens the store of a simulated member. Each simulated process brings its own filter.
-    pub fn in_memory(memory: &MemoryEngine, make_filter: FilterFactory) -> Storage {
+    pub fn in_memory(memory: &MemoryEngine, make_filter: FilterFactory) -> Self {
         memory.0.lock().make_filter = Some(make_filter);
-        Storage(Engine::Memory(memory.clone()))
+        Self(Engine::Memory(memory.clone()))
     }
 }
 
@@ -166,7 +166,7 @@ impl MemoryBatch {
     }
 
     pub(super) fn commit(self) -> Result<(), StorageError> {
-        let MemoryBatch(memory, writes) = self;
+        let Self(memory, writes) = self;
         let state = &mut *memory.0.lock();
         for (keyspace, key, value) in writes.iter().cloned() {
             set(Arc::make_mut(&mut state.live[keyspace as usize]), key, value);

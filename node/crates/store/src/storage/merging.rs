@@ -55,13 +55,13 @@ pub(super) fn worker_strategy() -> Arc<Leveled> {
 impl MergeThread {
     /// # Errors
     /// When the thread can't be spawned.
-    pub(super) fn start(database: Database, keyspace: Keyspace) -> std::io::Result<MergeThread> {
+    pub(super) fn start(database: Database, keyspace: Keyspace) -> std::io::Result<Self> {
         let is_needed = keyspace.config.compaction_strategy.get_config() == worker_strategy().get_config();
         let shared =
             Arc::new(MergeState { database, keyspace, merge_lock: Mutex::new(()), has_failed: AtomicBool::new(false) });
         let own = Arc::clone(&shared);
         let thread = is_needed.then(|| EngineThread::start("merge", move |stopped| own.run(stopped))).transpose()?;
-        Ok(MergeThread { thread, shared })
+        Ok(Self { thread, shared })
     }
 
     /// Whether fjall's worker merges.

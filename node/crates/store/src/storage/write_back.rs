@@ -49,13 +49,13 @@ struct WriteBackState {
 
 impl WriteBack {
     /// Starts the thread for the store in this directory. If it can't be spawned, only tail latency suffers.
-    pub(super) fn start(store: &Path) -> WriteBack {
+    pub(super) fn start(store: &Path) -> Self {
         let mut dirs = Vec::from(tables::dirs(store).map(|dir| SyncedDir::new(dir, TABLES_MAX)));
         dirs.push(SyncedDir::new(store.to_owned(), JOURNALS_MAX));
         // A rendezvous channel, so a send succeeds only between two rounds.
         let (wake, wakes) = bounded(0);
         std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut dirs, &wakes)).ok();
-        WriteBack(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }))
+        Self(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }))
     }
 
     pub(super) fn pace(&self) -> WritePacer {
@@ -131,8 +131,8 @@ struct GrowingFile {
 }
 
 impl SyncedDir {
-    fn new(path: PathBuf, files_max: usize) -> SyncedDir {
-        SyncedDir { path, files_max, changed: None, newest: Vec::new() }
+    fn new(path: PathBuf, files_max: usize) -> Self {
+        Self { path, files_max, changed: None, newest: Vec::new() }
     }
 
     /// Syncs the files that have grown. Returns whether there were any.

@@ -20,8 +20,8 @@ pub(in crate::cli::plugin) struct QuotaCase {
 }
 
 impl Default for QuotaCase {
-    fn default() -> QuotaCase {
-        QuotaCase {
+    fn default() -> Self {
+        Self {
             name: String::new(),
             expect: None,
             ctx: CtxCase::default(),
@@ -117,7 +117,7 @@ impl QuotaCase {
     }
 
     /// Cases for a cluster of three members: nearly empty, filling up within the hour, and nearly full.
-    pub(super) fn suggested(manifest: &Manifest) -> [QuotaCase; 3] {
+    pub(super) fn suggested(manifest: &Manifest) -> [Self; 3] {
         let case = |name: &str, percent: u64, growth_bytes_per_s: i64| {
             let db_bytes = QUOTA_BYTES / 100 * percent;
             let usage = |member: u64| UsageCase {
@@ -127,12 +127,12 @@ impl QuotaCase {
                 disk_free_bytes: 4 * QUOTA_BYTES,
             };
             let prefix = |prefix: &ManifestKey| PrefixCase { prefix: prefix.clone(), keys: 1_000, bytes: db_bytes / 4 };
-            QuotaCase {
+            Self {
                 name: name.to_owned(),
                 members: (1..=3).map(usage).collect(),
                 prefixes: manifest.quota_prefixes().iter().map(prefix).collect(),
                 growth_bytes_per_s,
-                ..QuotaCase::default()
+                ..Self::default()
             }
         };
         [

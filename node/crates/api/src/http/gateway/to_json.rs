@@ -38,8 +38,8 @@ struct OpenMessage {
 }
 
 impl OpenMessage {
-    fn new(message: MessageDescriptor, end: usize) -> OpenMessage {
-        OpenMessage { message, end, list: None, is_empty: true }
+    fn new(message: MessageDescriptor, end: usize) -> Self {
+        Self { message, end, list: None, is_empty: true }
     }
 }
 
@@ -51,9 +51,9 @@ struct NextField {
 
 impl JsonWriter {
     /// `bytes`: the length of the message.
-    pub(crate) fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> JsonWriter {
+    pub(crate) fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> Self {
         out.push(b'{');
-        JsonWriter { levels: vec![OpenMessage::new(message, bytes)], at: 0, left: Vec::new() }
+        Self { levels: vec![OpenMessage::new(message, bytes)], at: 0, left: Vec::new() }
     }
 
     /// How many bytes of the message are still to come.

@@ -27,8 +27,8 @@ pub(super) struct PartialMessage {
 }
 
 impl CountedSocket {
-    pub(super) fn new(connection: TokioIo<Upgraded>, partials: &PartialRequests) -> CountedSocket {
-        CountedSocket { connection, message: PartialMessage { partials: partials.clone(), received: Arc::default() } }
+    pub(super) fn new(connection: TokioIo<Upgraded>, partials: &PartialRequests) -> Self {
+        Self { connection, message: PartialMessage { partials: partials.clone(), received: Arc::default() } }
     }
 
     pub(super) fn message(&self) -> PartialMessage {

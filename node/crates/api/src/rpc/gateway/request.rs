@@ -43,9 +43,9 @@ pub(super) struct JsonObjects {
 }
 
 impl JsonObjects {
-    pub(super) fn new(body: Body, message: MessageDescriptor, call: &Call) -> JsonObjects {
+    pub(super) fn new(body: Body, message: MessageDescriptor, call: &Call) -> Self {
         let node = &call.api.node;
-        JsonObjects {
+        Self {
             data: body.into_data_stream(),
             message,
             bytes_max: call.api.options.message_bytes_max * JSON_SIZE_FACTOR,
@@ -88,7 +88,7 @@ impl JsonObjects {
 
     /// Streams the messages of a request. As in etcd, the first invalid object ends the stream.
     pub(super) fn messages(self) -> BoxStream<'static, Bytes> {
-        let next = |mut objects: JsonObjects| async move {
+        let next = |mut objects: Self| async move {
             let text = objects.next().await.ok().flatten()?;
             let message = objects.framed(text).await.ok()?;
             Some((message, objects))

@@ -51,18 +51,9 @@ impl JsonResponse {
         message: MessageDescriptor,
         budget: Budget,
         permit: OwnedSemaphorePermit,
-    ) -> JsonResponse {
+    ) -> Self {
         let header = Vec::new();
-        JsonResponse {
-            reply,
-            message,
-            budget,
-            in_lines: false,
-            header,
-            writer: None,
-            reservation: None,
-            _permit: permit,
-        }
+        Self { reply, message, budget, in_lines: false, header, writer: None, reservation: None, _permit: permit }
     }
 
     /// Responds with a single message.

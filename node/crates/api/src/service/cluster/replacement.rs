@@ -19,8 +19,8 @@ pub(crate) enum ReplaceError {
 }
 
 impl From<Refusal> for ReplaceError {
-    fn from(refusal: Refusal) -> ReplaceError {
-        ReplaceError::MaybeRemoved(refusal)
+    fn from(refusal: Refusal) -> Self {
+        Self::MaybeRemoved(refusal)
     }
 }
 

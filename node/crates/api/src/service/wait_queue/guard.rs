@@ -66,10 +66,8 @@ impl LocalClient {
             let existing = if response.succeeded { None } else { found(&response, 0) };
             let create_revision =
                 existing.map_or(revision_of(response.header.as_ref()), |existing| existing.create_revision);
-            let cleaner = LocalClient {
-                caller: users::for_cleanup(&client.node, &client.caller),
-                node: Arc::clone(&client.node),
-            };
+            let cleaner =
+                Self { caller: users::for_cleanup(&client.node, &client.caller), node: Arc::clone(&client.node) };
             let stage = if response.succeeded { GuardStage::Created } else { GuardStage::Kept };
             Ok((QueueGuard { cleaner, queue, candidate: QueueKey { key, create_revision }, stage }, response))
         });
@@ -160,9 +158,9 @@ fn is_transient(refusal: &Refusal) -> bool {
 struct CleanupGuard;
 
 impl CleanupGuard {
-    fn begin() -> CleanupGuard {
+    fn begin() -> Self {
         CLEANUPS.fetch_add(1, Ordering::AcqRel);
-        CleanupGuard
+        Self
     }
 }
 

@@ -33,15 +33,15 @@ struct ThreadStats {
 impl ThreadSample {
     /// # Errors
     /// When the kernel has no scheduler statistics.
-    pub fn now() -> io::Result<ThreadSample> {
+    pub fn now() -> io::Result<Self> {
         fs::metadata("/proc/self/schedstat")?;
         let tasks = fs::read_dir("/proc/self/task")?.flatten();
         let by_id = tasks.filter_map(|task| Some((task.file_name(), ThreadStats::read(&task.path())?))).collect();
-        Ok(ThreadSample { by_id, age: Stopwatch::start() })
+        Ok(Self { by_id, age: Stopwatch::start() })
     }
 
     /// A table of the threads' activity since an earlier sample. The busiest thread comes first.
-    pub fn since(&self, earlier: &ThreadSample) -> String {
+    pub fn since(&self, earlier: &Self) -> String {
         let seconds = earlier.age.elapsed().as_secs_f64();
         let zero = ThreadStats::default();
         let mut pairs: Vec<_> =
@@ -70,12 +70,12 @@ impl ThreadSample {
 
 impl ThreadStats {
     /// `None` for a thread that has just ended.
-    fn read(dir: &Path) -> Option<ThreadStats> {
+    fn read(dir: &Path) -> Option<Self> {
         let text = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
         let (times, disk) = (text("schedstat"), text("io"));
         let mut times = times.split_ascii_whitespace().map_while(|number| number.parse().ok());
         let bytes = |name| disk.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(f64::NAN);
-        Some(ThreadStats {
+        Some(Self {
             name: text("comm").trim_end().to_owned(),
             running_ns: times.next()?,
             runnable_ns: times.next()?,

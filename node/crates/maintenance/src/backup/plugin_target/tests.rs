@@ -15,11 +15,11 @@ struct TestHost {
 }
 
 impl TestHost {
-    fn new() -> TestHost {
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let host =
             PluginHost::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(MemoryKv::default())).unwrap();
-        TestHost { host, _dir: dir }
+        Self { host, _dir: dir }
     }
 }
 
@@ -39,7 +39,7 @@ const LIST: &str = r#"
 
 impl FakeTarget {
     fn prepare(&self, test: &TestHost) -> PreparedPlugin {
-        let FakeTarget { write, list } = self;
+        let Self { write, list } = self;
         let text = format!(
             r#"(module
             (@custom "kuorum-manifest" "{{\"name\":\"keeps\",\"version\":\"1\"}}")

@@ -50,7 +50,7 @@ impl BackupRunner {
         let run = run.ok_or_else(|| BackupError::new("this member does not have all changes between the two"))?;
         let run = run.until(last)?;
         let base = BackupRef { id: gap.before.id.clone(), raft_index: gap.before.index };
-        let backup = BackupRunner::increment_of(&base, &run, 0);
+        let backup = Self::increment_of(&base, &run, 0);
         self.write_increment(target, (&base, &backup), &run, None).map(drop)
     }
 

@@ -151,7 +151,7 @@ impl BackupRunner {
         (run, valid_until_ms): (&SpoolRun, u64),
         member_hash: Option<MemberHash>,
     ) -> Result<TakenBackup, BackupError> {
-        let tip = BackupRunner::increment_of(base, run, valid_until_ms);
+        let tip = Self::increment_of(base, run, valid_until_ms);
         self.begin(&tip)?;
         let stored = self.write_increment(target, (base, &tip), run, member_hash)?;
         self.finish(tip, BackupKind::Increment, run.end.revision, stored)

@@ -33,14 +33,14 @@ pub(super) struct ChainDownload {
 }
 
 impl ChainDownload {
-    fn of(chain: &[ExistingBackup], at_ms: u64) -> ChainDownload {
+    fn of(chain: &[ExistingBackup], at_ms: u64) -> Self {
         let bytes = chain.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add);
-        ChainDownload { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
+        Self { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
     }
 
     /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
     /// interval.
-    fn is_due_after(&self, last: &ChainDownload, full_interval_ms: u64) -> bool {
+    fn is_due_after(&self, last: &Self, full_interval_ms: u64) -> bool {
         self.full != last.full
             || self.bytes <= SMALL_BYTES_MAX
             || self.bytes / 2 >= last.bytes

@@ -17,22 +17,22 @@ pub enum BoltReadError {
 }
 
 impl BoltReadError {
-    pub(super) fn file(reason: impl Into<String>) -> BoltReadError {
-        BoltReadError::File { reason: reason.into() }
+    pub(super) fn file(reason: impl Into<String>) -> Self {
+        Self::File { reason: reason.into() }
     }
 
-    pub(super) fn page(page: u64, reason: impl Into<String>) -> BoltReadError {
-        BoltReadError::Page { page, reason: reason.into() }
+    pub(super) fn page(page: u64, reason: impl Into<String>) -> Self {
+        Self::Page { page, reason: reason.into() }
     }
 }
 
 impl fmt::Display for BoltReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            BoltReadError::Io { offset, source } => write!(f, "reading at byte {offset}: {source}"),
-            BoltReadError::InUse => write!(f, "another process writes to the file: stop that etcd first"),
-            BoltReadError::File { reason } => write!(f, "the file {reason}"),
-            BoltReadError::Page { page, reason } => write!(f, "page {page} {reason}"),
+            Self::Io { offset, source } => write!(f, "reading at byte {offset}: {source}"),
+            Self::InUse => write!(f, "another process writes to the file: stop that etcd first"),
+            Self::File { reason } => write!(f, "the file {reason}"),
+            Self::Page { page, reason } => write!(f, "page {page} {reason}"),
         }
     }
 }
@@ -40,8 +40,8 @@ impl fmt::Display for BoltReadError {
 impl std::error::Error for BoltReadError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            BoltReadError::Io { source, .. } => Some(source),
-            BoltReadError::InUse | BoltReadError::File { .. } | BoltReadError::Page { .. } => None,
+            Self::Io { source, .. } => Some(source),
+            Self::InUse | Self::File { .. } | Self::Page { .. } => None,
         }
     }
 }
@@ -56,16 +56,16 @@ pub enum BoltWriteError {
 }
 
 impl From<io::Error> for BoltWriteError {
-    fn from(source: io::Error) -> BoltWriteError {
-        BoltWriteError::Io(source)
+    fn from(source: io::Error) -> Self {
+        Self::Io(source)
     }
 }
 
 impl fmt::Display for BoltWriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            BoltWriteError::Io(source) => write!(f, "writing a snapshot: {source}"),
-            BoltWriteError::Content(reason) => write!(f, "writing a snapshot: {reason}"),
+            Self::Io(source) => write!(f, "writing a snapshot: {source}"),
+            Self::Content(reason) => write!(f, "writing a snapshot: {reason}"),
         }
     }
 }
@@ -73,8 +73,8 @@ impl fmt::Display for BoltWriteError {
 impl std::error::Error for BoltWriteError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            BoltWriteError::Io(source) => Some(source),
-            BoltWriteError::Content(_) => None,
+            Self::Io(source) => Some(source),
+            Self::Content(_) => None,
         }
     }
 }

@@ -31,8 +31,8 @@ pub(super) enum PageKind {
 }
 
 impl PageKind {
-    pub(super) fn from_number(number: u16) -> Option<PageKind> {
-        [PageKind::Branch, PageKind::Leaf].into_iter().find(|kind| *kind as u16 == number)
+    pub(super) fn from_number(number: u16) -> Option<Self> {
+        [Self::Branch, Self::Leaf].into_iter().find(|kind| *kind as u16 == number)
     }
 }
 
@@ -51,10 +51,10 @@ pub(super) struct BoltHeader {
 impl BoltHeader {
     pub(super) const BYTES: usize = 64;
     /// The checksum comes last and does not cover itself.
-    const CHECKED_BYTES: usize = BoltHeader::BYTES - 8;
+    const CHECKED_BYTES: usize = Self::BYTES - 8;
 
-    pub(super) fn encode(&self) -> [u8; BoltHeader::BYTES] {
-        let mut out = [0; BoltHeader::BYTES];
+    pub(super) fn encode(&self) -> [u8; Self::BYTES] {
+        let mut out = [0; Self::BYTES];
         let mut at = 0;
         let mut put = |bytes: &[u8]| {
             out[at..at + bytes.len()].copy_from_slice(bytes);
@@ -69,27 +69,27 @@ impl BoltHeader {
         put(&NO_FREE_LIST.to_le_bytes());
         put(&self.pages.to_le_bytes());
         put(&self.transaction.to_le_bytes());
-        let checksum = fnv64a(&out[..BoltHeader::CHECKED_BYTES]);
-        out[BoltHeader::CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = fnv64a(&out[..Self::CHECKED_BYTES]);
+        out[Self::CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
         out
     }
 
     /// The error describes the fault, worded to follow "the file" or "page 0".
-    pub(super) fn decode(bytes: &[u8; BoltHeader::BYTES]) -> Result<BoltHeader, String> {
+    pub(super) fn decode(bytes: &[u8; Self::BYTES]) -> Result<Self, String> {
         if u32_at(bytes, 0) != MAGIC {
             return Err("is no bbolt database".to_owned());
         }
         if u32_at(bytes, 4) != VERSION {
             return Err(format!("has version {} of bbolt's format, and only {VERSION} is known", u32_at(bytes, 4)));
         }
-        if u64_at(bytes, BoltHeader::CHECKED_BYTES) != fnv64a(&bytes[..BoltHeader::CHECKED_BYTES]) {
+        if u64_at(bytes, Self::CHECKED_BYTES) != fnv64a(&bytes[..Self::CHECKED_BYTES]) {
             return Err("has a corrupt header: its checksum is wrong".to_owned());
         }
         let page_bytes = u32_at(bytes, 8);
         if !page_bytes.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes) {
             return Err(format!("says its pages have {page_bytes} bytes, which no machine writes"));
         }
-        Ok(BoltHeader { page_bytes, root: u64_at(bytes, 16), pages: u64_at(bytes, 40), transaction: u64_at(bytes, 48) })
+        Ok(Self { page_bytes, root: u64_at(bytes, 16), pages: u64_at(bytes, 40), transaction: u64_at(bytes, 48) })
     }
 
     /// The possible offsets of the second header when the first one does not tell the page size.

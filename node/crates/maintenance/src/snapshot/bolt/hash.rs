@@ -16,8 +16,8 @@ pub struct HashingWriter<W> {
 }
 
 impl<W: Write> HashingWriter<W> {
-    pub fn new(out: W) -> HashingWriter<W> {
-        HashingWriter { out, hash: Sha256::new() }
+    pub fn new(out: W) -> Self {
+        Self { out, hash: Sha256::new() }
     }
 
     /// Returns the inner writer, and the hash to append.

@@ -28,13 +28,8 @@ pub(super) struct PageHeader {
 
 impl PageHeader {
     /// Reads the header from the first bytes of a page. There must be at least [`PAGE_HEADER_BYTES`].
-    pub(super) fn decode(bytes: &[u8]) -> PageHeader {
-        PageHeader {
-            id: u64_at(bytes, 0),
-            kind: u16_at(bytes, 8),
-            count: u16_at(bytes, 10),
-            overflow: u32_at(bytes, 12),
-        }
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        Self { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), overflow: u32_at(bytes, 12) }
     }
 
     /// The number of pages, this one included.
@@ -49,7 +44,7 @@ impl PageHeader {
 
 impl BoltPage {
     /// Validates the bytes of a page and its overflow pages.
-    pub(super) fn new(id: u64, bytes: Bytes) -> Result<BoltPage, BoltReadError> {
+    pub(super) fn new(id: u64, bytes: Bytes) -> Result<Self, BoltReadError> {
         let invalid = |invalid: String| Err(BoltReadError::page(id, invalid));
         if bytes.len() < PAGE_HEADER_BYTES {
             return invalid(format!("has {} bytes, fewer than its header", bytes.len()));
@@ -59,7 +54,7 @@ impl BoltPage {
             return invalid(format!("is of kind {}, where a leaf or branch must be", header.kind));
         };
         let count = usize::from(header.count);
-        let page = BoltPage { id, kind, count, bytes };
+        let page = Self { id, kind, count, bytes };
         let mut end = PAGE_HEADER_BYTES + count * ENTRY_BYTES;
         if end > page.bytes.len() {
             return invalid(format!("says it has {count} entries, which do not fit"));

@@ -21,8 +21,8 @@ pub(crate) struct RecordSize {
 
 impl RecordSize {
     /// The exact size of a record.
-    pub(crate) fn of(key: &[u8], value: &[u8]) -> RecordSize {
-        RecordSize { key: key.len(), value: value.len() }
+    pub(crate) fn of(key: &[u8], value: &[u8]) -> Self {
+        Self { key: key.len(), value: value.len() }
     }
 
     fn bytes(self) -> usize {
@@ -126,14 +126,14 @@ pub(super) struct LeafFill {
 }
 
 impl Default for LeafFill {
-    fn default() -> LeafFill {
-        LeafFill { bytes: PAGE_HEADER_BYTES }
+    fn default() -> Self {
+        Self { bytes: PAGE_HEADER_BYTES }
     }
 }
 
 impl LeafFill {
     /// Adds a record. If it starts a new leaf, returns the leaf that ended before it.
-    pub(super) fn add(&mut self, size: RecordSize) -> Option<LeafFill> {
+    pub(super) fn add(&mut self, size: RecordSize) -> Option<Self> {
         let free = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
         let ends = size.bytes() > free && free * FREE_DIVISOR <= self.bytes;
         let full = ends.then(|| std::mem::take(self));

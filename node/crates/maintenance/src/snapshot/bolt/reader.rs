@@ -41,27 +41,27 @@ impl BoltReader {
     ///
     /// # Errors
     /// Returns `InUse` if etcd runs on the file. Returns `File` if the file is no database, or only a part of one.
-    pub(crate) fn open(file: File) -> Result<BoltReader, BoltReadError> {
+    pub(crate) fn open(file: File) -> Result<Self, BoltReadError> {
         match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => return Err(BoltReadError::InUse),
             // Some file systems have no locks. Then the operator must know whether etcd runs.
             Ok(()) | Err(TryLockError::Error(_)) => {}
         }
-        BoltReader::of(Plaintext::Unencrypted(file))
+        Self::of(Plaintext::Unencrypted(file))
     }
 
     /// Reads the headers of a file that may be encrypted. Takes no lock, so nobody may write to the file.
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
-    pub(crate) fn of(content: Plaintext) -> Result<BoltReader, BoltReadError> {
+    pub(crate) fn of(content: Plaintext) -> Result<Self, BoltReadError> {
         let file_bytes = content.bytes().map_err(|source| BoltReadError::Io { offset: 0, source })?;
         let header = newest_header(&content)?;
         let needed = header.pages.saturating_mul(u64::from(header.page_bytes));
         if needed > file_bytes {
             return Err(BoltReadError::file(format!("is cut short: it has {file_bytes} bytes of {needed}")));
         }
-        Ok(BoltReader { content, file_bytes, header })
+        Ok(Self { content, file_bytes, header })
     }
 
     /// The size of the database, without the trailing hash.
@@ -177,7 +177,7 @@ impl<'a> BoltBucket<'a> {
     }
 
     /// The bucket with this name inside this one.
-    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<BoltBucket<'a>>, BoltReadError> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Self>, BoltReadError> {
         let Some((leaf, index)) = self.find(name)?.filter(|(leaf, index)| leaf.is_bucket(*index)) else {
             return Ok(None);
         };

@@ -26,7 +26,7 @@ pub(super) struct BucketEntries<'a> {
 }
 
 impl<'a> BucketEntries<'a> {
-    pub(super) fn of(bucket: &BoltBucket<'a>) -> BucketEntries<'a> {
+    pub(super) fn of(bucket: &BoltBucket<'a>) -> Self {
         let stack = vec![(bucket.root.clone(), 0)];
         BucketEntries { reader: bucket.reader, stack, last_key: Bytes::new(), seen: Vec::new() }
     }

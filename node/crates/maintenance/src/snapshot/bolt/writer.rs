@@ -27,7 +27,7 @@ pub(crate) struct BoltWriter<W> {
 
 impl<W: Write> BoltWriter<W> {
     /// Makes a writer and writes the headers.
-    pub(crate) fn new(plan: FileLayout, out: W) -> Result<BoltWriter<W>, BoltWriteError> {
+    pub(crate) fn new(plan: FileLayout, out: W) -> Result<Self, BoltWriteError> {
         let mut pages = PageWriter { out, next: 0, buffer: Vec::new() };
         let page_bytes = u32::try_from(PAGE_BYTES).expect("4096");
         for id in 0..HEADER_PAGES {
@@ -36,7 +36,7 @@ impl<W: Write> BoltWriter<W> {
             let transaction = 2 - id;
             pages.write_header(&BoltHeader { page_bytes, root: plan.list_page(), pages: plan.pages(), transaction })?;
         }
-        Ok(BoltWriter { plan, roots: Vec::new(), tree: None, pages })
+        Ok(Self { plan, roots: Vec::new(), tree: None, pages })
     }
 
     /// Begins a bucket. It must be the next one of the plan.
@@ -133,9 +133,9 @@ struct ChildPage {
 }
 
 impl TreeBuilder {
-    fn new(children_max: usize) -> TreeBuilder {
+    fn new(children_max: usize) -> Self {
         let (size, leaf) = (LeafFill::default(), PageBuilder::default());
-        TreeBuilder { children_max, size, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
+        Self { children_max, size, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
     }
 
     /// The reason why a record can't be written next, if any.

@@ -25,12 +25,12 @@ struct FakeEtcd {
 
 impl FakeEtcd {
     /// Makes member 1 of a cluster that was restored from one of 7 and 8. That one had removed a member 2.
-    fn new() -> FakeEtcd {
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(FileDisk::open(&dir.path().join("wal")).unwrap());
         let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
         let log = Log::create(disk, Metadata { node_id: 1, cluster_id: 1, data_dir: 0 }, options);
-        FakeEtcd { dir, log: log.unwrap(), applied: Index::new(0), records: [vec![7, 8], vec![2]] }
+        Self { dir, log: log.unwrap(), applied: Index::new(0), records: [vec![7, 8], vec![2]] }
     }
 
     fn append(&mut self, kind: EntryKind, data: Vec<u8>) {

@@ -70,7 +70,7 @@ struct IssuedKey {
 }
 
 impl KeyIssuer {
-    pub(super) fn sts(aws: &AwsConfig, region: &str, env: EnvLookup<'_>) -> Result<KeyIssuer, String> {
+    pub(super) fn sts(aws: &AwsConfig, region: &str, env: EnvLookup<'_>) -> Result<Self, String> {
         let role = aws.role_arn.clone().map_or_else(|| required("AWS_ROLE_ARN", env), Ok)?;
         let named = || required("AWS_WEB_IDENTITY_TOKEN_FILE", env).map(PathBuf::from);
         let token = IssuerToken::File(aws.token_file.clone().map_or_else(named, Ok)?);
@@ -85,14 +85,14 @@ impl KeyIssuer {
             .or_else(|| env("AWS_ENDPOINT_URL_STS"))
             .or_else(|| env("AWS_ENDPOINT_URL"))
             .unwrap_or_else(|| format!("https://sts.{region}.{domain}"));
-        let issuer = KeyIssuer::at(&url, IssuerProtocol::Sts(form), token)?;
+        let issuer = Self::at(&url, IssuerProtocol::Sts(form), token)?;
         match issuer.base_url.is_confidential() || aws.endpoint.is_some() {
             true => Ok(issuer),
             false => Err(format!("{} needs https, unless aws.endpoint names it", issuer.name())),
         }
     }
 
-    pub(super) fn container(aws: &AwsConfig, env: EnvLookup<'_>) -> Result<KeyIssuer, String> {
+    pub(super) fn container(aws: &AwsConfig, env: EnvLookup<'_>) -> Result<Self, String> {
         let relative = env("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
         let url = (aws.endpoint.clone())
             .or_else(|| relative.map(|path| format!("http://{ECS}/{}", path.trim_start_matches('/'))))
@@ -100,7 +100,7 @@ impl KeyIssuer {
             .ok_or("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set")?;
         let file = aws.token_file.clone().or_else(|| env("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
         let text = || env("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(IssuerToken::None, IssuerToken::Text);
-        let issuer = KeyIssuer::at(&url, IssuerProtocol::Container, file.map_or_else(text, IssuerToken::File))?;
+        let issuer = Self::at(&url, IssuerProtocol::Container, file.map_or_else(text, IssuerToken::File))?;
         match issuer.base_url.is_confidential()
             || issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address))
         {
@@ -112,10 +112,10 @@ impl KeyIssuer {
         }
     }
 
-    fn at(url: &str, protocol: IssuerProtocol, token: IssuerToken) -> Result<KeyIssuer, String> {
+    fn at(url: &str, protocol: IssuerProtocol, token: IssuerToken) -> Result<Self, String> {
         let (base_url, target) =
             BaseUrl::parse_request_url(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
-        Ok(KeyIssuer { base_url, target, protocol, token })
+        Ok(Self { base_url, target, protocol, token })
     }
 
     /// The issuer's name in messages. The path is left out, since on ECS it is a secret.
@@ -130,9 +130,9 @@ impl KeyIssuer {
 impl IssuerToken {
     fn read(&self) -> Result<Option<String>, String> {
         match self {
-            IssuerToken::None => Ok(None),
-            IssuerToken::Text(text) => Ok(Some(text.clone())),
-            IssuerToken::File(path) => match files::named::read_text(path) {
+            Self::None => Ok(None),
+            Self::Text(text) => Ok(Some(text.clone())),
+            Self::File(path) => match files::named::read_text(path) {
                 Ok(text) if text.trim().is_empty() => Err(format!("the token file {} is empty", path.display())),
                 Ok(text) => Ok(Some(text.trim().to_owned())),
                 Err(error) => Err(format!("the token file {}: {error}", path.display())),
@@ -142,14 +142,14 @@ impl IssuerToken {
 }
 
 impl TemporaryKeys {
-    pub(super) fn new(issuer: KeyIssuer, entry: &Credential, env: EnvLookup<'_>) -> Result<TemporaryKeys, String> {
+    pub(super) fn new(issuer: KeyIssuer, entry: &Credential, env: EnvLookup<'_>) -> Result<Self, String> {
         let proxy = match issuer.protocol {
             IssuerProtocol::Sts(_) => proxy::choose(&issuer.base_url, entry.proxy.as_deref(), env)?,
             // The agent is local to this machine, so a proxy could not reach it.
             IssuerProtocol::Container => None,
         };
         let route = HttpRoute { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
-        Ok(TemporaryKeys { client: HttpClient::new(&issuer.base_url, &route)?, issuer, cached: Mutex::new(None) })
+        Ok(Self { client: HttpClient::new(&issuer.base_url, &route)?, issuer, cached: Mutex::new(None) })
     }
 
     /// Returns a valid key.
@@ -211,7 +211,7 @@ impl TemporaryKeys {
 
 impl IssuedKey {
     /// Reads the fields of a response. The error quotes none of them.
-    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<IssuedKey, String> {
+    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<Self, String> {
         let needed = |name: &str| field(name).map(str::to_owned).ok_or_else(|| format!("its response has no {name}"));
         let session_token = field("SessionToken").or_else(|| field("Token")).map(str::to_owned);
         let key = AccessKey { id: needed("AccessKeyId")?, secret: needed("SecretAccessKey")?, session_token };
@@ -227,7 +227,7 @@ impl IssuedKey {
             return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
         }
         let refresh_ms = expires_ms - REFRESH_BEFORE_MS.min((expires_ms - now_ms) / 2);
-        Ok(IssuedKey { key: Arc::new(key), expires_ms, refresh_ms })
+        Ok(Self { key: Arc::new(key), expires_ms, refresh_ms })
     }
 }
 

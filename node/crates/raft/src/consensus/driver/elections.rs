@@ -55,8 +55,8 @@ pub(super) struct ApplyProgress {
 }
 
 impl ApplyProgress {
-    pub(super) fn new(index: Index) -> ApplyProgress {
-        ApplyProgress { index, since_ticks: 0, is_stalled: false }
+    pub(super) fn new(index: Index) -> Self {
+        Self { index, since_ticks: 0, is_stalled: false }
     }
 
     pub(super) fn reset(&mut self, now_ticks: u64) {
@@ -241,8 +241,8 @@ impl RaftDriver {
 }
 
 impl ElectionJitter {
-    pub(super) fn new(seed: u64) -> ElectionJitter {
-        ElectionJitter { state: seed, drawn_for: None }
+    pub(super) fn new(seed: u64) -> Self {
+        Self { state: seed, drawn_for: None }
     }
 
     /// The next number of the sequence (splitmix64, Steele et al., 2014).

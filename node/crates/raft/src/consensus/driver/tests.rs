@@ -93,9 +93,9 @@ fn command(request_id: u64) -> ProposalPayload {
 }
 
 impl DriverHarness {
-    fn new(tail: LogTail, applied: u64) -> DriverHarness {
+    fn new(tail: LogTail, applied: u64) -> Self {
         let driver = RaftDriver::new(tail, options(applied)).unwrap();
-        let mut harness = DriverHarness {
+        let mut harness = Self {
             driver,
             unpersisted: VecDeque::new(),
             committed: Vec::new(),
@@ -121,8 +121,8 @@ impl DriverHarness {
     }
 
     /// A sole voter that leads and has applied the empty entry of its term.
-    fn leading() -> DriverHarness {
-        let mut harness = DriverHarness::new(tail(0, 0, 0, &[ME]), 0);
+    fn leading() -> Self {
+        let mut harness = Self::new(tail(0, 0, 0, &[ME]), 0);
         harness.write();
         harness.apply();
         harness

@@ -60,7 +60,7 @@ struct TestNode {
 }
 
 impl TestNode {
-    fn start(disk: &MemDisk) -> TestNode {
+    fn start(disk: &MemDisk) -> Self {
         let (cluster_id, member_id) = (ClusterId(5), MemberId(1));
         let header_fields = Arc::new(HeaderFields::new(cluster_id, member_id));
         let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(0), 0)), Arc::new(Inbox::new()));
@@ -133,7 +133,7 @@ impl TestNode {
             sync_requests: bounded(1).0,
         });
         let handle = RaftHandle::new(Arc::clone(&inbox), shared);
-        TestNode { inbox, handle, running: running.unwrap(), free_space, _watch: (hub, turns) }
+        Self { inbox, handle, running: running.unwrap(), free_space, _watch: (hub, turns) }
     }
 
     /// Member 2 votes for this one until it leads.

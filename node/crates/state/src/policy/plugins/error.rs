@@ -84,69 +84,69 @@ fn members_of(unready: &[UnreadyVoter]) -> String {
 impl fmt::Display for PluginChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PluginChangeError::BadName(name) => write!(
+            Self::BadName(name) => write!(
                 f,
                 "{name:?} is not a valid plugin name: a lowercase letter, then lowercase letters, digits and hyphens, \
                  {NAME_BYTES_MAX} at most"
             ),
-            PluginChangeError::BadHash => write!(f, "the SHA-256 of a component has 32 bytes"),
-            PluginChangeError::BadSignature(bytes) => {
+            Self::BadHash => write!(f, "the SHA-256 of a component has 32 bytes"),
+            Self::BadSignature(bytes) => {
                 write!(f, "an Ed25519 signature has {SIGNATURE_BYTES} bytes; this one has {bytes}")
             }
-            PluginChangeError::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
-            PluginChangeError::SourceTooLarge => {
+            Self::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
+            Self::SourceTooLarge => {
                 write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes")
             }
-            PluginChangeError::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
-            PluginChangeError::GrantTooLarge => {
+            Self::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
+            Self::GrantTooLarge => {
                 write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes")
             }
-            PluginChangeError::OutsideTooLarge => write!(
+            Self::OutsideTooLarge => write!(
                 f,
                 "up to {EXTERNAL_GRANTS_MAX} servers and {EXTERNAL_GRANTS_MAX} directories can be granted, each in texts of \
                  up to {GRANT_BYTES_MAX} bytes"
             ),
-            PluginChangeError::BadComponentSize(bytes) => {
+            Self::BadComponentSize(bytes) => {
                 write!(f, "a component has 1 to {COMPONENT_BYTES_MAX} bytes; this one has {bytes}")
             }
-            PluginChangeError::BadChunk(number) => {
+            Self::BadChunk(number) => {
                 write!(
                     f,
                     "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
                 )
             }
-            PluginChangeError::FailureTooLarge => {
+            Self::FailureTooLarge => {
                 write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes")
             }
-            PluginChangeError::UnknownMode(mode) => {
+            Self::UnknownMode(mode) => {
                 write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)")
             }
-            PluginChangeError::Empty => write!(f, "a change of the plugins that this version does not know"),
-            PluginChangeError::NoPlugin(name) => write!(f, "there is no plugin {name}"),
-            PluginChangeError::NoRevision { name, revision: 0 } => {
+            Self::Empty => write!(f, "a change of the plugins that this version does not know"),
+            Self::NoPlugin(name) => write!(f, "there is no plugin {name}"),
+            Self::NoRevision { name, revision: 0 } => {
                 write!(f, "plugin {name} has no current or candidate revision")
             }
-            PluginChangeError::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
-            PluginChangeError::IsPrevious { name, revision } => write!(
+            Self::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
+            Self::IsPrevious { name, revision } => write!(
                 f,
                 "revision {revision} of plugin {name} is the one before the current one: roll back to it, or load it anew"
             ),
-            PluginChangeError::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
-            PluginChangeError::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
-            PluginChangeError::UploadReplaced => {
+            Self::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
+            Self::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
+            Self::UploadReplaced => {
                 write!(f, "another upload of the same component, or newer ones, replaced this one: start again")
             }
-            PluginChangeError::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
-            PluginChangeError::ComponentsTooLarge => write!(
+            Self::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
+            Self::ComponentsTooLarge => write!(
                 f,
                 "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin first"
             ),
-            PluginChangeError::NoMember => write!(f, "the acknowledgement is not from a member"),
-            PluginChangeError::EpochMoved { expected, epoch } => write!(
+            Self::NoMember => write!(f, "the acknowledgement is not from a member"),
+            Self::EpochMoved { expected, epoch } => write!(
                 f,
                 "the policy epoch is {epoch}, not {expected}: somebody changed the policies; check them again"
             ),
-            PluginChangeError::NotReady { name, revision, unready } => {
+            Self::NotReady { name, revision, unready } => {
                 write!(
                     f,
                     "revision {revision} of plugin {name} is not ready on every voter ({})",
@@ -157,8 +157,8 @@ impl fmt::Display for PluginChangeError {
                     false => Ok(()),
                 }
             }
-            PluginChangeError::Unusable(reason) => f.write_str(reason),
-            PluginChangeError::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
+            Self::Unusable(reason) => f.write_str(reason),
+            Self::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
         }
     }
 }

@@ -19,8 +19,8 @@ const DER_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x
 pub struct TrustedKeys(Arc<[VerifyingKey]>);
 
 impl TrustedKeys {
-    pub fn new(keys: Vec<VerifyingKey>) -> TrustedKeys {
-        TrustedKeys(keys.into())
+    pub fn new(keys: Vec<VerifyingKey>) -> Self {
+        Self(keys.into())
     }
 
     /// Checks that one of the keys has signed the component. The error is a sentence for the operator.

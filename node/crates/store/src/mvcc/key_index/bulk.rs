@@ -17,7 +17,7 @@ impl KeyIndex {
     /// # Panics
     ///
     /// Panics when a key is not above the one before it.
-    pub(crate) fn bulk_build<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = (K, KeyState)>) -> KeyIndex {
+    pub(crate) fn bulk_build<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = (K, KeyState)>) -> Self {
         let mut builder = KeyIndexBuilder::new();
         for (key, state) in keys {
             builder.push(key.as_ref(), state).expect("the caller gives the keys in ascending order");
@@ -37,7 +37,7 @@ pub struct KeyIndexBuilder {
 
 impl KeyIndexBuilder {
     pub fn new() -> Self {
-        KeyIndexBuilder { leaves: vec![Leaf::default()], separators: Vec::new(), last_key: Vec::new(), len: 0 }
+        Self { leaves: vec![Leaf::default()], separators: Vec::new(), last_key: Vec::new(), len: 0 }
     }
 
     /// Adds a key. It must be above all keys so far.

@@ -56,7 +56,7 @@ impl KeyIndex {
     }
 
     /// Reads a checkpoint. It must end where `r` ends.
-    pub(crate) fn load(r: &mut impl Read) -> Result<(CheckpointHeader, KeyIndex), CheckpointError> {
+    pub(crate) fn load(r: &mut impl Read) -> Result<(CheckpointHeader, Self), CheckpointError> {
         let mut bytes = [0; HEADER_BYTES];
         read_whole(r, &mut bytes, 0)?;
         let (header, keys) = decode_header(&bytes)?;
@@ -135,7 +135,7 @@ impl<W: Write + Seek> CheckpointWriter<W> {
     pub(crate) fn new(mut out: W) -> io::Result<Self> {
         // A placeholder for the header. An unfinished file so has no magic number.
         out.write_all(&[0; HEADER_BYTES])?;
-        Ok(CheckpointWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
+        Ok(Self { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
     }
 
     /// Copies the next keys into the block, without I/O. Returns true when [`CheckpointWriter::write_block`] is due, false at the end.
@@ -223,23 +223,23 @@ pub(crate) enum CheckpointError {
 impl fmt::Display for CheckpointError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CheckpointError::Io(error) => write!(f, "reading the index checkpoint: {error}"),
-            CheckpointError::BadMagic => write!(f, "the file is not an index checkpoint"),
-            CheckpointError::Version(version) => {
+            Self::Io(error) => write!(f, "reading the index checkpoint: {error}"),
+            Self::BadMagic => write!(f, "the file is not an index checkpoint"),
+            Self::Version(version) => {
                 write!(f, "the index checkpoint has format {version}, and this build reads format {FORMAT_VERSION}")
             }
-            CheckpointError::Truncated { offset } => {
+            Self::Truncated { offset } => {
                 write!(f, "the index checkpoint is truncated after offset {offset}")
             }
-            CheckpointError::Corrupt { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
-            CheckpointError::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
-            CheckpointError::OutOfOrder { offset } => {
+            Self::Corrupt { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
+            Self::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
+            Self::OutOfOrder { offset } => {
                 write!(f, "the index checkpoint has unsorted keys at offset {offset}")
             }
-            CheckpointError::Count { declared, found } => {
+            Self::Count { declared, found } => {
                 write!(f, "the index checkpoint declares {declared} keys and holds {found}")
             }
-            CheckpointError::Trailing => write!(f, "the index checkpoint has trailing bytes"),
+            Self::Trailing => write!(f, "the index checkpoint has trailing bytes"),
         }
     }
 }
@@ -247,7 +247,7 @@ impl fmt::Display for CheckpointError {
 impl std::error::Error for CheckpointError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            CheckpointError::Io(error) => Some(error),
+            Self::Io(error) => Some(error),
             _ => None,
         }
     }
@@ -255,7 +255,7 @@ impl std::error::Error for CheckpointError {
 
 impl From<io::Error> for CheckpointError {
     fn from(error: io::Error) -> Self {
-        CheckpointError::Io(error)
+        Self::Io(error)
     }
 }
 

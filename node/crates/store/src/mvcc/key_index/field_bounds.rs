@@ -15,21 +15,21 @@ pub struct FieldBounds {
 
 impl FieldBounds {
     /// Merges two sets of bounds.
-    pub(crate) fn merge(self, others: FieldBounds) -> FieldBounds {
-        FieldBounds {
+    pub(crate) fn merge(self, others: Self) -> Self {
+        Self {
             min: combine_fields(&self.min, &others.min, i64::min, u32::min),
             max: combine_fields(&self.max, &others.max, i64::max, u32::max),
         }
     }
 
-    pub(super) fn merge_all(parts: impl Iterator<Item = FieldBounds>) -> Option<FieldBounds> {
-        parts.reduce(FieldBounds::merge)
+    pub(super) fn merge_all(parts: impl Iterator<Item = Self>) -> Option<Self> {
+        parts.reduce(Self::merge)
     }
 }
 
 impl From<KeyState> for FieldBounds {
-    fn from(state: KeyState) -> FieldBounds {
-        FieldBounds { min: state, max: state }
+    fn from(state: KeyState) -> Self {
+        Self { min: state, max: state }
     }
 }
 

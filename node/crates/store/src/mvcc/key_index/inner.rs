@@ -48,8 +48,8 @@ struct Branch {
 }
 
 impl Branch {
-    fn new(node: InnerNode) -> Branch {
-        Branch { count: node.count(), bytes: node.bytes(), node: Box::new(node), field_bounds: OnceLock::new() }
+    fn new(node: InnerNode) -> Self {
+        Self { count: node.count(), bytes: node.bytes(), node: Box::new(node), field_bounds: OnceLock::new() }
     }
 
     /// Borrows the node for a change, and invalidates its cached extremes.
@@ -60,19 +60,19 @@ impl Branch {
 }
 
 impl InnerNode {
-    pub(super) fn empty() -> InnerNode {
-        InnerNode::of_leaves(Separators::default(), vec![Leaf::default()])
+    pub(super) fn empty() -> Self {
+        Self::of_leaves(Separators::default(), vec![Leaf::default()])
     }
 
-    pub(super) fn of_leaves(separators: Separators, leaves: Vec<Leaf>) -> InnerNode {
+    pub(super) fn of_leaves(separators: Separators, leaves: Vec<Leaf>) -> Self {
         assert!(separators.len() + 1 == leaves.len(), "{} separators", separators.len());
-        InnerNode { separators, children: NodeChildren::Leaves(leaves) }
+        Self { separators, children: NodeChildren::Leaves(leaves) }
     }
 
-    pub(super) fn of_nodes(separators: Separators, nodes: impl IntoIterator<Item = InnerNode>) -> InnerNode {
+    pub(super) fn of_nodes(separators: Separators, nodes: impl IntoIterator<Item = Self>) -> Self {
         let branches: Vec<_> = nodes.into_iter().map(Branch::new).collect();
         assert!(separators.len() + 1 == branches.len(), "{} separators", separators.len());
-        InnerNode { separators, children: NodeChildren::Branches(branches) }
+        Self { separators, children: NodeChildren::Branches(branches) }
     }
 
     /// The number of keys below this node.
@@ -232,7 +232,7 @@ impl InnerNode {
     }
 
     /// Keeps the first children. Returns the others and the separator before them. `key` is the last inserted key.
-    pub(super) fn split(&mut self, key: &[u8]) -> (Box<[u8]>, InnerNode) {
+    pub(super) fn split(&mut self, key: &[u8]) -> (Box<[u8]>, Self) {
         let last = self.len() - 1;
         // Ascending keys leave full nodes behind, just as they leave full leaves.
         let at = if self.separators.route(key) == last { last.min(CHILDREN_MAX) } else { self.len() / 2 };
@@ -241,7 +241,7 @@ impl InnerNode {
             NodeChildren::Leaves(leaves) => NodeChildren::Leaves(leaves.split_off(at)),
             NodeChildren::Branches(branches) => NodeChildren::Branches(branches.split_off(at)),
         };
-        (separator, InnerNode { separators, children })
+        (separator, Self { separators, children })
     }
 
     /// Removes `key`. Returns its state. The node may have no child afterwards.
@@ -329,7 +329,7 @@ impl InnerNode {
     }
 
     /// Takes out the only child if it is a node. It can then replace this node.
-    pub(super) fn take_only_node(&mut self) -> Option<InnerNode> {
+    pub(super) fn take_only_node(&mut self) -> Option<Self> {
         match &mut self.children {
             NodeChildren::Branches(branches) if branches.len() == 1 => branches.pop().map(|branch| *branch.node),
             NodeChildren::Branches(_) | NodeChildren::Leaves(_) => None,
@@ -346,7 +346,7 @@ impl InnerNode {
             }
             NodeChildren::Branches(branches) => {
                 let nodes: usize = branches.iter().map(|branch| branch.node.resident_bytes()).sum();
-                branches.capacity() * size_of::<Branch>() + branches.len() * size_of::<InnerNode>() + nodes
+                branches.capacity() * size_of::<Branch>() + branches.len() * size_of::<Self>() + nodes
             }
         };
         self.separators.resident_bytes() + children
@@ -379,7 +379,7 @@ impl InnerNode {
     }
 
     /// Appends `separator` and the children of `right`, which must have the same height.
-    fn append(&mut self, separator: &[u8], right: InnerNode) {
+    fn append(&mut self, separator: &[u8], right: Self) {
         self.separators.append(separator, &right.separators);
         match (&mut self.children, right.children) {
             (NodeChildren::Leaves(left), NodeChildren::Leaves(right)) => left.extend(right),

@@ -71,7 +71,7 @@ pub(super) struct Leaf {
 }
 
 impl Leaf {
-    pub(super) fn single(entry: LeafEntry<'_>) -> Leaf {
+    pub(super) fn single(entry: LeafEntry<'_>) -> Self {
         let LeafEntry { key, value, bytes } = entry;
         let mut builder = LeafBuilder::new(key, key.len() + value.len() + 1 + OFFSET_BYTES);
         builder.push(&[], &[], value);
@@ -104,20 +104,20 @@ impl Leaf {
     }
 
     /// Decodes a leaf from the start of a checkpoint's block. `None` if there is none. Checks only its first and last entry.
-    pub(super) fn decode_from(block: &mut &[u8]) -> Option<Leaf> {
+    pub(super) fn decode_from(block: &mut &[u8]) -> Option<Self> {
         let mut at = 0;
         let mut number = || varint::read(block, &mut at);
         let (page_len, prefix_len, len, leases) = (number()?, number()?, number()?, number()?);
         let (bytes, rest) = block[at..].split_first_chunk()?;
         let (page, rest) = rest.split_at_checked(page_len.try_into().ok()?)?;
         *block = rest;
-        let leaf = Leaf {
+        let leaf = Self {
             page: page.to_vec(),
             bytes: u64::from_le_bytes(*bytes),
             prefix_len: prefix_len.try_into().ok()?,
             len: len.try_into().ok()?,
             may_have_leases: leases != 0,
-            ..Leaf::default()
+            ..Self::default()
         };
         let last = leaf.len().checked_sub(1)?;
         let entries = &page[..page.len().checked_sub(OFFSET_BYTES * leaf.len())?];
@@ -216,7 +216,7 @@ impl Leaf {
     #[must_use]
     pub(super) fn insert(&mut self, at: usize, entry: LeafEntry<'_>) -> bool {
         if self.len == 0 {
-            *self = Leaf::single(entry);
+            *self = Self::single(entry);
             return true;
         }
         let LeafEntry { key, value, bytes } = entry;
@@ -296,7 +296,7 @@ impl Leaf {
     }
 
     /// Keeps the keys before `at` and returns the others. Both parts must have keys.
-    pub(super) fn split(&mut self, at: usize) -> Leaf {
+    pub(super) fn split(&mut self, at: usize) -> Self {
         let bytes = self.bytes_of(at..self.len());
         let right = self.part(at..self.len(), self.common_len(at, self.len() - 1), bytes);
         *self = self.part(0..at, self.common_len(0, at - 1), self.bytes - bytes);
@@ -304,7 +304,7 @@ impl Leaf {
     }
 
     /// Makes one leaf of both, if it is small enough. `left` must come right before `right`.
-    pub(super) fn merge(left: &Leaf, right: &Leaf) -> Option<Leaf> {
+    pub(super) fn merge(left: &Self, right: &Self) -> Option<Self> {
         // Decides the common case without reading either page.
         if left.body_len() + right.body_len() > MERGE_BYTES_MAX {
             return None;
@@ -365,7 +365,7 @@ impl Leaf {
     }
 
     /// Makes a leaf of the entries at `range`, with another prefix length. `bytes` is the sum over them.
-    fn part(&self, range: Range<usize>, prefix_len: usize, bytes: u64) -> Leaf {
+    fn part(&self, range: Range<usize>, prefix_len: usize, bytes: u64) -> Self {
         let body = self.position(range.end) - self.position(range.start);
         let capacity = prefix_len + self.part_len(range.len(), body, prefix_len);
         let mut builder = LeafBuilder::new(&self.key(range.start)[..prefix_len], capacity);
@@ -461,10 +461,10 @@ struct LeafBuilder {
 }
 
 impl LeafBuilder {
-    fn new(prefix: &[u8], capacity: usize) -> LeafBuilder {
+    fn new(prefix: &[u8], capacity: usize) -> Self {
         let mut page = Vec::with_capacity(capacity);
         page.extend_from_slice(prefix);
-        LeafBuilder { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
+        Self { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
     }
 
     /// Appends an entry. Its suffix comes in two pieces.

@@ -81,7 +81,7 @@ impl Separators {
     }
 
     /// Keeps the separators before `at`. Returns the one at `at` and those after it.
-    pub(super) fn split(&mut self, at: usize) -> (Box<[u8]>, Separators) {
+    pub(super) fn split(&mut self, at: usize) -> (Box<[u8]>, Self) {
         let separator = Box::from(self.get(at));
         let right = (at + 1..self.len()).map(|later| self.get(later)).collect();
         self.bytes.truncate(self.start(at));
@@ -91,7 +91,7 @@ impl Separators {
     }
 
     /// Appends `separator` and all of `right`.
-    pub(super) fn append(&mut self, separator: &[u8], right: &Separators) {
+    pub(super) fn append(&mut self, separator: &[u8], right: &Self) {
         self.insert_bytes(self.len(), separator);
         for at in 0..right.len() {
             self.insert_bytes(self.len(), right.get(at));
@@ -138,7 +138,7 @@ impl Separators {
 impl<K: AsRef<[u8]>> FromIterator<K> for Separators {
     /// Expects the keys in ascending order.
     fn from_iter<I: IntoIterator<Item = K>>(keys: I) -> Self {
-        let mut separators = Separators::default();
+        let mut separators = Self::default();
         for key in keys {
             separators.insert_bytes(separators.len(), key.as_ref());
         }

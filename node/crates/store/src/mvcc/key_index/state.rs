@@ -58,12 +58,12 @@ impl KeyState {
     /// The bytes of the key and its value. They follow from the record's size, so the index need not store them.
     /// `escapes` is the key's escape count, see [`record::escapes`].
     pub(crate) fn pair_bytes(&self, escapes: usize) -> u64 {
-        let KeyState { created, version, lease, record_bytes, .. } = *self;
+        let Self { created, version, lease, record_bytes, .. } = *self;
         record::pair_bytes(record_bytes, escapes, PutMetadata { created, version, lease })
     }
 
     pub(super) fn pack(&self) -> PackedState {
-        let KeyState { modified, created, version, lease, record_bytes } = *self;
+        let Self { modified, created, version, lease, record_bytes } = *self;
         let mut bytes = [0; PACKED_BYTES_MAX];
         let mut len = 1;
         varint::write(&mut bytes, &mut len, modified.main.0.cast_unsigned());
@@ -87,7 +87,7 @@ impl KeyState {
 
     /// Reads the packed state at `*at` and advances `*at` past it. `None` when the bytes are not a packed state.
     #[inline]
-    pub(super) fn unpack(bytes: &[u8], at: &mut usize) -> Option<KeyState> {
+    pub(super) fn unpack(bytes: &[u8], at: &mut usize) -> Option<Self> {
         let flags = *bytes.get(*at)?;
         if flags & !FLAGS != 0 {
             return None;
@@ -102,7 +102,7 @@ impl KeyState {
         let version = optional(HAS_VERSION, 1)?.cast_signed();
         let lease = optional(HAS_LEASE, 0)?.cast_signed();
         let record_bytes = u32::try_from(varint::read(bytes, at)?).ok()?;
-        Some(KeyState {
+        Some(Self {
             modified: ChangeId { main: Revision(main), sub },
             created: Revision(main.wrapping_sub(age)),
             version,

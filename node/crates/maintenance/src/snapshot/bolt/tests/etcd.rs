@@ -21,7 +21,7 @@ impl Message {
         self.0.push(number.to_le_bytes()[0]);
     }
 
-    fn number(mut self, field: u64, number: u64) -> Message {
+    fn number(mut self, field: u64, number: u64) -> Self {
         if number != 0 {
             self.varint(field << 3);
             self.varint(number);
@@ -29,7 +29,7 @@ impl Message {
         self
     }
 
-    fn bytes(mut self, field: u64, bytes: &[u8]) -> Message {
+    fn bytes(mut self, field: u64, bytes: &[u8]) -> Self {
         if !bytes.is_empty() {
             self.varint(field << 3 | 2);
             self.varint(bytes.len() as u64);
@@ -119,14 +119,14 @@ struct Oracle {
 }
 
 impl Oracle {
-    fn find() -> Option<Oracle> {
+    fn find() -> Option<Self> {
         let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/oracle");
         let binaries = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
         // Both listeners stay open until both ports are known, or the ports could be equal.
         let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [client_url, peer_url] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
         let directory = tempfile::tempdir().unwrap();
-        binaries.join("etcd").exists().then_some(Oracle { binaries, directory, client_url, peer_url })
+        binaries.join("etcd").exists().then_some(Self { binaries, directory, client_url, peer_url })
     }
 
     fn path(&self, name: &str) -> String {

@@ -52,10 +52,10 @@ struct MutatedFile {
 }
 
 impl MutatedFile {
-    fn new(original: Vec<u8>) -> MutatedFile {
+    fn new(original: Vec<u8>) -> Self {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&original, 0).unwrap();
-        MutatedFile { original, file }
+        Self { original, file }
     }
 
     /// Writes the bytes at this offset, up to the end of the file.

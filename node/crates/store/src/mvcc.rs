@@ -60,9 +60,7 @@ pub use history::HistoryLimit;
 pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
 pub use pin::RevisionPin;
 pub use read_budget::ReadBudget;
-#[cfg(any(test, feature = "testing"))]
-pub use startup::open;
-pub use startup::{LoadedCheckpoint, open_with};
+pub use startup::{LoadedCheckpoint, open, open_with};
 pub use store::{KvHash, Store, StoreSizes};
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;

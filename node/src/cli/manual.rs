@@ -33,6 +33,7 @@ pub(super) fn server_flags() -> Vec<Arg> {
             let (name, default) = head.split_once(' ').unwrap_or((head, "''"));
             let about: Vec<&str> = about.lines().map(str::trim).collect();
             let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+            let variable = if name == "version" { "none" } else { &variable };
             let flag = Arg::new(name.to_owned()).long(name.to_owned()).help_heading(format!("Server flags: {heading}"));
             let flag = flag.help(about[0].to_owned());
             let flag = flag.long_help(format!("{}\n\nDefault: {default}. Variable: {variable}.", about.join("\n\n")));

@@ -22,7 +22,8 @@ const LIGHT: [&str; 5] = ["base", "config", "wal", "store", "state"];
 const HEAVY: [&str; 3] = ["wasmtime", "rustls", "hyper"];
 
 /// Imports that close a cycle on purpose. Both modules report their results to the Raft thread, which gives them their work.
-const CYCLES: [(&str, &str); 2] = [("raft/apply_thread", "raft/consensus"), ("raft/catch_up", "raft/consensus")];
+const CYCLES: [(&str, &str); 2] =
+    [("raft/apply_thread", "raft/consensus"), ("raft/snapshot_transfer", "raft/consensus")];
 
 /// Crates that are one component. Their files share the types of `lib.rs` and may import each other.
 const FLAT: [&str; 3] = ["config", "wal", "plugin-host"];

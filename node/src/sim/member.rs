@@ -41,7 +41,7 @@ pub(super) struct SimMember {
     pub(super) is_gone: bool,
 }
 
-/// What this member's messages have claimed to be durable.
+/// The state that this member's messages have claimed to be durable.
 #[derive(Default)]
 struct DurableClaims {
     /// Term and candidate of the last vote, its own included.

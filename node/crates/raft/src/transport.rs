@@ -82,7 +82,7 @@ pub trait PeerHandler: Send + Sync {
 #[derive(Clone)]
 pub struct Peers(Arc<PeersInner>);
 
-/// What this member needs to know about itself to dial peers.
+/// The settings with which this member dials peers.
 #[derive(Clone)]
 pub struct LocalMember {
     /// The id of its data directory, 0 if it has none.

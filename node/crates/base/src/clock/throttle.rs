@@ -23,7 +23,7 @@ const SLICE_MAX: Duration = Duration::from_millis(50);
 /// The length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
 const YIELDING_SLICE: Duration = Duration::from_micros(200);
 
-/// What a thread does when its time slice ends.
+/// The action of a thread when its time slice ends.
 #[derive(Clone, Copy)]
 enum Pause {
     Sleep,

@@ -1,8 +1,8 @@
 //! An external merge sort, for records that do not fit into memory.
 //!
 //! etcd keeps the history in revision order, and this store keeps it in key order. Snapshots and hashes need the other order.
-//! A [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues. [`SortedRecords`] then merges
-//! the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
+//! An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues.
+//! [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -59,7 +59,7 @@ struct RecordSpan {
 pub struct SortedRecords(SortedRuns);
 
 enum SortedRuns {
-    SortBuffer(SortBuffer),
+    Memory(SortBuffer),
     Disk { file: UnlinkedFile, runs: Vec<Range<u64>> },
 }
 
@@ -101,7 +101,7 @@ impl ExternalSorter {
     pub fn finish(mut self) -> io::Result<SortedRecords> {
         if self.runs.is_empty() {
             self.buffered.sort();
-            return Ok(SortedRecords(SortedRuns::SortBuffer(self.buffered)));
+            return Ok(SortedRecords(SortedRuns::Memory(self.buffered)));
         }
         self.write_run()?;
         let file = self.file.expect("a run was written to it");
@@ -186,7 +186,7 @@ impl SortedRecords {
     /// Returns a new cursor at the first record.
     pub fn records(&self) -> io::Result<SortedCursor<'_>> {
         match &self.0 {
-            SortedRuns::SortBuffer(buffered) => Ok(SortedCursor(CursorState::SortBuffer(buffered, 0))),
+            SortedRuns::Memory(buffered) => Ok(SortedCursor(CursorState::Memory(buffered, 0))),
             SortedRuns::Disk { file, runs } => {
                 let read_bytes = (TOTAL_READ_BYTES / runs.len()).clamp(READ_BYTES_MIN, READ_BYTES);
                 let runs = runs.iter().map(|run| RunReader::new(file, run.clone(), read_bytes)).collect();
@@ -207,7 +207,7 @@ pub struct SortedCursor<'a>(CursorState<'a>);
 
 enum CursorState<'a> {
     /// The records in memory, and the index of the next one.
-    SortBuffer(&'a SortBuffer, usize),
+    Memory(&'a SortBuffer, usize),
     Disk(RunMerger<'a>),
 }
 
@@ -215,7 +215,7 @@ impl SortedCursor<'_> {
     /// Returns the next record. It is valid until the next call.
     pub fn next(&mut self) -> io::Result<Option<RecordRef<'_>>> {
         match &mut self.0 {
-            CursorState::SortBuffer(buffered, next) => {
+            CursorState::Memory(buffered, next) => {
                 let span = buffered.spans.get(*next);
                 *next += 1;
                 Ok(span.map(|span| buffered.record(*span)))

@@ -124,7 +124,7 @@ impl Storage {
     }
 
     /// Creates a store from records that are sorted by [`Keyspace::ALL`] and then by key. Durable on return.
-    /// Returns `Damaged` for unsorted records. After any error, the directory is unusable.
+    /// Returns `CorruptRecord` for unsorted records. After any error, the directory is unusable.
     pub(crate) fn bulk_load(
         path: &Path,
         make_filter: FilterFactory,

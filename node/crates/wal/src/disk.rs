@@ -52,7 +52,7 @@ pub trait DiskFile: Send + Sync {
 pub struct FileDisk {
     path: PathBuf,
     directory: File,
-    is_only_read: bool,
+    is_read_only: bool,
 }
 
 impl FileDisk {
@@ -61,7 +61,7 @@ impl FileDisk {
         make_directory(path)?;
         let directory = File::open(path)?;
         match directory.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), directory, is_only_read: false }),
+            Ok(()) => Ok(Self { path: path.to_owned(), directory, is_read_only: false }),
             Err(TryLockError::WouldBlock) => Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 format!("{} is in use by another process", path.display()),
@@ -72,7 +72,7 @@ impl FileDisk {
 
     /// Opens a directory read-only. It may belong to another user, or be on a read-only file system.
     pub fn open_to_read(path: &Path) -> io::Result<Self> {
-        Ok(Self { path: path.to_owned(), directory: File::open(path)?, is_only_read: true })
+        Ok(Self { path: path.to_owned(), directory: File::open(path)?, is_read_only: true })
     }
 }
 
@@ -116,7 +116,7 @@ impl Disk for FileDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(!self.is_only_read).open(self.path.join(name))?;
+        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(self.path.join(name))?;
         Ok(Arc::new(file))
     }
 

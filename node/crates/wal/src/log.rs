@@ -277,8 +277,8 @@ impl Log {
     /// [`Reader::retain_after`] asks for, unless the WAL is too long.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
-        let kept = self.reader.retained().filter(|kept| *kept < index && !self.is_too_long());
-        self.released = self.released.max(kept.unwrap_or(index));
+        let retained = self.reader.retained().filter(|retained| *retained < index && !self.is_too_long());
+        self.released = self.released.max(retained.unwrap_or(index));
         let needed = self.released.next();
         let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
             (*sequence <= self.mark_sequence && name.first_index <= needed).then_some(*sequence)
@@ -424,8 +424,8 @@ fn create_segment(
     header: &[u8],
 ) -> Result<Arc<dyn DiskFile>, LogError> {
     let file = disk.create(TMP_NAME).map_err(|source| LogError::io("create", TMP_NAME, 0, source))?;
-    let filled = file.preallocate(options.segment_bytes).map_err(|source| ("preallocate", source));
-    let written = filled.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));
+    let reserved = file.preallocate(options.segment_bytes).map_err(|source| ("preallocate", source));
+    let written = reserved.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));
     if let Err((op, source)) = written {
         // Frees the space. If that fails too, the next segment overwrites the file.
         return match disk.remove(TMP_NAME) {

@@ -70,37 +70,37 @@ impl Reader {
         loop {
             // Checked before the read: a segment that has a successor is complete.
             let has_next = self.segments.read().contains_key(&(segment + 1));
-            let shape = match scanner.peek()? {
-                ScanResult::Record(shape) => shape,
+            let layout = match scanner.peek()? {
+                ScanResult::Record(layout) => layout,
                 // The writer may be appending a record there.
                 ScanResult::End | ScanResult::Invalid(_) if !has_next => return Ok(found),
                 ScanResult::End | ScanResult::Invalid(_) => {
                     // The scanner may have seen the segment before it was complete.
-                    let mut again = self.scan(segment, scanner.chain)?;
-                    again.offset = scanner.offset;
-                    scanner = match again.peek()? {
-                        ScanResult::Record(_) => again,
-                        ScanResult::Invalid(damage) => return Err(corrupt(again.name, again.offset, damage)),
+                    let mut rescan = self.scan(segment, scanner.chain)?;
+                    rescan.offset = scanner.offset;
+                    scanner = match rescan.peek()? {
+                        ScanResult::Record(_) => rescan,
+                        ScanResult::Invalid(damage) => return Err(corrupt(rescan.name, rescan.offset, damage)),
                         ScanResult::End => {
                             segment += 1;
-                            self.scan(segment, again.chain)?
+                            self.scan(segment, rescan.chain)?
                         }
                     };
                     continue;
                 }
             };
-            let data = scanner.data(&shape);
-            if let Some(entry) = (shape.kind == RecordKind::Entry).then(|| record::decode_entry(data)).flatten() {
+            let data = scanner.data(&layout);
+            if let Some(entry) = (layout.kind == RecordKind::Entry).then(|| record::decode_entry(data)).flatten() {
                 found.truncate(usize::try_from(entry.index.since(first)).unwrap_or(usize::MAX));
                 if entry.index == first + found.len() as u64 && entry.index <= last {
-                    found.push(Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end));
+                    found.push(Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), layout.end));
                 }
             }
-            let state = (shape.kind == RecordKind::State).then(|| record::decode_state(data)).flatten();
+            let state = (layout.kind == RecordKind::State).then(|| record::decode_state(data)).flatten();
             if state.is_some_and(|state| state.commit >= last) && first + found.len() as u64 > last {
                 return Ok(found);
             }
-            scanner.advance(&shape);
+            scanner.advance(&layout);
         }
     }
 
@@ -111,9 +111,9 @@ impl Reader {
         let name = format!("segment {segment}");
         let mut frame = vec![0; len as usize];
         let count = read(&*file, &name, &mut frame, offset)?;
-        let shape =
-            record::layout(&frame[..count]).filter(|shape| shape.kind == RecordKind::Entry && shape.end == count);
-        let data = shape.map(|shape| (&frame[shape.data_start..shape.data_end], shape.crc));
+        let layout =
+            record::layout(&frame[..count]).filter(|layout| layout.kind == RecordKind::Entry && layout.end == count);
+        let data = layout.map(|layout| (&frame[layout.data_start..layout.data_end], layout.crc));
         let entry = data
             .filter(|(data, crc)| crc32c_append(chain, data) == *crc)
             .and_then(|(data, _)| record::decode_entry(data));
@@ -134,8 +134,8 @@ impl Reader {
         let (mut segment, mut scanner) = self.seek_before(first)?;
         let (mut found, mut bytes, mut next) = (Vec::new(), 0, first);
         while next <= last && bytes < CHUNK_BYTES {
-            let shape = match scanner.peek()? {
-                ScanResult::Record(shape) => shape,
+            let layout = match scanner.peek()? {
+                ScanResult::Record(layout) => layout,
                 ScanResult::End => {
                     segment += 1;
                     scanner = self.scan(segment, scanner.chain)?;
@@ -143,15 +143,15 @@ impl Reader {
                 }
                 ScanResult::Invalid(damage) => return Err(corrupt(scanner.name, scanner.offset, damage)),
             };
-            let is_entry = shape.kind == RecordKind::Entry;
-            let entry = if is_entry { record::decode_entry(scanner.data(&shape)) } else { None };
+            let is_entry = layout.kind == RecordKind::Entry;
+            let entry = if is_entry { record::decode_entry(scanner.data(&layout)) } else { None };
             if let Some(entry) = entry.filter(|entry| entry.index == next && is_valid(entry)) {
-                let position = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end);
+                let position = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), layout.end);
                 self.last = Some((next, position));
-                (next, bytes) = (next.next(), bytes + shape.end);
+                (next, bytes) = (next.next(), bytes + layout.end);
                 found.push(entry);
             }
-            scanner.advance(&shape);
+            scanner.advance(&layout);
         }
         Ok(found)
     }

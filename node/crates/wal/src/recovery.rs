@@ -81,9 +81,9 @@ pub enum SkippedItem<'a> {
 }
 
 /// Reads the whole WAL and changes nothing.
-pub(super) fn recover(disk: &dyn Disk, recent: Option<EntryLimit<'_>>) -> Result<ResumeState, LogError> {
+pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<ResumeState, LogError> {
     let (names, foreign) = list(disk)?;
-    let mut replay = WalReplay { recent, ..WalReplay::default() };
+    let mut replay = WalReplay { limit, ..WalReplay::default() };
     let mut segments = BTreeMap::new();
     let (mut chain, mut end, mut torn_tail) = (None, 0, None);
     for (position, name) in names.iter().enumerate() {
@@ -230,7 +230,7 @@ struct WalReplay<'a> {
     /// The offset of the last crc record in the current segment.
     synced: u64,
     /// The limit on applied entries in memory. `None` holds all of them.
-    recent: Option<EntryLimit<'a>>,
+    limit: Option<EntryLimit<'a>>,
     /// Index and term of the last entry that was evicted by that limit.
     last_evicted: (Index, Term),
     /// The memory of the entries read since the last eviction.
@@ -305,9 +305,9 @@ impl WalReplay<'_> {
     }
 
     fn state(&mut self, state: HardState) -> Result<(), RecordError> {
-        let seen = self.newest.state;
-        if state.term < seen.term
-            || state.commit < seen.commit
+        let newest = self.newest.state;
+        if state.term < newest.term
+            || state.commit < newest.commit
             || (state.term == Term::new(0) && state != HardState::default())
         {
             return Err(RecordError::Invalid("the hard state goes back"));
@@ -340,7 +340,7 @@ impl WalReplay<'_> {
     /// Makes this mark the new start. The entries up to it are no longer needed.
     fn confirm(&mut self, mark: SnapshotMark, sequence: u64) {
         let first_kept = self.entries.partition_point(|entry| entry.index <= mark.index);
-        if let Some(EntryLimit { visit, .. }) = &mut self.recent {
+        if let Some(EntryLimit { visit, .. }) = &mut self.limit {
             self.entries[..first_kept].iter().for_each(|entry| visit(SkippedItem::Entry(entry)));
             visit(SkippedItem::Mark(&mark));
         }
@@ -382,7 +382,7 @@ impl WalReplay<'_> {
         let kept = self.entries.partition_point(|held| held.index < entry.index);
         self.entries.truncate(kept);
         self.positions.truncate(kept);
-        if self.entries.last().is_some_and(|last_evicted| last_evicted.term > entry.term) {
+        if self.entries.last().is_some_and(|previous| previous.term > entry.term) {
             return Err(RecordError::Invalid("an entry's term is below that of the entry before it"));
         }
         (self.newest.term, self.newest.index) = (self.newest.term, self.newest.index).max((entry.term, entry.index));
@@ -390,13 +390,13 @@ impl WalReplay<'_> {
         self.read_bytes += bytes_of(&entry);
         self.entries.push(entry);
         self.positions.push(position);
-        self.let_go();
+        self.evict_applied();
         Ok(())
     }
 
     /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the others.
-    fn let_go(&mut self) {
-        let Some(EntryLimit { applied, bytes_max, ref mut visit }) = self.recent else { return };
+    fn evict_applied(&mut self) {
+        let Some(EntryLimit { applied, bytes_max, ref mut visit }) = self.limit else { return };
         if self.read_bytes <= bytes_max / 2 {
             return;
         }

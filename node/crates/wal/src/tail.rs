@@ -94,8 +94,8 @@ fn continues(seed: u32, frame: &[u8], layout: &FrameLayout) -> bool {
 /// Whether `frame` continues the data in `gap` as it is. Then only the header of that data is corrupt, and no sector is lost.
 fn has_intact_data(gap: &[u8], invalid: Option<&FrameLayout>, chain: u32, frame: &[u8], layout: &FrameLayout) -> bool {
     if let Some(invalid) = invalid {
-        let held = gap.get(invalid.data_start..invalid.data_end);
-        return held.is_some_and(|held| continues(crc32c_append(chain, held), frame, layout));
+        let data = gap.get(invalid.data_start..invalid.data_end);
+        return data.is_some_and(|data| continues(crc32c_append(chain, data), frame, layout));
     }
     if gap.len() > SEARCHED_BYTES_MAX {
         return false;

@@ -1,6 +1,6 @@
 //! Physical compaction: removes compacted history from disk.
 //!
-//! [`StoreWriter::compact`](crate::mvcc::Writer::compact) only moves the compacted revision, below which nobody can read. This pass:
+//! [`super::StoreWriter::compact`] only moves the compacted revision, below which nobody can read. This pass:
 //! 1. hashes the history that it is about to remove;
 //! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
@@ -95,26 +95,26 @@ impl Store {
             store: self,
             batch: self.0.storage.batch(),
             records: 0,
-            done: CompactionStats::default(),
+            stats: CompactionStats::default(),
             pause,
         };
         pass.run(before.revision, to)?;
-        let done = pass.finish(before, to)?;
+        let stats = pass.finish(before, to)?;
         // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
         if let Some(hash) = hash.filter(|_| before.revision >= self.0.compacted_at_start) {
             let compact_revision = before.revision.0;
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
         let below = ChangeId { main: to.min(self.0.checkpoint.revision().next()), sub: 0 };
-        let mut kept = self.0.storage.batch();
-        kept.put(Keyspace::Sys, Bytes::from_static(RETAINED_RECORD), below.main.0.to_be_bytes().to_vec());
-        kept.commit()?;
+        let mut batch = self.0.storage.batch();
+        batch.put(Keyspace::Sys, Bytes::from_static(RETAINED_RECORD), below.main.0.to_be_bytes().to_vec());
+        batch.commit()?;
         // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
         self.0.floor.raise(to.0);
         self.0.storage.drop_rev_tables(&record::rev_key(below))?;
         self.0.storage.start_flush()?;
-        Ok(done)
+        Ok(stats)
     }
 
     /// Rewrites all tables without their obsolete records. Reads and writes go on meanwhile.
@@ -142,7 +142,7 @@ struct CompactionPass<'a> {
     batch: WriteBatch,
     /// Records in the batch.
     records: usize,
-    done: CompactionStats,
+    stats: CompactionStats,
     pause: &'a mut dyn FnMut(),
 }
 
@@ -154,18 +154,17 @@ impl CompactionPass<'_> {
         let bounds = (Bound::Included(&lowest[..]), Bound::Included(&highest[..]));
         // The pass never needs a record that it has removed, because older generations of a key come first.
         long_scan::visit(&self.store.0.storage, Keyspace::Rev, bounds, &mut |view, record_key, value| {
-            let (Some(id), Some(change_record)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value))
-            else {
+            let (Some(id), Some(change)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value)) else {
                 return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
             };
-            if change_record.superseded_bytes > 0 && id.main > from {
-                self.done.records_removed += 1;
-                self.done.bytes_freed += u64::from(change_record.superseded_bytes);
+            if change.superseded_bytes > 0 && id.main > from {
+                self.stats.records_removed += 1;
+                self.stats.bytes_freed += u64::from(change.superseded_bytes);
             }
-            if change_record.tombstone && id.main < to {
-                self.done.records_removed += 1;
-                self.done.bytes_freed += u64::from(change_record.record_bytes);
-                self.remove_generation(view, &change_record.key, id)?;
+            if change.tombstone && id.main < to {
+                self.stats.records_removed += 1;
+                self.stats.bytes_freed += u64::from(change.record_bytes);
+                self.remove_generation(view, &change.key, id)?;
             }
             Ok(())
         })
@@ -174,7 +173,7 @@ impl CompactionPass<'_> {
     /// Removes a tombstone and the versions of its generation, oldest first.
     fn remove_generation(&mut self, view: &StorageView, key: &[u8], tombstone: ChangeId) -> Result<(), StorageError> {
         let newest = record::kv_key(key, tombstone);
-        self.done.records_read += 1;
+        self.stats.records_read += 1;
         if view.get(Keyspace::Kv, &newest)?.is_none() {
             // The tombstone is removed last, so an interrupted pass has finished this generation.
             return Ok(());
@@ -184,7 +183,7 @@ impl CompactionPass<'_> {
             let oldest = record::kv_key(key, created);
             for found in view.scan(Keyspace::Kv, (Bound::Excluded(&newest), Bound::Included(&oldest))).rev() {
                 let (record_key, _) = found?;
-                self.done.records_read += 1;
+                self.stats.records_read += 1;
                 self.remove(record_key)?;
             }
         }
@@ -205,7 +204,7 @@ impl CompactionPass<'_> {
         let Some(found) = view.scan(Keyspace::Kv, (Bound::Excluded(tombstone), Bound::Included(&oldest))).next() else {
             return Ok(None);
         };
-        self.done.records_read += 1;
+        self.stats.records_read += 1;
         match VersionRecord::decode(&found?.1) {
             Some(VersionRecord::Value { created, .. }) => Ok(Some(ChangeId { main: created, sub: 0 })),
             Some(VersionRecord::Tombstone) => Ok(None),
@@ -229,7 +228,7 @@ impl CompactionPass<'_> {
     }
 
     fn finish(mut self, before: CompactionState, to: Revision) -> Result<CompactionStats, StorageError> {
-        let freed_bytes = before.freed_bytes + self.done.bytes_freed;
+        let freed_bytes = before.freed_bytes + self.stats.bytes_freed;
         self.batch.put(
             Keyspace::Sys,
             Bytes::from_static(COMPACTION_RECORD),
@@ -238,7 +237,7 @@ impl CompactionPass<'_> {
         self.flush()?;
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
         self.store.0.is_compacting.store(false, Ordering::Release);
-        Ok(self.done)
+        Ok(self.stats)
     }
 }
 

@@ -30,7 +30,7 @@ impl StoreExport {
     ) -> Result<(), E> {
         let corrupt = || StorageError::CorruptRecord { what: "a version record is malformed" };
         // The current key, escaped and plain. `is_decided` is true once its version at the compacted revision was seen.
-        let (mut prefix_seen, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
+        let (mut last_prefix, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
         let revision = self.revision;
         for found in self.into_versions() {
             throttle::pause_if_due();
@@ -39,9 +39,9 @@ impl StoreExport {
             if id.main > revision {
                 continue;
             }
-            if prefix_seen != prefix {
-                prefix_seen.clear();
-                prefix_seen.extend_from_slice(prefix);
+            if last_prefix != prefix {
+                last_prefix.clear();
+                last_prefix.extend_from_slice(prefix);
                 record::unescape_into(prefix, &mut key);
                 is_decided = false;
             }

@@ -79,7 +79,7 @@ pub(super) fn hash(
     purpose: HashPurpose,
 ) -> Result<u32, StorageError> {
     let sort_error = |source| StorageError::Io { path: store.options.sort_dir().to_owned(), source };
-    let mut parts = ExternalSorter::new(store.options.sort_dir());
+    let mut sorter = ExternalSorter::new(store.options.sort_dir());
     let mut any_visible = false;
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
     let mut record = Vec::new();
@@ -110,11 +110,11 @@ pub(super) fn hash(
             encode(&mut record, record::unescape(prefix).into(), id, version);
             let length = u32::try_from(record.len()).map_err(|_| corrupt)?;
             let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
-            parts.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
+            sorter.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
         },
     )?;
-    let parts = parts.finish().map_err(sort_error)?;
-    let mut records = parts.records().map_err(sort_error)?;
+    let sorted = sorter.finish().map_err(sort_error)?;
+    let mut records = sorted.records().map_err(sort_error)?;
     let mut hash = crc32c::crc32c(SEED);
     while let Some((_, part)) = records.next().map_err(sort_error)? {
         let part = RecordCrc::decode(part).expect("a piece was sorted");

@@ -16,7 +16,7 @@ use crate::mvcc::record::{self, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::store::{
-    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, emit, found, record_at, scan,
+    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, decode_version, emit, record_at, scan,
 };
 use crate::storage::{Keyspace, StorageError, StorageView};
 
@@ -63,11 +63,11 @@ impl HistoricalRead<'_> {
     /// Copies what the read needs from the key index.
     pub(super) fn capture(&self, published: &PublishedState) -> CurrentRange {
         let usage = published.index.usage(self.keys);
-        let [count, worth] =
+        let [count, by_bytes] =
             [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
         let first =
             KeyStates::collect(&published.index, self.keys, self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX));
-        CurrentRange { revision: published.revision, count, break_even_changes: count.max(worth), first }
+        CurrentRange { revision: published.revision, count, break_even_changes: count.max(by_bytes), first }
     }
 
     /// Passes the keys up to the limit to `sink`, and returns the count.
@@ -83,25 +83,26 @@ impl HistoricalRead<'_> {
             && let Some(ChangesSince { count, first_deleted }) =
                 count_from_changes(&view, self.keys, self.at, now, budget)?
         {
-            let known = now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|gone| *key < gone));
-            self.read_page((inner, &view), known, limit.min(count), budget, sink)?;
+            let indexed =
+                now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|deleted| *key < deleted));
+            self.read_page((inner, &view), indexed, limit.min(count), budget, sink)?;
             return Ok(count);
         }
         let extent = if self.is_counted { ScanExtent::FirstAndCount } else { ScanExtent::First };
         scan(&view, self.keys, self.at, self.limit.map_or(ScanExtent::All, extent), self.values, budget, sink)
     }
 
-    /// Passes `left` keys to `sink`. `cached` are index keys that include every key of that revision. A scan finds the rest.
+    /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the rest.
     fn read_page<'k>(
         &self,
         (inner, view): (&StoreInner, &StorageView),
-        known: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
+        indexed: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
         mut left: usize,
         budget: &mut ReadBudget,
         sink: &mut dyn RangeSink,
     ) -> Result<(), ReadError> {
         let (mut loader, mut lookups, mut last) = (ValueLoader::new(inner), left.div_ceil(CHANGED_ONE_IN), None);
-        for (key, state) in known.take(left) {
+        for (key, state) in indexed.take(left) {
             let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
             let mut emit_key = |found: KeyValueRef<'_>| {
                 (left, bytes) = (left - 1, bytes + found.value.len());
@@ -111,7 +112,7 @@ impl HistoricalRead<'_> {
                 let Some(fewer) = lookups.checked_sub(1) else { break };
                 lookups = fewer;
                 if let Some((id, record)) = record_at(view, key, self.at)? {
-                    emit_key(found(key, id, &record, self.values)?);
+                    emit_key(decode_version(key, id, &record, self.values)?);
                 }
             } else if !self.values {
                 emit_key(KeyValueRef::key_only(key, state));
@@ -153,21 +154,21 @@ fn count_from_changes(
     for found in view.scan(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
         let (_, value) = found?;
         budget.charge(value.len())?;
-        let change_record =
+        let change =
             ChangeRecord::decode(&value).ok_or(StorageError::CorruptRecord { what: "a change record is malformed" })?;
         records += 1;
         if records > now.break_even_changes {
             return Ok(None);
         }
-        if !keys.contains(&change_record.key) {
+        if !keys.contains(&change.key) {
             continue;
         }
         // The scan runs backwards, so that the count is never negative.
-        match (change_record.superseded_bytes > 0, change_record.tombstone) {
+        match (change.superseded_bytes > 0, change.tombstone) {
             (false, false) => since.count -= 1,
             (true, true) => {
                 since.count += 1;
-                since.first_deleted = since.first_deleted.into_iter().chain([change_record.key]).min();
+                since.first_deleted = since.first_deleted.into_iter().chain([change.key]).min();
             }
             (true, false) | (false, true) => {}
         }

@@ -68,7 +68,7 @@ fn read(
     for found in view.scan(Keyspace::Rev, (Bound::Included(&lowest), Bound::Included(&highest))) {
         let (record_key, value) = found?;
         let corrupt = StorageError::CorruptRecord { what: "a change record is malformed" };
-        let (Some(id), Some(change_record)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
+        let (Some(id), Some(stored)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
             return Err(corrupt);
         };
         if id.main != last && records >= limit.records_max {
@@ -76,7 +76,7 @@ fn read(
         }
         last = id.main;
         records += 1;
-        if !keep(&change_record.key) {
+        if !keep(&stored.key) {
             continue;
         }
         if changes.last().is_none_or(|last| last.id.main != id.main) {
@@ -86,19 +86,19 @@ fn read(
             revisions += 1;
         }
         // A missing record was compacted during the read. The whole read is then refused.
-        let Some(change) = load(view, id, change_record)? else { continue };
+        let Some(change) = load(view, id, stored)? else { continue };
         bytes += change.kv.key.len() + change.kv.value.len();
         changes.push(change);
     }
     Ok(History { changes, next: from.max(through.next()) })
 }
 
-fn load(view: &StorageView, id: ChangeId, change_record: ChangeRecord) -> Result<Option<Change>, StorageError> {
-    let superseded_bytes = change_record.superseded_bytes;
+fn load(view: &StorageView, id: ChangeId, stored: ChangeRecord) -> Result<Option<Change>, StorageError> {
+    let superseded_bytes = stored.superseded_bytes;
     let previous =
         if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
-    let key = change_record.key;
-    if change_record.tombstone {
+    let key = stored.key;
+    if stored.tombstone {
         let kv = KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() };
         return Ok(Some(Change { id, kind: ChangeKind::Delete, kv, previous }));
     }

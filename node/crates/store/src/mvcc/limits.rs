@@ -45,10 +45,10 @@ impl LimitNode {
         KeyRange::from_wire(&self.limit.prefix, &self.end)
     }
 
-    /// Whether a request may change the usage from `now` to `then`.
-    fn allows(&self, now: Usage, then: Usage) -> bool {
-        let is_within = |max: Option<u64>, now, then| then <= now || max.is_none_or(|max| then <= max);
-        is_within(self.limit.keys_max, now.keys, then.keys) && is_within(self.limit.bytes_max, now.bytes, then.bytes)
+    /// Whether a request may change the usage from `now` to `after`.
+    fn allows(&self, now: Usage, after: Usage) -> bool {
+        let is_within = |max: Option<u64>, now, after| after <= now || max.is_none_or(|max| after <= max);
+        is_within(self.limit.keys_max, now.keys, after.keys) && is_within(self.limit.bytes_max, now.bytes, after.bytes)
     }
 }
 
@@ -74,7 +74,7 @@ impl WriteSet<'_> {
 pub struct OverLimit {
     limit: PrefixLimit,
     now: Usage,
-    then: Usage,
+    after: Usage,
     shows_usage: bool,
 }
 
@@ -91,14 +91,16 @@ impl OverLimit {
 
 impl fmt::Display for OverLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, then, shows_usage } = self;
-        let (max, unit, usage, now, then) = match keys_max {
-            Some(max) if then.keys > *max && then.keys > now.keys => (*max, "keys", "there are", now.keys, then.keys),
-            Some(_) | None => (bytes_max.unwrap_or(0), "bytes", "keys and values take", now.bytes, then.bytes),
+        let Self { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, after, shows_usage } = self;
+        let (max, unit, usage, now, after) = match keys_max {
+            Some(max) if after.keys > *max && after.keys > now.keys => {
+                (*max, "keys", "there are", now.keys, after.keys)
+            }
+            Some(_) | None => (bytes_max.unwrap_or(0), "bytes", "keys and values take", now.bytes, after.bytes),
         };
         write!(f, "the limit below \"{}\" is {max} {unit}: ", prefix.escape_ascii())?;
         match shows_usage {
-            true => write!(f, "{usage} {now}, and this request would make it {then}"),
+            true => write!(f, "{usage} {now}, and this request would make it {after}"),
             false => f.write_str("this request would exceed it"),
         }
     }
@@ -167,13 +169,13 @@ impl PrefixLimits {
         for (slot, change) in changes {
             let node = &self.0[slot];
             let before = now.prefix_usage(slot, node.range());
-            let mut then = change.after(before);
-            if node.allows(before, then) {
+            let mut after = change.after(before);
+            if node.allows(before, after) {
                 continue;
             }
-            then -= freed(write_set, node, now);
-            if !node.allows(before, then) {
-                return Err(Box::new(OverLimit { limit: node.limit.clone(), now: before, then, shows_usage: true }));
+            after -= freed(write_set, node, now);
+            if !node.allows(before, after) {
+                return Err(Box::new(OverLimit { limit: node.limit.clone(), now: before, after, shows_usage: true }));
             }
         }
         Ok(())
@@ -182,8 +184,8 @@ impl PrefixLimits {
 
 /// The keys and bytes that a request deletes below a prefix.
 fn freed(write_set: &WriteSet<'_>, node: &LimitNode, now: &impl UsageSource) -> Usage {
-    let alone = |key: &&&[u8]| key.starts_with(&node.limit.prefix) && !write_set.deleted_ranges.contains(key);
-    let pairs = write_set.deleted_keys.iter().filter(alone).filter_map(|key| now.pair_bytes(key));
+    let is_counted = |key: &&&[u8]| key.starts_with(&node.limit.prefix) && !write_set.deleted_ranges.contains(key);
+    let pairs = write_set.deleted_keys.iter().filter(is_counted).filter_map(|key| now.pair_bytes(key));
     let keys: Usage = pairs.map(|bytes| Usage { keys: 1, bytes }).sum();
     let common = write_set.deleted_ranges.iter().map(|range| intersection(range, node.range()));
     let ranges: Usage = common.map(|range| now.usage_in(range)).sum();
@@ -232,7 +234,7 @@ impl UsageCache {
 pub(super) struct BatchUsage(Vec<UsageDelta>);
 
 impl BatchUsage {
-    /// An empty tally for these limits.
+    /// No changes yet, for these limits.
     pub(super) fn new(limits: &PrefixLimits) -> Self {
         Self(vec![UsageDelta::default(); limits.0.len()])
     }

@@ -13,7 +13,7 @@ use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The bytes and records read through one view. That takes about 0.1 s, or 0.5 s on a throttled thread.
 const VIEW_BYTES_MAX: usize = 32 << 20;
-const VIEW_ROWS_MAX: usize = 16_384;
+const VIEW_RECORDS_MAX: usize = 16_384;
 
 /// Calls `visit` with each record between the bounds, in key order, and with the view that it came from.
 pub(super) fn visit(
@@ -31,7 +31,7 @@ pub(super) fn visit(
             visit(&view, &key, &value)?;
             throttle::pause_if_due();
             (bytes, records) = (bytes + key.len() + value.len(), records + 1);
-            if bytes >= VIEW_BYTES_MAX || records == VIEW_ROWS_MAX {
+            if bytes >= VIEW_BYTES_MAX || records == VIEW_RECORDS_MAX {
                 // A copy: the key may be a slice of a block.
                 last = Some(Bytes::copy_from_slice(&key));
                 break;

@@ -78,8 +78,8 @@ pub fn open(
     floor: CompactionFloor,
     options: MvccOptions,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
-    let checkpointed = LoadedCheckpoint::read(&options.checkpoint_path);
-    open_with(storage, floor, options, checkpointed)
+    let loaded = LoadedCheckpoint::read(&options.checkpoint_path);
+    open_with(storage, floor, options, loaded)
 }
 
 /// Like [`open`], with a checkpoint that is already loaded.
@@ -87,7 +87,7 @@ pub fn open_with(
     storage: Storage,
     floor: CompactionFloor,
     options: MvccOptions,
-    checkpointed: Option<LoadedCheckpoint>,
+    loaded: Option<LoadedCheckpoint>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let view = storage.view();
     let state = match view.get(Keyspace::Sys, STATE_RECORD)? {
@@ -106,17 +106,16 @@ pub fn open_with(
         return Err(StorageError::CorruptRecord { what: "the compacted revision is later than the store's own" });
     }
     let retained_from = revision_record(RETAINED_RECORD, "the record of retained changes")?.unwrap_or(Revision(0));
-    let done = match view.get(Keyspace::Sys, COMPACTION_RECORD)? {
+    let compaction = match view.get(Keyspace::Sys, COMPACTION_RECORD)? {
         Some(record) => {
             CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?
         }
         None => CompactionState::NONE,
     };
-    let (index, checkpointed) =
-        load_index(&view, checkpointed, &options.checkpoint_path, state.revision, retained_from)?;
+    let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
-    floor.raise(done.revision.0);
+    floor.raise(compaction.revision.0);
     let changes = AtomicU64::new(state.revision.0.abs_diff(checkpointed.0));
     let checkpoint =
         IndexCheckpoint { path: options.checkpoint_path.clone(), revision: AtomicI64::new(checkpointed.0), changes };
@@ -136,7 +135,7 @@ pub fn open_with(
         disk_ratio: AtomicU64::new(RATIO_ONE),
         overhead_bytes: AtomicU64::new(0),
         is_compacting: AtomicBool::new(false),
-        freed_bytes: AtomicU64::new(done.freed_bytes),
+        freed_bytes: AtomicU64::new(compaction.freed_bytes),
         options,
         checkpoint,
         compaction_hashes: RwLock::new(Vec::new()),
@@ -156,12 +155,12 @@ pub fn open_with(
 /// of the WAL writes the same records again.
 fn load_index(
     view: &StorageView,
-    checkpointed: Option<LoadedCheckpoint>,
+    loaded: Option<LoadedCheckpoint>,
     path: &Path,
     revision: Revision,
     retained_from: Revision,
 ) -> Result<(KeyIndex, Revision), StorageError> {
-    if let Some(LoadedCheckpoint { revision: checkpointed, mut index }) = checkpointed
+    if let Some(LoadedCheckpoint { revision: checkpointed, mut index }) = loaded
         && checkpointed <= revision
         && checkpointed.next() >= retained_from
         && replay(view, checkpointed, revision, &mut index)?

@@ -313,9 +313,9 @@ impl Store {
         let keys = KeyRange::from_wire(&query.key, &query.range_end);
         let published = self.0.published.read();
         let current = published.revision;
-        let named = if query.revision > 0 { Some(ChangeId::end_of(Revision(query.revision))) } else { None };
-        let named = params.at.or(named);
-        let at = named.unwrap_or(ChangeId::end_of(current));
+        let requested = if query.revision > 0 { Some(ChangeId::end_of(Revision(query.revision))) } else { None };
+        let requested = params.at.or(requested);
+        let at = requested.unwrap_or(ChangeId::end_of(current));
         if at.main > current {
             return Err(ReadError::Refused(BadRevision::Future { current }));
         }
@@ -352,7 +352,7 @@ impl Store {
         };
         // Checked again after the read, since a compaction may have removed records meanwhile.
         if self.is_compacted(at) && !params.is_pinned {
-            if named.is_some() {
+            if requested.is_some() {
                 return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
             }
             return Ok(None);
@@ -615,7 +615,8 @@ pub(super) fn scan(
         budget.charge(record.len())?;
         if extent != ScanExtent::FirstAndCount(0) {
             // This is the only key, so a break changes nothing.
-            let (ControlFlow::Continue(()) | ControlFlow::Break(())) = emit(found(key, id, &record, values)?, sink);
+            let (ControlFlow::Continue(()) | ControlFlow::Break(())) =
+                emit(decode_version(key, id, &record, values)?, sink);
         }
         return Ok(1);
     }
@@ -660,7 +661,7 @@ pub(super) fn scan(
         count += 1;
         if count <= limit {
             record::unescape_into(prefix, &mut key);
-            if emit(found(&key, id, &value, values)?, sink).is_break() {
+            if emit(decode_version(&key, id, &value, values)?, sink).is_break() {
                 break;
             }
         }
@@ -678,7 +679,7 @@ pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlF
 /// The version of one key at a revision.
 fn version_at(view: &StorageView, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
     let Some((id, record)) = record_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
-    found(key, id, &record, true).map(|found| Some(found.to_owned()))
+    decode_version(key, id, &record, true).map(|found| Some(found.to_owned()))
 }
 
 /// The record of one key as of a change. `None` if the key did not exist then.
@@ -699,7 +700,7 @@ pub(super) fn record_at(
     })
 }
 
-pub(super) fn found<'a>(
+pub(super) fn decode_version<'a>(
     key: &'a [u8],
     id: ChangeId,
     record: &'a [u8],

@@ -21,7 +21,7 @@ use crate::mvcc::writer::StoreWriter;
 use crate::storage::StorageError;
 
 /// A key and value are copied out of their buffer if it is more than this many times their size.
-const SLICE_SHARE: usize = 2;
+const BUFFER_RATIO_MAX: usize = 2;
 /// The most overhead in the Raft log entry of one put: tags, lengths, a lease and the request's header.
 const SLICE_SLACK_BYTES: usize = 64;
 /// A range is deleted in chunks of this many keys, to bound memory. Small in tests, so that they have many chunks.
@@ -143,7 +143,7 @@ impl<'a> WriteTxn<'a> {
         failure.map_or(Ok(()), Err)
     }
 
-    /// The extremes of a range before this request. The overlay must be empty, see [`StoreWriter::commit_early`].
+    /// The field bounds of a range before this request. The overlay must be empty, see [`StoreWriter::commit_early`].
     pub fn field_bounds(&self, keys: KeyRange<'_>) -> Option<FieldBounds> {
         assert!(self.writer.overlay.is_empty(), "the overlay has uncommitted changes");
         self.writer.store.0.published.read().index.field_bounds(keys)
@@ -191,7 +191,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     fn store(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyState>, previous: PreviousVersion) {
-        let (key, value) = if SLICE_SHARE * (key.len() + value.len() + SLICE_SLACK_BYTES) < self.buffer_bytes {
+        let (key, value) = if BUFFER_RATIO_MAX * (key.len() + value.len() + SLICE_SLACK_BYTES) < self.buffer_bytes {
             (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))
         } else {
             (key, value)

@@ -294,9 +294,9 @@ impl StoreWriter {
         }
         let state = StoreState { applied, revision: self.revision, written_bytes: self.written_bytes };
         if is_enabled(Failpoint::AppliedIndexOutsideBatch) {
-            let mut apart = inner.storage.batch();
-            apart.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
-            apart.commit()?;
+            let mut separate = inner.storage.batch();
+            separate.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
+            separate.commit()?;
         }
         batch.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
         batch.commit()?;

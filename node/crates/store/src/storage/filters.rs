@@ -16,14 +16,14 @@ const REPORT_BYTES: usize = 64 << 10;
 /// Returns fjall's callback that picks the filter factory for a keyspace name.
 pub(super) fn by_keyspace(
     make_filter: FilterFactory,
-    pace: WritePacer,
+    pacer: WritePacer,
     rewriting: Arc<RewriteThrottle>,
 ) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
     move |keyspace| {
         let make_filter = (keyspace == "kv").then(|| Arc::clone(&make_filter));
         Some(Arc::new(HookFactory {
             make_filter,
-            pace: pace.clone(),
+            pacer: pacer.clone(),
             rewriting: AssertUnwindSafe(Arc::clone(&rewriting)),
         }))
     }
@@ -31,7 +31,7 @@ pub(super) fn by_keyspace(
 
 struct HookFactory {
     make_filter: Option<FilterFactory>,
-    pace: WritePacer,
+    pacer: WritePacer,
     // A panic ends the process.
     rewriting: AssertUnwindSafe<Arc<RewriteThrottle>>,
 }
@@ -42,10 +42,10 @@ impl Factory for HookFactory {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        let rule = self.make_filter.as_ref().map(|make| make());
+        let filter = self.make_filter.as_ref().map(|make| make());
         Box::new(CompactionHook {
-            rule,
-            pace: self.pace.clone(),
+            filter,
+            pacer: self.pacer.clone(),
             rewriting: Arc::clone(&self.rewriting),
             records: 0,
             bytes: 0,
@@ -54,8 +54,8 @@ impl Factory for HookFactory {
 }
 
 struct CompactionHook {
-    rule: Option<Box<dyn RecordFilter>>,
-    pace: WritePacer,
+    filter: Option<Box<dyn RecordFilter>>,
+    pacer: WritePacer,
     rewriting: Arc<RewriteThrottle>,
     /// Records since the last report, and their bytes.
     records: u64,
@@ -70,17 +70,17 @@ impl CompactionFilter for CompactionHook {
         if self.bytes >= REPORT_BYTES {
             self.rewriting.advance(std::mem::take(&mut self.records), std::mem::take(&mut self.bytes) as u64);
         }
-        if self.rule.as_mut().is_some_and(|rule| rule.should_drop(key, &value)) {
+        if self.filter.as_mut().is_some_and(|filter| filter.should_drop(key, &value)) {
             // Each record key is written only once, so dropping it uncovers no older value.
             return Ok(Verdict::Destroy);
         }
-        self.pace.add(bytes);
+        self.pacer.add(bytes);
         Ok(Verdict::Keep)
     }
 
     /// fjall calls this before it takes the lock under which it syncs the last table.
     fn finish(self: Box<Self>) {
         self.rewriting.finish();
-        self.pace.finish();
+        self.pacer.finish();
     }
 }

@@ -91,7 +91,7 @@ impl FjallEngine {
     pub(super) fn start(path: &Path, make_filter: FilterFactory, cache_bytes: u64) -> Result<Arc<Self>, StorageError> {
         let failed = |source| StorageError::Open { path: path.to_owned(), source: Box::new(source) };
         let (_write_back, rewriting) = (WriteBack::start(path), Arc::<RewriteThrottle>::default());
-        let filters = filters::by_keyspace(make_filter, _write_back.pace(), Arc::clone(&rewriting));
+        let filters = filters::by_keyspace(make_filter, _write_back.pacer(), Arc::clone(&rewriting));
         let database = Database::builder(path)
             .cache_size(cache_bytes)
             .max_cached_files(Some(FileLimits::of_this_process().tables))
@@ -120,7 +120,7 @@ impl FjallEngine {
             keyspaces: [&kv, &rev, &sys].map(fjall::Keyspace::clone),
             memtables: Arc::clone(&memtables),
             rewriting: Arc::clone(&rewriting),
-            pace: _write_back.pace(),
+            pacer: _write_back.pacer(),
             worker_merges: merging.worker_merges(),
         });
         Ok(Arc::new(Self {
@@ -141,7 +141,7 @@ impl FjallEngine {
         }))
     }
 
-    /// Writes sorted records straight into tables, and syncs. See [`super::Storage::fill`].
+    /// Writes sorted records straight into tables, and syncs. See [`super::Storage::bulk_load`].
     pub(super) fn ingest(
         &self,
         next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
@@ -152,7 +152,7 @@ impl FjallEngine {
         for keyspace in Keyspace::ALL {
             let mut ingestion = self.keyspace(keyspace).start_ingestion().map_err(failed())?;
             let mut last: Option<Bytes> = None;
-            while let Some((_, (key, value))) = record.take_if(|(of, _)| *of == keyspace) {
+            while let Some((_, (key, value))) = record.take_if(|(next, _)| *next == keyspace) {
                 if last.as_ref().is_some_and(|last| *last >= key) {
                     return Err(UNSORTED);
                 }

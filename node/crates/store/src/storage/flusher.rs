@@ -51,7 +51,7 @@ pub(super) struct Flusher {
     pub(super) keyspaces: [Keyspace; 3],
     pub(super) memtables: Arc<Memtables>,
     pub(super) rewriting: Arc<RewriteThrottle>,
-    pub(super) pace: WritePacer,
+    pub(super) pacer: WritePacer,
     /// True in a store whose settings let fjall's worker merge. Such a store may have fjall's memtable limit too.
     pub(super) worker_merges: bool,
 }
@@ -65,7 +65,7 @@ fn run(flusher: &Flusher, stopped: &Receiver<()>) {
     let mut pause = POLL_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         flusher
-            .pace
+            .pacer
             .set_unpaced(flusher.keyspaces.iter().any(|keyspace| keyspace.tree.l0_run_count() > L0_TABLES_MANY));
         let outcome = (0..SYS).try_for_each(|number| flusher.poll(number)).and_then(|()| flusher.poll_sys());
         if let Err(error) = &outcome
@@ -157,11 +157,11 @@ impl Flusher {
         // Syncs the journal first, as fjall does: it is shared by all keyspaces, and no table may hold records that it can lose.
         // The flush drops no record, since only fjall knows which ones no view reads.
         self.database.persist(PersistMode::SyncAll)?;
-        let (mut pace, next) = (self.pace.clone(), tree.active_memtable());
+        let (mut pacer, next) = (self.pacer.clone(), tree.active_memtable());
         let records = Merger::new(sealed.iter().map(|memtable| memtable.iter().map(Ok)).collect()).inspect(|record| {
             // Stops pacing once the next memtable is full, since each wait would cost memory.
             if let (Ok(record), ..SEAL_BYTES) = (record, next.size()) {
-                pace.add(record.key.user_key.len() + record.value.len());
+                pacer.add(record.key.user_key.len() + record.value.len());
             }
         });
         if let Some((tables, _)) = tree.flush_to_tables(records)? {

@@ -105,7 +105,7 @@ pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut TrimmedJournal
     let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
     let (mut offset, mut last) = (0, 0);
     let mut items = Vec::new();
-    while let Some(JournalBatch { seqno, bytes }) = batch(&mut file, &mut items)? {
+    while let Some(JournalBatch { seqno, bytes }) = read_batch(&mut file, &mut items)? {
         if (seqno <= last && offset > 0) || seqno > SEQNO_MAX {
             return Ok(JournalTail::OutOfOrder { offset });
         }
@@ -113,11 +113,11 @@ pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut TrimmedJournal
         unflushed.add(seqno, &items);
         *newest = seqno.max(*newest);
     }
-    rest(file.into_inner(), offset, *newest)
+    classify_tail(file.into_inner(), offset, *newest)
 }
 
 /// Classifies the bytes after the last readable batch.
-fn rest(mut file: File, offset: u64, newest: u64) -> io::Result<JournalTail> {
+fn classify_tail(mut file: File, offset: u64, newest: u64) -> io::Result<JournalTail> {
     let mut chunk = vec![0; BUFFER_BYTES];
     let mut at = offset;
     loop {
@@ -140,11 +140,11 @@ fn rest(mut file: File, offset: u64, newest: u64) -> io::Result<JournalTail> {
     file.seek(SeekFrom::Start(offset))?;
     let mut rest = Vec::new();
     file.read_to_end(&mut rest)?;
-    let torn = Torn::at_start_of(&rest);
+    let torn = TornBatch::at_start_of(&rest);
     let (mut items, mut at) = (Vec::new(), 0);
     while let Some(further) = (at..rest.len()).position(|at| may_be_batch(&rest[at..])) {
         at += further;
-        if let Some(JournalBatch { seqno, .. }) = batch(&mut &rest[at..], &mut items)?
+        if let Some(JournalBatch { seqno, .. }) = read_batch(&mut &rest[at..], &mut items)?
             // A client may have put a value that looks like a batch.
             && seqno > newest
             && (at >= torn.bytes || seqno > torn.seqno)
@@ -157,13 +157,13 @@ fn rest(mut file: File, offset: u64, newest: u64) -> io::Result<JournalTail> {
 }
 
 /// An incomplete batch.
-struct Torn {
+struct TornBatch {
     seqno: u64,
     /// The length that its records declare.
     bytes: usize,
 }
 
-impl Torn {
+impl TornBatch {
     fn at_start_of(rest: &[u8]) -> Self {
         let Some(header) = rest.first_chunk::<BATCH_BYTES>().filter(|header| header[0] == BATCH) else {
             return Self { seqno: 0, bytes: 0 };
@@ -204,14 +204,14 @@ struct JournalBatch {
 }
 
 /// Reads one batch. `None` when it is not intact.
-fn batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<JournalBatch>> {
-    match try_batch(from, items) {
+fn read_batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<JournalBatch>> {
+    match try_read_batch(from, items) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
         read => read,
     }
 }
 
-fn try_batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<JournalBatch>> {
+fn try_read_batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<JournalBatch>> {
     let start: [u8; BATCH_BYTES] = array(from)?;
     if start[0] != BATCH {
         return Ok(None);

@@ -26,7 +26,7 @@ const FLUSH_POLL: Duration = Duration::from_millis(10);
 /// The free space for concurrent writes is the rewritten size divided by this.
 const NEW_RECORDS_DIVISOR: u64 = 8;
 /// The most bytes in active memtables during a rewrite. Smaller in tests, so that they reach it soon.
-const WAITING_BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 256 << 20 };
+const ACTIVE_BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 256 << 20 };
 
 /// The smallest write budget, however many L0 tables there are at the start.
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
@@ -40,7 +40,7 @@ const UNUSED_KEY: &[u8] = &[0xff];
 // A lock, since commits wait for its progress. It is held only to update counters.
 #[derive(Default)]
 pub(super) struct RewriteThrottle {
-    plan: Mutex<Option<RewriteProgress>>,
+    progress: Mutex<Option<RewriteProgress>>,
     changed: Condvar,
 }
 
@@ -74,29 +74,33 @@ impl RewriteProgress {
 impl RewriteThrottle {
     /// Reports the progress of the LSM compaction on this thread.
     pub(super) fn advance(&self, records: u64, bytes: u64) {
-        if let Some(plan) = self.plan.lock().as_mut().filter(|plan| plan.thread == std::thread::current().id()) {
-            plan.processed = [plan.processed[0] + records, plan.processed[1] + bytes];
+        if let Some(progress) =
+            self.progress.lock().as_mut().filter(|progress| progress.thread == std::thread::current().id())
+        {
+            progress.processed = [progress.processed[0] + records, progress.processed[1] + bytes];
             self.changed.notify_all();
         }
     }
 
     /// Reports that the LSM compaction on this thread has processed all records.
     pub(super) fn finish(&self) {
-        let mut running = self.plan.lock();
-        let Some(plan) = running.as_mut().filter(|plan| plan.thread == std::thread::current().id()) else { return };
+        let mut running = self.progress.lock();
+        let Some(progress) = running.as_mut().filter(|progress| progress.thread == std::thread::current().id()) else {
+            return;
+        };
         // There will be no more progress that commits could wait for.
-        plan.budget_bytes += BUDGET_BYTES_MIN;
-        let (tree, [records, _]) = (plan.tree.clone(), plan.processed);
+        progress.budget_bytes += BUDGET_BYTES_MIN;
+        let (tree, [records, _]) = (progress.tree.clone(), progress.processed);
         drop(running);
         tables::prefetch_trailers(&tree, records);
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.plan.lock().is_some()
+        self.progress.lock().is_some()
     }
 
-    fn set(&self, plan: Option<RewriteProgress>) {
-        *self.plan.lock() = plan;
+    fn set(&self, progress: Option<RewriteProgress>) {
+        *self.progress.lock() = progress;
         self.changed.notify_all();
     }
 }
@@ -121,10 +125,10 @@ impl FjallEngine {
         // The largest keyspace comes last, since much is left to merge after it.
         for keyspace in [&self.sys, &self.rev, &self.kv] {
             self.flush(keyspace)?;
-            // Pauses merging first, since commits wait for progress as soon as the plan is set.
-            let _held = (*keyspace == self.kv).then(|| self.merging.pause_merges());
+            // Pauses merging first, since commits wait for progress as soon as the rewrite is registered.
+            let _paused = (*keyspace == self.kv).then(|| self.merging.pause_merges());
             self.tables.poll(self.trees(), false);
-            self.rewriting.set(Some(self.plan(keyspace)));
+            self.rewriting.set(Some(self.progress(keyspace)));
             let rewritten = keyspace.major_compact();
             self.rewriting.set(None);
             rewritten.map_err(engine_error("tables can't be rewritten"))?;
@@ -143,7 +147,7 @@ impl FjallEngine {
         Ok(())
     }
 
-    fn plan(&self, keyspace: &Keyspace) -> RewriteProgress {
+    fn progress(&self, keyspace: &Keyspace) -> RewriteProgress {
         // Filters see neither fjall's tombstones nor the records that they remove.
         let records = (keyspace.approximate_len() as u64).saturating_sub(2 * keyspace.tree.tombstone_count());
         RewriteProgress {
@@ -159,12 +163,12 @@ impl FjallEngine {
 
     /// Blocks while commits have used up their write budget, or the active memtables are at their limit.
     pub(super) fn wait_for_rewrite(&self) {
-        let waiting_bytes = || self.trees().map(|tree| tree.active_memtable().size()).sum::<u64>();
-        let mut running = self.rewriting.plan.lock();
-        while let Some(plan) = &mut *running
-            && (self.database.write_buffer_size() > plan.allowed_bytes() || waiting_bytes() > WAITING_BYTES_MAX)
+        let active_bytes = || self.trees().map(|tree| tree.active_memtable().size()).sum::<u64>();
+        let mut running = self.rewriting.progress.lock();
+        while let Some(progress) = &mut *running
+            && (self.database.write_buffer_size() > progress.allowed_bytes() || active_bytes() > ACTIVE_BYTES_MAX)
         {
-            if !std::mem::replace(&mut plan.has_warned, true) {
+            if !std::mem::replace(&mut progress.has_warned, true) {
                 warn!("writes are slower until the defragmentation ends; next time, choose an hour with fewer writes");
             }
             // Polls, since fjall's worker may flush without a notification.
@@ -218,15 +222,15 @@ mod tests {
         inner.rewriting.set(Some(RewriteProgress {
             total: [100, 100],
             budget_bytes: 400_000,
-            ..inner.plan(&inner.kv)
+            ..inner.progress(&inner.kv)
         }));
         commit(90_000);
         commit(30_000);
         waits_until(&|| inner.rewriting.advance(10, 10));
         commit(30_000);
         waits_until(&|| inner.rewriting.set(None));
-        inner.rewriting.set(Some(inner.plan(&inner.kv)));
-        commit(WAITING_BYTES_MAX);
+        inner.rewriting.set(Some(inner.progress(&inner.kv)));
+        commit(ACTIVE_BYTES_MAX);
         waits_until(&|| inner.rewriting.set(None));
     }
 }

@@ -44,7 +44,7 @@ impl Memtables {
         }
         // fjall numbers them in order, and flushes the oldest first. Those that it sealed during recovery are not tracked.
         let tracked = self.0.lock();
-        let retired = tracked.retired.iter().filter(|(of, _)| *of == number).map(|(_, memtable)| memtable);
+        let retired = tracked.retired.iter().filter(|(owner, _)| *owner == number).map(|(_, memtable)| memtable);
         let known = retired.chain(tracked.active.get(number));
         (active.checked_sub(count as u64)?..active)
             .map(|id| known.clone().find(|one| one.id() == id).cloned())
@@ -57,7 +57,7 @@ impl Memtables {
         let tracked = &*self.0.lock();
         let unflushed = trees.enumerate().map(|(number, tree)| {
             let retired =
-                tracked.retired.iter().rev().filter(|(of, _)| *of == number).take(tree.sealed_memtable_count());
+                tracked.retired.iter().rev().filter(|(owner, _)| *owner == number).take(tree.sealed_memtable_count());
             retired.map(|(_, memtable)| memtable.size()).sum::<u64>() + tree.active_memtable().size()
         });
         unflushed.sum()

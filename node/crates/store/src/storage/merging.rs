@@ -59,8 +59,8 @@ impl MergeThread {
         let is_needed = keyspace.config.compaction_strategy.get_config() == worker_strategy().get_config();
         let shared =
             Arc::new(MergeState { database, keyspace, merge_lock: Mutex::new(()), has_failed: AtomicBool::new(false) });
-        let own = Arc::clone(&shared);
-        let thread = is_needed.then(|| EngineThread::start("merge", move |stopped| own.run(stopped))).transpose()?;
+        let state = Arc::clone(&shared);
+        let thread = is_needed.then(|| EngineThread::start("merge", move |stopped| state.run(stopped))).transpose()?;
         Ok(Self { thread, shared })
     }
 
@@ -89,13 +89,13 @@ impl MergeThread {
 
 impl MergeState {
     fn run(&self, stopped: &Receiver<()>) {
-        let (mut seen, mut pause) = (None, POLL_INTERVAL);
+        let (mut merged_version, mut pause) = (None, POLL_INTERVAL);
         while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
             // A merge also makes a new manifest version, so this repeats until nothing is left to merge.
             let version = self.keyspace.tree.current_version().id();
             pause = POLL_INTERVAL;
-            if seen != Some(version) && self.has_free_space() {
-                seen = Some(version);
+            if merged_version != Some(version) && self.has_free_space() {
+                merged_version = Some(version);
                 let merge_lock = self.merge_lock.lock();
                 self.merge();
                 MutexGuard::unlock_fair(merge_lock);

@@ -38,18 +38,18 @@ struct TreeTables {
 }
 
 impl Tables {
-    /// Tracks the tables in use, and deletes some that fjall has dropped, or all of them if the disk `is_low_on_space` of space.
+    /// Tracks the tables in use, and deletes some that fjall has dropped, or all of them if the disk `is_low_on_space`.
     /// Returns whether any are left. Every call must pass the same trees.
     pub(super) fn poll<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, is_low_on_space: bool) -> bool {
         let mut all = self.0.lock();
         all.resize_with(trees.clone().count(), TreeTables::default);
         let mut are_left = false;
-        for (seen, tree) in all.iter_mut().zip(trees) {
-            let oldest = seen.track(tree).saturating_sub(tree.version_free_list_len() as u64);
+        for (tables, tree) in all.iter_mut().zip(trees) {
+            let oldest = tables.track(tree).saturating_sub(tree.version_free_list_len() as u64);
             let is_deletable =
                 |(version, _): &mut (u64, Table)| *version < oldest && (is_low_on_space || !removal::is_busy());
-            seen.replaced.extract_if(.., is_deletable).for_each(|(_, table)| release(table));
-            are_left |= seen.replaced.iter().any(|(version, _)| *version < oldest);
+            tables.replaced.extract_if(.., is_deletable).for_each(|(_, table)| release(table));
+            are_left |= tables.replaced.iter().any(|(version, _)| *version < oldest);
         }
         are_left
     }

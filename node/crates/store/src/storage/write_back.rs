@@ -58,7 +58,7 @@ impl WriteBack {
         Self(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }))
     }
 
-    pub(super) fn pace(&self) -> WritePacer {
+    pub(super) fn pacer(&self) -> WritePacer {
         WritePacer { shared: Arc::downgrade(&self.0), bytes: 0 }
     }
 }
@@ -218,11 +218,11 @@ mod tests {
     fn a_writer_waits_for_one_round_per_chunk_and_two_at_its_end() {
         let (wake, wakes) = bounded(100);
         let write_back = WriteBack(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }));
-        let mut pace = write_back.pace();
-        (0..7).for_each(|_| pace.add(AHEAD_BYTES / 2));
-        pace.finish();
-        write_back.pace().set_unpaced(true);
-        pace.add(AHEAD_BYTES);
+        let mut pacer = write_back.pacer();
+        (0..7).for_each(|_| pacer.add(AHEAD_BYTES / 2));
+        pacer.finish();
+        write_back.pacer().set_unpaced(true);
+        pacer.add(AHEAD_BYTES);
         drop(write_back);
         assert_eq!(wakes.iter().count(), 3 + 2);
     }

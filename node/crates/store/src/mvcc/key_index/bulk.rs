@@ -97,9 +97,9 @@ fn group<C>(
     let (mut nodes, mut between) = (Vec::new(), Vec::new());
     let (mut children, mut separators) = (children.into_iter(), separators.into_iter());
     loop {
-        let own_children: Vec<_> = children.by_ref().take(CHILDREN_MAX).collect();
-        let own = separators.by_ref().take(own_children.len() - 1).collect();
-        nodes.push(node(own, own_children));
+        let group: Vec<_> = children.by_ref().take(CHILDREN_MAX).collect();
+        let inner_separators = separators.by_ref().take(group.len() - 1).collect();
+        nodes.push(node(inner_separators, group));
         match separators.next() {
             Some(separator) => between.push(separator),
             None => return (nodes, between),

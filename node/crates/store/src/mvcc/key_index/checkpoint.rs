@@ -48,11 +48,11 @@ pub struct CheckpointHeader {
 impl KeyIndex {
     #[cfg(test)]
     pub(crate) fn write_checkpoint(&self, w: &mut (impl Write + Seek), header: &CheckpointHeader) -> io::Result<()> {
-        let mut dump = CheckpointWriter::new(w)?;
-        while dump.fill_block(self) {
-            dump.write_block()?;
+        let mut writer = CheckpointWriter::new(w)?;
+        while writer.fill_block(self) {
+            writer.write_block()?;
         }
-        dump.finish(header)
+        writer.finish(header)
     }
 
     /// Reads a checkpoint. It must end where `r` ends.

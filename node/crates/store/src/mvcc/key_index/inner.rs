@@ -43,7 +43,7 @@ struct Branch {
     /// The bytes of these keys and their values in the store.
     bytes: u64,
     node: Box<InnerNode>,
-    /// The extremes of the keys below `node`. Computed on the first call.
+    /// The field bounds of the keys below `node`. Computed on the first call.
     field_bounds: OnceLock<Option<FieldBounds>>,
 }
 
@@ -52,7 +52,7 @@ impl Branch {
         Self { count: node.count(), bytes: node.bytes(), node: Box::new(node), field_bounds: OnceLock::new() }
     }
 
-    /// Borrows the node for a change, and invalidates its cached extremes.
+    /// Borrows the node for a change, and invalidates its cached field bounds.
     fn node_mut(&mut self) -> &mut InnerNode {
         self.field_bounds.take();
         &mut self.node
@@ -107,12 +107,12 @@ impl InnerNode {
 
     /// The number of keys that come before `key`.
     pub(super) fn rank(&self, key: &[u8]) -> usize {
-        self.sum_before(key, Leaf::len, |branch| branch.count, |_, place| place)
+        self.sum_before(key, Leaf::len, |branch| branch.count, |_, slot| slot)
     }
 
     /// The bytes of the keys that come before `key`, and of their values.
     pub(super) fn bytes_before(&self, key: &[u8]) -> u64 {
-        self.sum_before(key, Leaf::bytes, |branch| branch.bytes, |leaf, place| leaf.bytes_of(0..place))
+        self.sum_before(key, Leaf::bytes, |branch| branch.bytes, |leaf, slot| leaf.bytes_of(0..slot))
     }
 
     /// Sums a quantity over the keys before `key`: over whole leaves and branches, and over the first keys of `key`'s leaf.
@@ -141,7 +141,7 @@ impl InnerNode {
         }
     }
 
-    /// The extremes of the keys from `start` up to but not including `end`.
+    /// The field bounds of the keys from `start` up to but not including `end`.
     pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
         let first = start.map_or(0, |start| self.separators.route(start));
         let last = end.map_or(self.len() - 1, |end| self.separators.route(end));
@@ -416,8 +416,8 @@ impl LeafParent<'_> {
                     if leaf.insert(slot, entry) || self.insert_at_edge(at, slot, entry) {
                         return None;
                     }
-                    let place = self.leaves[at].split_slot(slot);
-                    self.split(at, place);
+                    let slot = self.leaves[at].split_slot(slot);
+                    self.split(at, slot);
                 }
             }
         }

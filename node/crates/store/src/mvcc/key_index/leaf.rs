@@ -10,7 +10,7 @@
 //! a splice and a scan runs straight through the page. The offsets serve the binary search. They come last, because
 //! an append then moves only them.
 //!
-//! Index checkpoints hold the pages as they are. A change of their layout must raise the format version in `encode_into`.
+//! Index checkpoints hold the pages as they are. A change of their layout must raise `FORMAT_VERSION` in `checkpoint`.
 //!
 //! Invariant: a leaf of two keys or more is at most [`UPDATE_BYTES_MAX`] long. A key too large for that has a leaf to
 //! itself, so an offset always fits 16 bits. A full leaf refuses the change and stays unchanged. `inner` then splits it.
@@ -66,7 +66,7 @@ pub(super) struct Leaf {
     run_end: u16,
     /// False only if no key here has a lease.
     may_have_leases: bool,
-    /// The extremes of all keys in the leaf. Computed on the first call.
+    /// The field bounds of all keys in the leaf. Computed on the first call.
     field_bounds: OnceLock<Option<Box<FieldBounds>>>,
 }
 
@@ -145,9 +145,9 @@ impl Leaf {
         while low < high {
             let middle = low.midpoint(high);
             let start = usize::from(u16::from_le_bytes(offsets[middle]));
-            let (len, tail_bytes) = suffix_len_at(entries, start);
-            let other = head_within(tail_bytes, len);
-            let order = other.cmp(&head).then_with(|| tail_bytes[..len].cmp(suffix));
+            let (len, rest) = suffix_len_at(entries, start);
+            let other = head_within(rest, len);
+            let order = other.cmp(&head).then_with(|| rest[..len].cmp(suffix));
             match order {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return Ok(middle),
@@ -169,11 +169,11 @@ impl Leaf {
     /// The bytes of the keys at `range` and their values.
     pub(super) fn bytes_of(&self, range: Range<usize>) -> u64 {
         let escapes = record::escapes(self.prefix());
-        let of = |at| {
+        let pair_bytes = |at| {
             let (suffix, value) = self.entry(at);
             unpack(value).pair_bytes(escapes + record::escapes(suffix))
         };
-        range.map(of).sum()
+        range.map(pair_bytes).sum()
     }
 
     /// The whole key at `at`.
@@ -185,7 +185,7 @@ impl Leaf {
         self.key(self.len() - 1)
     }
 
-    /// The extremes of the keys from `start` up to but not including `end`.
+    /// The field bounds of the keys from `start` up to but not including `end`.
     pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
         let of = |range: Range<usize>| FieldBounds::merge_all(range.map(|at| self.state(at).into()));
         if start.is_none() && end.is_none() {
@@ -388,8 +388,8 @@ impl Leaf {
 
     /// The suffix and the packed state at `at`.
     fn entry(&self, at: usize) -> (&[u8], &[u8]) {
-        let (len, tail_bytes) = suffix_len_at(&self.page[..self.position(at + 1)], self.position(at));
-        tail_bytes.split_at(len)
+        let (len, rest) = suffix_len_at(&self.page[..self.position(at + 1)], self.position(at));
+        rest.split_at(len)
     }
 
     fn splice_in(&mut self, at: usize, suffix: &[u8], value: &[u8], entry_len: usize) {

@@ -4,7 +4,7 @@
 //! An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues.
 //! [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 use std::fs::{self, File, OpenOptions};
@@ -13,7 +13,7 @@ use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering as AtomicOrdering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kuorum_base::clock::throttle;
 use kuorum_base::files::unsynced::UnsyncedBytes;
@@ -97,7 +97,6 @@ impl ExternalSorter {
         Ok(())
     }
 
-    /// Ends the input and sorts the rest.
     pub fn finish(mut self) -> io::Result<SortedRecords> {
         if self.runs.is_empty() {
             self.buffered.sort();
@@ -175,7 +174,7 @@ impl Drop for UnlinkedFile {
 
 fn unlinked_file(dir: &Path) -> io::Result<UnlinkedFile> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
-    let number = COUNT.fetch_add(1, AtomicOrdering::Relaxed);
+    let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let path = dir.join(format!("{FILE_PREFIX}{}.{number}", std::process::id()));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
     fs::remove_file(path)?;
@@ -193,7 +192,7 @@ impl SortedRecords {
                 let mut merge = RunMerger { runs, heap: BinaryHeap::new(), is_top_returned: false };
                 for (number, run) in merge.runs.iter_mut().enumerate() {
                     if run.advance()? {
-                        merge.heap.push(HeapEntry { key: run.record().0.to_vec(), run: number });
+                        merge.heap.push(Reverse(HeapEntry { key: run.record().0.to_vec(), run: number }));
                     }
                 }
                 Ok(SortedCursor(CursorState::Disk(merge)))
@@ -202,7 +201,6 @@ impl SortedRecords {
     }
 }
 
-/// A cursor over the sorted records.
 pub struct SortedCursor<'a>(CursorState<'a>);
 
 enum CursorState<'a> {
@@ -228,28 +226,16 @@ impl SortedCursor<'_> {
 /// A merge of all runs, by the next key of each.
 struct RunMerger<'a> {
     runs: Vec<RunReader<'a>>,
-    heap: BinaryHeap<HeapEntry>,
+    heap: BinaryHeap<Reverse<HeapEntry>>,
     /// True when the record at the top of the heap has been returned.
     is_top_returned: bool,
 }
 
-/// The next key of a run. The order is reversed, so the heap's greatest head has the least key.
-#[derive(PartialEq, Eq)]
+/// The next key of a run.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct HeapEntry {
     key: Vec<u8>,
     run: usize,
-}
-
-impl Ord for HeapEntry {
-    fn cmp(&self, other: &Self) -> Ordering {
-        other.key.cmp(&self.key).then(other.run.cmp(&self.run))
-    }
-}
-
-impl PartialOrd for HeapEntry {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
 }
 
 impl RunMerger<'_> {
@@ -257,15 +243,14 @@ impl RunMerger<'_> {
         if std::mem::replace(&mut self.is_top_returned, true)
             && let Some(mut head) = self.heap.peek_mut()
         {
-            let run = &mut self.runs[head.run];
+            let run = &mut self.runs[head.0.run];
             if run.advance()? {
-                head.key.clear();
-                head.key.extend_from_slice(run.record().0);
+                run.record().0.clone_into(&mut head.0.key);
             } else {
                 PeekMut::pop(head);
             }
         }
-        Ok(self.heap.peek().map(|head| self.runs[head.run].record()))
+        Ok(self.heap.peek().map(|Reverse(head)| self.runs[head.run].record()))
     }
 }
 

@@ -69,9 +69,9 @@ pub use writer::{CommittedBatch, StoreWriter};
 
 use kuorum_base::position::{Index, Term};
 
+use self::query::BadRevision;
 use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 
-/// The settings of the store.
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
     /// The file of the index checkpoint.
@@ -86,12 +86,8 @@ pub struct MvccOptions {
 
 impl MvccOptions {
     pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
-        Self {
-            checkpoint_path,
-            compaction_records_max,
-            value_cache_bytes: value_cache::CACHE_BYTES,
-            block_cache_bytes: BLOCK_CACHE_BYTES,
-        }
+        let (value_cache_bytes, block_cache_bytes) = (value_cache::CACHE_BYTES, BLOCK_CACHE_BYTES);
+        Self { checkpoint_path, compaction_records_max, value_cache_bytes, block_cache_bytes }
     }
 
     /// The directory for the external sort's temporary files.
@@ -111,7 +107,7 @@ pub struct LastApplied {
 #[derive(Debug)]
 pub enum ReadError {
     /// The revision is compacted or in the future. Every member would refuse it alike.
-    Refused(query::BadRevision),
+    Refused(BadRevision),
     /// The read may have to scan more than its [`ReadBudget`] allows.
     OverBudget,
     /// The result takes more memory than its [`ReadBudget`] allows.
@@ -128,10 +124,8 @@ impl From<StorageError> for ReadError {
 impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(query::BadRevision::Compacted { compacted }) => write!(f, "compacted up to {compacted}"),
-            Self::Refused(query::BadRevision::Future { current }) => {
-                write!(f, "past the current revision {current}")
-            }
+            Self::Refused(BadRevision::Compacted { compacted }) => write!(f, "compacted up to {compacted}"),
+            Self::Refused(BadRevision::Future { current }) => write!(f, "past the current revision {current}"),
             Self::OverBudget => write!(f, "the read exceeds its scan budget"),
             Self::ResultTooLarge => write!(f, "the result is too large for one response"),
             Self::Storage(error) => error.fmt(f),

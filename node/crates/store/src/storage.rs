@@ -40,7 +40,6 @@ pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// The longest record key. fjall panics on a longer one, even in a lookup.
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The keyspaces of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keyspace {
     /// Versions of keys, in key order, newest first.
@@ -61,7 +60,6 @@ type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// Decides which records an LSM compaction drops. Each compaction gets a new filter, which sees its records in key order.
 pub trait RecordFilter: Send {
-    /// Whether to drop the record.
     fn should_drop(&mut self, key: &[u8], value: &[u8]) -> bool;
 }
 
@@ -266,10 +264,10 @@ impl StorageView {
 /// Equivalent bounds of at most [`RECORD_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long one.
 fn shorten_bounds<'a>((low, high): KeyBounds<'a>) -> KeyBounds<'a> {
     let shorten = |bound: Bound<&'a [u8]>| match bound {
-        Bound::Included(key) | Bound::Excluded(key) => {
-            key.get(..RECORD_KEY_BYTES_MAX + 1).map(|key| &key[..key.len() - 1])
+        Bound::Included(key) | Bound::Excluded(key) if key.len() > RECORD_KEY_BYTES_MAX => {
+            Some(&key[..RECORD_KEY_BYTES_MAX])
         }
-        Bound::Unbounded => None,
+        _ => None,
     };
     (shorten(low).map_or(low, Bound::Excluded), shorten(high).map_or(high, Bound::Included))
 }

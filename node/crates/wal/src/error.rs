@@ -43,18 +43,8 @@ impl LogError {
 
     /// True when the disk or the quota is full. The caller may then free space and try again.
     pub fn is_no_space(&self) -> bool {
-        match self {
-            Self::Io { source, op, .. } => {
-                *op != "sync" && matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-            }
-            Self::Corrupt { .. }
-            | Self::Inconsistent { .. }
-            | Self::Gap { .. }
-            | Self::Missing
-            | Self::Exists { .. }
-            | Self::Released { .. }
-            | Self::Stopped => false,
-        }
+        let Self::Io { source, op, .. } = self else { return false };
+        *op != "sync" && matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 }
 
@@ -68,9 +58,7 @@ impl fmt::Display for LogError {
                  acknowledged records are lost here"
             ),
             Self::Inconsistent { file, offset, reason } => write!(f, "WAL segment {file} at offset {offset}: {reason}"),
-            Self::Gap { reason } => {
-                write!(f, "WAL: {reason}; put the missing segment back if you have it")
-            }
+            Self::Gap { reason } => write!(f, "WAL: {reason}; put the missing segment back if you have it"),
             Self::Missing => write!(f, "WAL: the directory holds no segment"),
             Self::Exists { file } => write!(f, "WAL: cannot create a WAL where {file} exists"),
             Self::Released { segment } => write!(f, "WAL segment {segment} was released"),
@@ -85,13 +73,7 @@ impl std::error::Error for LogError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Io { source, .. } => Some(source),
-            Self::Corrupt { .. }
-            | Self::Inconsistent { .. }
-            | Self::Gap { .. }
-            | Self::Missing
-            | Self::Exists { .. }
-            | Self::Released { .. }
-            | Self::Stopped => None,
+            _ => None,
         }
     }
 }

@@ -103,7 +103,7 @@ impl Log {
         encoder.snapshot(&SnapshotMark::default());
         let name = SegmentName { sequence: 0, first_index: Index::new(0) };
         let file = create_segment(&*disk, &options, &name, &encoder.buffer)?;
-        let log = Self {
+        Ok(Self {
             end: encoder.buffer.len() as u64,
             filled: 0,
             chain: encoder.chain,
@@ -120,8 +120,7 @@ impl Log {
             metadata,
             file,
             encoder,
-        };
-        Ok(log)
+        })
     }
 
     /// Reads the content of a WAL without changing anything.
@@ -205,9 +204,7 @@ impl Log {
             self.encoder.state(state);
         }
         let bytes = self.write_batch()?;
-        if let Some(state) = hard_state {
-            self.hard_state = *state;
-        }
+        self.hard_state = hard_state.copied().unwrap_or(self.hard_state);
         self.last_index = entries.last().map_or(self.last_index, |entry| entry.index);
         let sync_seconds = if sync { self.sync()? } else { 0.0 };
         Ok(AppendStats { bytes, positions, sync_seconds })
@@ -340,9 +337,8 @@ impl Log {
         if let Err(source) = self.file.write_at(&self.encoder.buffer, self.end) {
             let error = LogError::io("write", &self.name(), self.end, source);
             self.tail = TailState::Dirty;
-            if self.truncate_failed_write().is_err() {
-                // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
-            }
+            // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
+            self.truncate_failed_write().ok();
             return Err(error);
         }
         let bytes = self.encoder.buffer.len() as u64;
@@ -428,9 +424,8 @@ fn create_segment(
     let written = reserved.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));
     if let Err((op, source)) = written {
         // Frees the space. If that fails too, the next segment overwrites the file.
-        return match disk.remove(TMP_NAME) {
-            Ok(()) | Err(_) => Err(LogError::io(op, TMP_NAME, 0, source)),
-        };
+        disk.remove(TMP_NAME).ok();
+        return Err(LogError::io(op, TMP_NAME, 0, source));
     }
     if !options.unsafe_no_fsync {
         file.sync().map_err(|source| LogError::io("sync", TMP_NAME, 0, source))?;
@@ -448,10 +443,8 @@ fn preallocate_rest(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Resu
     if end >= options.segment_bytes {
         return Ok(true);
     }
-    match file
-        .preallocate(options.segment_bytes)
-        .map_err(|source| LogError::io("preallocate", "the last segment", end, source))
-    {
+    let reserved = file.preallocate(options.segment_bytes);
+    match reserved.map_err(|source| LogError::io("preallocate", "the last segment", end, source)) {
         Err(error) if !error.is_no_space() => Err(error),
         outcome => Ok(outcome.is_ok()),
     }

@@ -169,12 +169,8 @@ impl DiskState {
         match change {
             DiskChange::Write { inode, offset, bytes } => write(&mut self.inodes[*inode].durable, *offset, bytes),
             DiskChange::Resize { inode, size } => self.inodes[*inode].durable.resize(*size, 0),
-            DiskChange::Link { name, inode } => {
-                self.durable.insert(name.clone(), *inode);
-            }
-            DiskChange::Unlink { name } => {
-                self.durable.remove(name);
-            }
+            DiskChange::Link { name, inode } => drop(self.durable.insert(name.clone(), *inode)),
+            DiskChange::Unlink { name } => drop(self.durable.remove(name)),
         }
     }
 
@@ -300,11 +296,8 @@ impl DiskFile for MemFile {
             state.sync_failures -= 1;
             return Err(io::Error::other("injected sync failure"));
         }
-        if let Some(DiskChange::Write { offset, .. }) = state
-            .journal
-            .iter()
-            .rfind(|change| matches!(change, DiskChange::Write { inode, .. } if *inode == self.inode))
-        {
+        let is_write = |change: &&DiskChange| matches!(change, DiskChange::Write { inode, .. } if *inode == self.inode);
+        if let Some(DiskChange::Write { offset, .. }) = state.journal.iter().rfind(is_write) {
             state.inodes[self.inode].settled = *offset;
         }
         state.sync_where(|change| change.is_of(self.inode));

@@ -114,9 +114,8 @@ impl Reader {
         let layout =
             record::layout(&frame[..count]).filter(|layout| layout.kind == RecordKind::Entry && layout.end == count);
         let data = layout.map(|layout| (&frame[layout.data_start..layout.data_end], layout.crc));
-        let entry = data
-            .filter(|(data, crc)| crc32c_append(chain, data) == *crc)
-            .and_then(|(data, _)| record::decode_entry(data));
+        let intact = data.filter(|(data, crc)| crc32c_append(chain, data) == *crc);
+        let entry = intact.and_then(|(data, _)| record::decode_entry(data));
         entry.ok_or_else(|| corrupt(name, offset, "checksum mismatch"))
     }
 

@@ -35,9 +35,8 @@ pub(super) enum RecordKind {
 
 impl RecordKind {
     fn from_number(number: u64) -> Option<Self> {
-        [Self::Metadata, Self::Entry, Self::State, Self::Crc, Self::Snapshot]
-            .into_iter()
-            .find(|kind| *kind as u64 == number)
+        let kinds = [Self::Metadata, Self::Entry, Self::State, Self::Crc, Self::Snapshot];
+        kinds.into_iter().find(|kind| *kind as u64 == number)
     }
 }
 
@@ -60,9 +59,7 @@ impl Encoder {
     }
 
     pub(super) fn metadata(&mut self, metadata: &Metadata) {
-        let mut header = FieldBuffer::default();
-        header.field(1, metadata.node_id);
-        header.field(2, metadata.cluster_id);
+        let mut header = FieldBuffer::of_numbers(&[metadata.node_id, metadata.cluster_id]);
         // Field 3 is Kuorum's own, and etcd's tools ignore it.
         if metadata.data_dir != 0 {
             header.field(3, metadata.data_dir);
@@ -71,55 +68,42 @@ impl Encoder {
     }
 
     pub(super) fn entry(&mut self, entry: &LogEntry) {
-        let mut header = FieldBuffer::default();
-        header.field(1, entry.kind as u64);
-        header.field(2, entry.term.get());
-        header.field(3, entry.index.get());
+        let mut header = FieldBuffer::of_numbers(&[entry.kind as u64, entry.term.get(), entry.index.get()]);
         if !entry.data.is_empty() {
-            header.push(4 << 3 | 2);
-            header.varint(entry.data.len() as u64);
+            header.length(4, entry.data.len());
         }
         self.frame(RecordKind::Entry, Some((header.bytes(), &entry.data)));
     }
 
     pub(super) fn state(&mut self, state: &HardState) {
-        let mut header = FieldBuffer::default();
-        header.field(1, state.term.get());
-        header.field(2, state.vote);
-        header.field(3, state.commit.get());
+        let header = FieldBuffer::of_numbers(&[state.term.get(), state.vote, state.commit.get()]);
         self.frame(RecordKind::State, Some((header.bytes(), &[])));
     }
 
     pub(super) fn snapshot(&mut self, mark: &SnapshotMark) {
-        let mut header = FieldBuffer::default();
-        header.field(1, mark.index.get());
-        header.field(2, mark.term.get());
+        let mut header = FieldBuffer::of_numbers(&[mark.index.get(), mark.term.get()]);
         let mut members = Vec::new();
         for (field, ids) in [(1_u8, &mark.voters), (2, &mark.learners)] {
             for id in ids {
-                let mut id_field = FieldBuffer::default();
+                let mut id_field = FieldBuffer::of_numbers(&[]);
                 id_field.field(field, *id);
                 members.extend_from_slice(id_field.bytes());
             }
         }
         if mark.index > Index::new(0) || !members.is_empty() {
             // etcd refuses a mark above 0 without a conf state.
-            header.push(3 << 3 | 2);
-            header.varint(members.len() as u64);
+            header.length(3, members.len());
         }
         self.frame(RecordKind::Snapshot, Some((header.bytes(), &members)));
     }
 
     /// Writes one frame. `data` comes in two parts so that a payload is copied only once, straight into the buffer.
     pub(super) fn frame(&mut self, kind: RecordKind, data: Option<(&[u8], &[u8])>) {
-        let mut header = FieldBuffer::default();
-        header.field(1, kind as u64);
         let (first, second) = data.unwrap_or_default();
         self.chain = crc32c_append(crc32c_append(self.chain, first), second);
-        header.field(2, u64::from(self.chain));
+        let mut header = FieldBuffer::of_numbers(&[kind as u64, u64::from(self.chain)]);
         if data.is_some() {
-            header.push(3 << 3 | 2);
-            header.varint((first.len() + second.len()) as u64);
+            header.length(3, first.len() + second.len());
         }
         let length = header.len + first.len() + second.len();
         let padding = length.wrapping_neg() % FRAME_ALIGN;
@@ -142,13 +126,20 @@ struct FieldBuffer {
     len: usize,
 }
 
-impl Default for FieldBuffer {
-    fn default() -> Self {
-        Self { bytes: [0; 4 * (1 + VARINT_BYTES_MAX)], len: 0 }
-    }
-}
-
 impl FieldBuffer {
+    /// Starts with these values as the fields 1, 2 and so on.
+    fn of_numbers(values: &[u64]) -> Self {
+        let mut buffer = Self { bytes: [0; 4 * (1 + VARINT_BYTES_MAX)], len: 0 };
+        (1..).zip(values).for_each(|(number, value)| buffer.field(number, *value));
+        buffer
+    }
+
+    /// Begins a length-delimited field. Its content follows the buffer.
+    fn length(&mut self, number: u8, bytes: usize) {
+        self.push(number << 3 | 2);
+        self.varint(bytes as u64);
+    }
+
     fn push(&mut self, byte: u8) {
         self.bytes[self.len] = byte;
         self.len += 1;
@@ -220,22 +211,14 @@ pub(super) fn frame_layout(bytes: &[u8]) -> Option<FrameLayout> {
     let kind = RecordKind::from_number(fields.varint()?)?;
     fields.tag(2, 0)?;
     let crc = u32::try_from(fields.varint()?).ok()?;
-    if kind == RecordKind::Crc {
-        let end = record_end.checked_add(padding)?;
-        return (fields.at == record_end).then_some(FrameLayout {
-            kind,
-            crc,
-            data_start: record_end,
-            data_end: record_end,
-            end,
-        });
+    let mut data_bytes = 0;
+    if kind != RecordKind::Crc {
+        fields.tag(3, 2)?;
+        data_bytes = usize::try_from(fields.varint()?).ok()?;
     }
-    fields.tag(3, 2)?;
-    let data = usize::try_from(fields.varint()?).ok()?;
-    if fields.at.checked_add(data)? != record_end {
-        return None;
-    }
-    Some(FrameLayout { kind, crc, data_start: fields.at, data_end: record_end, end: record_end.checked_add(padding)? })
+    let end = record_end.checked_add(padding)?;
+    let layout = FrameLayout { kind, crc, data_start: fields.at, data_end: record_end, end };
+    (fields.at.checked_add(data_bytes)? == record_end).then_some(layout)
 }
 
 pub(super) fn length_field(bytes: &[u8]) -> Option<u64> {
@@ -307,10 +290,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Option<SnapshotMark> {
         match (tag >> 3, tag & 7) {
             (1, 0) => mark.index = Index::new(fields.varint()?),
             (2, 0) => mark.term = Term::new(fields.varint()?),
-            (3, 2) => {
-                let members = fields.slice()?;
-                decode_members(members, &mut mark)?;
-            }
+            (3, 2) => decode_members(fields.slice()?, &mut mark)?,
             (_, _) => return None,
         }
     }

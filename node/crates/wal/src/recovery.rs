@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use self::RecordError::Invalid;
 use super::disk::{Disk, DiskFile};
 use super::error::LogError;
 use super::reader::Position;
@@ -139,11 +140,8 @@ fn classify_tail(
 ) -> Result<Option<TornTail>, LogError> {
     let used = scanner.last_used()?;
     if !replay.header_is_read {
-        return Err(corrupt(
-            scanner,
-            damage.unwrap_or("no records"),
-            "its header was synced before it got its name".to_owned(),
-        ));
+        let evidence = "its header was synced before it got its name".to_owned();
+        return Err(corrupt(scanner, damage.unwrap_or("no records"), evidence));
     }
     if used == scanner.offset {
         return Ok(None);
@@ -153,15 +151,11 @@ fn classify_tail(
     let mut rest = vec![0; usize::try_from(until - scanner.offset).unwrap_or(usize::MAX)];
     let count = read(&*scanner.file, &scanner.name, &mut rest, scanner.offset)?;
     rest.truncate(count);
-    match tail::classify(&rest, scanner.offset, scanner.chain.unwrap_or(0), &replay.newest) {
-        TailKind::Torn => Ok(Some(TornTail {
-            file: scanner.name.clone(),
-            offset: scanner.offset,
-            bytes: used - scanner.offset,
-            damage,
-        })),
+    let offset = scanner.offset;
+    match tail::classify(&rest, offset, scanner.chain.unwrap_or(0), &replay.newest) {
+        TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, damage })),
         TailKind::Corrupt { later } => {
-            let evidence = format!("a record at offset {} was written after it", scanner.offset + later as u64);
+            let evidence = format!("a record at offset {} was written after it", offset + later as u64);
             Err(corrupt(scanner, damage, evidence))
         }
     }
@@ -256,7 +250,7 @@ impl WalReplay<'_> {
             }
             match self.record(scanner, &layout, sequence) {
                 Ok(()) => {}
-                Err(RecordError::Invalid(damage)) => return Ok(Some(damage)),
+                Err(Invalid(damage)) => return Ok(Some(damage)),
                 Err(RecordError::Inconsistent(reason)) => {
                     return Err(LogError::Inconsistent { file: scanner.name.clone(), offset: scanner.offset, reason });
                 }
@@ -277,31 +271,24 @@ impl WalReplay<'_> {
                 self.newest.has_sync_markers |= self.header_is_read;
                 Ok(())
             }
-            RecordKind::Metadata => {
-                self.metadata(record::decode_metadata(data).ok_or(RecordError::Invalid("malformed metadata"))?)
+            RecordKind::Metadata => self.metadata(record::decode_metadata(data).ok_or(Invalid("malformed metadata"))?),
+            RecordKind::State => self.state(record::decode_state(data).ok_or(Invalid("malformed hard state"))?),
+            RecordKind::Snapshot => {
+                self.mark(record::decode_snapshot(data).ok_or(Invalid("malformed snapshot mark"))?, sequence)
             }
-            RecordKind::State => {
-                self.state(record::decode_state(data).ok_or(RecordError::Invalid("malformed hard state"))?)
-            }
-            RecordKind::Snapshot => self
-                .mark(record::decode_snapshot(data).ok_or(RecordError::Invalid("malformed snapshot mark"))?, sequence),
             RecordKind::Entry => {
-                let entry = record::decode_entry(data).ok_or(RecordError::Invalid("malformed entry"))?;
+                let entry = record::decode_entry(data).ok_or(Invalid("malformed entry"))?;
                 self.entry(entry, Position::of(sequence, scanner.offset, scanner.chain.unwrap_or(0), layout.end))
             }
         }
     }
 
     fn metadata(&mut self, metadata: Metadata) -> Result<(), RecordError> {
-        match self.metadata {
-            Some(known) if known != metadata => {
-                Err(RecordError::Invalid("metadata differs from that of the first segment"))
-            }
-            Some(_) | None => {
-                self.metadata = Some(metadata);
-                Ok(())
-            }
+        if self.metadata.is_some_and(|known| known != metadata) {
+            return Err(Invalid("metadata differs from that of the first segment"));
         }
+        self.metadata = Some(metadata);
+        Ok(())
     }
 
     fn state(&mut self, state: HardState) -> Result<(), RecordError> {
@@ -310,7 +297,7 @@ impl WalReplay<'_> {
             || state.commit < newest.commit
             || (state.term == Term::new(0) && state != HardState::default())
         {
-            return Err(RecordError::Invalid("the hard state goes back"));
+            return Err(Invalid("the hard state goes back"));
         }
         self.newest.state = state;
         let (confirmed, pending) =
@@ -324,7 +311,7 @@ impl WalReplay<'_> {
 
     fn mark(&mut self, mark: SnapshotMark, sequence: u64) -> Result<(), RecordError> {
         if mark.index < self.newest.mark_index {
-            return Err(RecordError::Invalid("the snapshot mark goes back"));
+            return Err(Invalid("the snapshot mark goes back"));
         }
         if mark.index <= self.newest.state.commit {
             self.confirm(mark, sequence);
@@ -359,12 +346,12 @@ impl WalReplay<'_> {
 
     fn entry(&mut self, entry: LogEntry, position: Position) -> Result<(), RecordError> {
         if entry.term == Term::new(0) || entry.index == Index::new(0) {
-            return Err(RecordError::Invalid("an entry without term or index"));
+            return Err(Invalid("an entry without term or index"));
         }
         if entry.index <= self.newest.state.commit && self.last_index() >= entry.index {
             let held = self.entries.binary_search_by_key(&entry.index, |held| held.index).ok();
             let Some(slot) = held.filter(|slot| may_replace(&entry, &self.entries[*slot])) else {
-                return Err(RecordError::Invalid("a committed entry is rewritten"));
+                return Err(Invalid("a committed entry is rewritten"));
             };
             (self.entries[slot], self.positions[slot]) = (entry, position);
             return Ok(());
@@ -383,7 +370,7 @@ impl WalReplay<'_> {
         self.entries.truncate(kept);
         self.positions.truncate(kept);
         if self.entries.last().is_some_and(|previous| previous.term > entry.term) {
-            return Err(RecordError::Invalid("an entry's term is below that of the entry before it"));
+            return Err(Invalid("an entry's term is below that of the entry before it"));
         }
         (self.newest.term, self.newest.index) = (self.newest.term, self.newest.index).max((entry.term, entry.index));
         self.newest.has_sync_markers = self.marker_is_read;
@@ -428,38 +415,26 @@ impl WalReplay<'_> {
         foreign: Vec<String>,
     ) -> Result<Recovered, LogError> {
         let Some(mut snapshot) = self.snapshot else {
-            return Err(LogError::Gap {
-                reason: format!("no snapshot mark at or below the commit index up to segment {name}"),
-            });
+            let reason = format!("no snapshot mark at or below the commit index up to segment {name}");
+            return Err(LogError::Gap { reason });
         };
         if self.last_evicted.0 > snapshot.index {
             (snapshot.index, snapshot.term) = self.last_evicted;
         }
         let gap = (1..).zip(&self.entries).position(|(offset, entry)| entry.index != snapshot.index + offset);
         if let Some(gap) = gap {
-            let found = self.entries[gap].index;
+            let (found, start) = (self.entries[gap].index, snapshot.index);
             if !self.pending.iter().any(|(mark, _)| mark.index.next() == found) {
-                return Err(LogError::Gap {
-                    reason: format!(
-                        "entry {found} does not follow the snapshot mark at {} and the entries after it",
-                        snapshot.index
-                    ),
-                });
+                let reason =
+                    format!("entry {found} does not follow the snapshot mark at {start} and the entries after it");
+                return Err(LogError::Gap { reason });
             }
             // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was acknowledged.
             self.entries.truncate(gap);
             self.positions.truncate(gap);
         }
         let metadata = self.metadata.expect("the head of every segment was read");
-        let hard_state = self.newest.state;
-        Ok(Recovered {
-            metadata,
-            hard_state,
-            snapshot,
-            entries: self.entries,
-            positions: self.positions,
-            torn_tail,
-            foreign,
-        })
+        let (hard_state, entries, positions) = (self.newest.state, self.entries, self.positions);
+        Ok(Recovered { metadata, hard_state, snapshot, entries, positions, torn_tail, foreign })
     }
 }

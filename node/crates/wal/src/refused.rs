@@ -48,7 +48,6 @@ struct RefusedList {
     indexes: BTreeSet<Index>,
 }
 
-/// The options for [`RefusedEntries::open`].
 #[derive(Clone, Copy)]
 pub struct RefusedOptions {
     /// The store's applied index.

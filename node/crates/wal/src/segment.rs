@@ -18,10 +18,11 @@ use std::sync::Arc;
 
 use crc32c::crc32c_append;
 
+use self::ScanResult::{End, Invalid, Record};
 use super::Index;
 use super::disk::DiskFile;
 use super::error::LogError;
-use super::record::{self, FRAME_ALIGN, FrameLayout, RecordKind};
+use super::record::{self, FrameLayout, RecordKind};
 
 /// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
 pub const TMP_NAME: &str = "0.tmp";
@@ -52,7 +53,6 @@ impl std::fmt::Display for SegmentName {
     }
 }
 
-/// The result of a scan at one offset.
 pub(super) enum ScanResult {
     /// A well-formed record whose crc continues the chain.
     Record(FrameLayout),
@@ -84,36 +84,28 @@ impl SegmentScanner {
         let left = self.size - self.offset;
         let Some(field) = record::length_field(self.fill(8)?) else {
             let rest = self.fill(usize::try_from(left).unwrap_or(0))?;
-            return Ok(if rest.iter().all(|byte| *byte == 0) {
-                ScanResult::End
-            } else {
-                ScanResult::Invalid("less than a length field is left of the file")
-            });
+            let is_zero = rest.iter().all(|byte| *byte == 0);
+            return Ok(if is_zero { End } else { Invalid("less than a length field is left of the file") });
         };
         if field == 0 {
-            return Ok(ScanResult::End);
+            return Ok(End);
         }
-        let Some(bytes) = record::frame_bytes(field) else { return Ok(ScanResult::Invalid("not a length field")) };
+        let Some(bytes) = record::frame_bytes(field) else { return Ok(Invalid("not a length field")) };
         if bytes as u64 > left {
-            return Ok(ScanResult::Invalid("the record is longer than the file"));
+            return Ok(Invalid("the record is longer than the file"));
         }
-        let Some(layout) = record::layout(self.fill(bytes)?) else {
-            return Ok(ScanResult::Invalid("malformed record"));
-        };
+        let Some(layout) = record::layout(self.fill(bytes)?) else { return Ok(Invalid("malformed record")) };
         let Some(chain) = self.chain else {
             // The chain of the oldest segment starts at any crc, because the segments before it may be gone.
-            return Ok(if layout.kind == RecordKind::Crc {
-                ScanResult::Record(layout)
-            } else {
-                ScanResult::Invalid("does not start with a crc record")
-            });
+            let is_crc = layout.kind == RecordKind::Crc;
+            return Ok(if is_crc { Record(layout) } else { Invalid("does not start with a crc record") });
         };
         let crc = crc32c_append(chain, self.data(&layout));
         Ok(match layout.kind {
-            _ if crc == layout.crc => ScanResult::Record(layout),
-            RecordKind::Crc => ScanResult::Invalid("the crc record does not continue the records before it"),
+            _ if crc == layout.crc => Record(layout),
+            RecordKind::Crc => Invalid("the crc record does not continue the records before it"),
             RecordKind::Metadata | RecordKind::Entry | RecordKind::State | RecordKind::Snapshot => {
-                ScanResult::Invalid("checksum mismatch")
+                Invalid("checksum mismatch")
             }
         })
     }
@@ -172,9 +164,4 @@ impl SegmentScanner {
 
 pub(super) fn read(file: &dyn DiskFile, name: &str, buffer: &mut [u8], offset: u64) -> Result<usize, LogError> {
     file.read_at(buffer, offset).map_err(|source| LogError::io("read", name, offset, source))
-}
-
-/// Rounds up to the next offset where a frame may start.
-pub(super) fn align(offset: usize) -> usize {
-    offset.next_multiple_of(FRAME_ALIGN)
 }

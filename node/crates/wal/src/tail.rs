@@ -27,7 +27,6 @@
 use crc32c::crc32c_append;
 
 use super::record::{self, FRAME_ALIGN, FrameLayout, RecordKind};
-use super::segment::align;
 use super::{HardState, Index, Term};
 
 /// Disks write whole sectors of this size. etcd's decoder looks for torn writes at the same size.
@@ -51,18 +50,17 @@ pub(super) struct NewestSeen {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TailKind {
+    /// No sync covered the invalid record.
     Torn,
     /// The record at this offset, counted from the invalid one, was written later.
-    Corrupt {
-        later: usize,
-    },
+    Corrupt { later: usize },
 }
 
 /// Classifies the invalid record at the start of `rest`. `offset` is its position in the segment, and `chain` is the crc before
 /// it. `rest` extends past the last byte in use.
 pub(super) fn classify(rest: &[u8], offset: u64, chain: u32, newest: &NewestSeen) -> TailKind {
     let invalid = record::frame_layout(rest);
-    let start = invalid.map_or(FRAME_ALIGN, |layout| align(layout.end));
+    let start = invalid.map_or(FRAME_ALIGN, |layout| layout.end.next_multiple_of(FRAME_ALIGN));
     let mut is_first = true;
     let mut later = None;
     for at in (start..rest.len()).step_by(FRAME_ALIGN) {
@@ -140,9 +138,7 @@ fn has_marker(rest: &[u8], start: usize) -> bool {
             return false;
         };
         let next = &rest[(at + marker.end).min(rest.len())..];
-        record::layout(next).is_some_and(|layout| {
-            next.get(layout.data_start..layout.data_end)
-                .is_some_and(|data| !data.is_empty() && crc32c_append(marker.crc, data) == layout.crc)
-        })
+        let with_data = record::layout(next).filter(|layout| layout.data_start < layout.data_end);
+        with_data.is_some_and(|layout| continues(marker.crc, next, &layout))
     })
 }

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 
-use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord, VersionRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{KvHash, RATIO_ONE, Store, StoreSizes};
 use crate::mvcc::{hash, long_scan};
@@ -32,7 +32,6 @@ pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
 /// The `sys` record with the first revision from which `rev` has all changes.
 pub(super) const RETAINED_RECORD: &[u8] = b"changes-kept";
 
-/// Statistics of one pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CompactionStats {
     /// Versions that became obsolete, including tombstones.
@@ -50,13 +49,17 @@ pub(super) struct CompactionState {
 }
 
 impl CompactionState {
-    pub(super) const NONE: Self = Self { revision: Revision(-1), freed_bytes: 0 };
-
     pub(super) fn encode(self) -> Vec<u8> {
         [self.revision.0.to_be_bytes(), self.freed_bytes.to_be_bytes()].concat()
     }
 
-    pub(super) fn decode(record: &[u8]) -> Option<Self> {
+    /// Decodes the record, which is absent before the first compaction.
+    pub(super) fn from_record(record: Option<Bytes>) -> Result<Self, StorageError> {
+        let Some(record) = record else { return Ok(Self { revision: Revision(-1), freed_bytes: 0 }) };
+        Self::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })
+    }
+
+    fn decode(record: &[u8]) -> Option<Self> {
         let (revision, freed) = record.split_first_chunk::<8>()?;
         let freed_bytes = u64::from_be_bytes(freed.try_into().ok()?);
         Some(Self { revision: Revision(i64::from_be_bytes(*revision)), freed_bytes })
@@ -67,17 +70,9 @@ impl Store {
     /// Compacts up to `to`, which must not be above the compacted revision. Blocks, so only the disk thread calls it.
     /// Calls `pause` between batches of records.
     pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionStats, StorageError> {
-        assert!(
-            to <= self.compacted(),
-            "history is readable down to {}, not to be removed up to {to}",
-            self.compacted()
-        );
-        let before = match self.sys_get(COMPACTION_RECORD)? {
-            Some(record) => {
-                CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?
-            }
-            None => CompactionState::NONE,
-        };
+        let compacted = self.compacted();
+        assert!(to <= compacted, "history is readable down to {compacted}, not to be removed up to {to}");
+        let before = CompactionState::from_record(self.sys_get(COMPACTION_RECORD)?)?;
         if to <= before.revision {
             return Ok(CompactionStats::default());
         }
@@ -91,13 +86,8 @@ impl Store {
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
         self.0.is_compacting.store(true, Ordering::Release);
-        let mut pass = CompactionPass {
-            store: self,
-            batch: self.0.storage.batch(),
-            records: 0,
-            stats: CompactionStats::default(),
-            pause,
-        };
+        let batch = self.0.storage.batch();
+        let mut pass = CompactionPass { store: self, batch, records: 0, stats: CompactionStats::default(), pause };
         pass.run(before.revision, to)?;
         let stats = pass.finish(before, to)?;
         // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
@@ -107,7 +97,7 @@ impl Store {
         }
         let below = ChangeId { main: to.min(self.0.checkpoint.revision().next()), sub: 0 };
         let mut batch = self.0.storage.batch();
-        batch.put(Keyspace::Sys, Bytes::from_static(RETAINED_RECORD), below.main.0.to_be_bytes().to_vec());
+        batch.put(Keyspace::Sys, RETAINED_RECORD, below.main.0.to_be_bytes().to_vec());
         batch.commit()?;
         // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
@@ -150,13 +140,11 @@ impl CompactionPass<'_> {
     fn run(&mut self, from: Revision, to: Revision) -> Result<(), StorageError> {
         // Starts at the previous compacted revision, whose tombstones were kept.
         let lowest = record::rev_key(ChangeId { main: from.max(Revision(0)), sub: 0 });
-        let highest = record::rev_key(ChangeId { main: to, sub: u32::MAX });
+        let highest = record::rev_key(ChangeId::end_of(to));
         let bounds = (Bound::Included(&lowest[..]), Bound::Included(&highest[..]));
         // The pass never needs a record that it has removed, because older generations of a key come first.
         long_scan::visit(&self.store.0.storage, Keyspace::Rev, bounds, &mut |view, record_key, value| {
-            let (Some(id), Some(change)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value)) else {
-                return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
-            };
+            let (id, change) = record::parse_rev_key(record_key).zip(ChangeRecord::decode(value)).ok_or(BAD_CHANGE)?;
             if change.superseded_bytes > 0 && id.main > from {
                 self.stats.records_removed += 1;
                 self.stats.bytes_freed += u64::from(change.superseded_bytes);
@@ -205,10 +193,9 @@ impl CompactionPass<'_> {
             return Ok(None);
         };
         self.stats.records_read += 1;
-        match VersionRecord::decode(&found?.1) {
-            Some(VersionRecord::Value { created, .. }) => Ok(Some(ChangeId { main: created, sub: 0 })),
-            Some(VersionRecord::Tombstone) => Ok(None),
-            None => Err(StorageError::CorruptRecord { what: "a version record is malformed" }),
+        match VersionRecord::decode(&found?.1).ok_or(BAD_VERSION)? {
+            VersionRecord::Value { created, .. } => Ok(Some(ChangeId { main: created, sub: 0 })),
+            VersionRecord::Tombstone => Ok(None),
         }
     }
 
@@ -229,11 +216,7 @@ impl CompactionPass<'_> {
 
     fn finish(mut self, before: CompactionState, to: Revision) -> Result<CompactionStats, StorageError> {
         let freed_bytes = before.freed_bytes + self.stats.bytes_freed;
-        self.batch.put(
-            Keyspace::Sys,
-            Bytes::from_static(COMPACTION_RECORD),
-            CompactionState { revision: to, freed_bytes }.encode(),
-        );
+        self.batch.put(Keyspace::Sys, COMPACTION_RECORD, CompactionState { revision: to, freed_bytes }.encode());
         self.flush()?;
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
         self.store.0.is_compacting.store(false, Ordering::Release);

@@ -5,12 +5,11 @@ use kuorum_base::clock::throttle;
 use crate::mvcc::LastApplied;
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::export::StoreExport;
-use crate::mvcc::record::{self, ValueRecord};
+use crate::mvcc::record::{self, BAD_VERSION, ValueRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
 use crate::storage::StorageError;
 
-/// An exported version of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct ExportedVersion<'a> {
     pub key: &'a [u8],
@@ -28,20 +27,18 @@ impl StoreExport {
         compacted: Revision,
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let corrupt = || StorageError::CorruptRecord { what: "a version record is malformed" };
         // The current key, escaped and plain. `is_decided` is true once its version at the compacted revision was seen.
         let (mut last_prefix, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
         let revision = self.revision;
         for found in self.into_versions() {
             throttle::pause_if_due();
             let (record_key, record) = found?;
-            let (prefix, id) = record::split_kv_key(&record_key).ok_or_else(corrupt)?;
+            let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_VERSION)?;
             if id.main > revision {
                 continue;
             }
             if last_prefix != prefix {
-                last_prefix.clear();
-                last_prefix.extend_from_slice(prefix);
+                prefix.clone_into(&mut last_prefix);
                 record::unescape_into(prefix, &mut key);
                 is_decided = false;
             }
@@ -52,7 +49,7 @@ impl StoreExport {
                     continue;
                 }
             }
-            let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or_else(corrupt)?) };
+            let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
             visit(ExportedVersion { key: &key, id, value })?;
         }
         Ok(())

@@ -8,8 +8,7 @@ use bytes::Bytes;
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
-use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
-use crate::mvcc::{LastApplied, MvccOptions, startup};
+use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, startup};
 use crate::storage::{Keyspace, Record, Storage, StorageError, StorageView};
 
 type RecordIter = Box<dyn Iterator<Item = Result<Record, StorageError>> + Send>;
@@ -32,26 +31,12 @@ impl Store {
     pub fn export(&self) -> Result<StoreExport, StorageError> {
         let view = self.0.storage.view_between_commits();
         let keyspaces = Keyspace::ALL.into_iter().map(|keyspace| (keyspace, view.all(keyspace))).collect();
-        let state = match view.get(Keyspace::Sys, STATE_RECORD)? {
-            Some(record) => {
-                StoreState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the state record" })?
-            }
-            None => StoreState::EMPTY,
-        };
-        let compacted = match view.get(Keyspace::Sys, COMPACTED_RECORD)? {
-            Some(record) => record
-                .as_ref()
-                .try_into()
-                .map_err(|_| StorageError::CorruptRecord { what: "the compacted revision's record" })?,
-            None => (-1_i64).to_be_bytes(),
-        };
-        let compacted = Revision(i64::from_be_bytes(compacted));
+        let (state, compacted) = startup::read_state(&view)?;
         Ok(StoreExport { applied: state.applied, revision: state.revision, compacted, view, keyspaces })
     }
 }
 
 impl StoreExport {
-    /// Reads a record of the `sys` keyspace.
     pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.view.get(Keyspace::Sys, name)
     }
@@ -64,10 +49,7 @@ impl StoreExport {
 
     /// All records. The caller may read slowly: the iterators keep no later writes in memory.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
-        let with_keyspace = |(keyspace, records): (Keyspace, RecordIter)| {
-            records.map(move |record| record.map(|record| (keyspace, record)))
-        };
-        self.keyspaces.into_iter().flat_map(with_keyspace)
+        self.keyspaces.into_iter().flat_map(|(keyspace, records)| records.map(move |record| Ok((keyspace, record?))))
     }
 
     /// Like [`StoreExport::into_records`], for the keyspace `kv` alone.
@@ -89,7 +71,7 @@ pub fn import(
     let floor = CompactionFloor::new();
     let storage = Storage::bulk_load(path, floor.filters(), options.block_cache_bytes, next)?;
     let mut batch = storage.batch();
-    batch.put(Keyspace::Sys, Bytes::from_static(local_record.0), local_record.1);
+    batch.put(Keyspace::Sys, local_record.0, local_record.1);
     batch.commit()?;
     storage.persist()?;
     startup::open(storage, floor, options)

@@ -46,8 +46,7 @@ impl RecordFilter for SupersededFilter {
     fn should_drop(&mut self, record_key: &[u8], _: &[u8]) -> bool {
         let Some((prefix, id)) = record::split_kv_key(record_key) else { return false };
         if self.key != prefix {
-            self.key.clear();
-            self.key.extend_from_slice(prefix);
+            prefix.clone_into(&mut self.key);
             self.is_superseded = false;
         }
         let should_drop = self.is_superseded;

@@ -15,7 +15,7 @@ use std::ops::Bound;
 use std::sync::LazyLock;
 
 use crate::external_sort::ExternalSorter;
-use crate::mvcc::record::{self, VersionRecord};
+use crate::mvcc::record::{self, BAD_VERSION, VersionRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::StoreInner;
 use crate::mvcc::{compaction, long_scan};
@@ -83,36 +83,31 @@ pub(super) fn hash(
     let mut any_visible = false;
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
     let mut record = Vec::new();
-    long_scan::visit(
-        &store.storage,
-        Keyspace::Kv,
-        (Bound::Unbounded, Bound::Unbounded),
-        &mut |_, record_key, value| {
-            let corrupt = StorageError::CorruptRecord { what: "a version record is malformed" };
-            let Some((prefix, id)) = record::split_kv_key(record_key) else { return Err(corrupt) };
-            if id.main > at {
-                return Ok(());
-            }
-            let tombstone = record::is_tombstone(value);
-            let (visible, retained) = scan.classify(prefix, id, tombstone, compacted);
-            let tombstone_kept = purpose == HashPurpose::Compaction && tombstone && id.main == at;
-            any_visible |= visible || tombstone_kept;
-            let retention = match (id.main > compacted, visible, retained) {
-                (true, ..) => Retention::Always,
-                (false, true, _) => Retention::Visible,
-                (false, false, true) => Retention::Superseded,
-                (false, false, false) => return Ok(()),
-            };
-            if tombstone && id.main == compacted {
-                return Ok(());
-            }
-            let Some(version) = VersionRecord::decode(value) else { return Err(corrupt) };
-            encode(&mut record, record::unescape(prefix).into(), id, version);
-            let length = u32::try_from(record.len()).map_err(|_| corrupt)?;
-            let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
-            sorter.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
-        },
-    )?;
+    let everything = (Bound::Unbounded, Bound::Unbounded);
+    long_scan::visit(&store.storage, Keyspace::Kv, everything, &mut |_, record_key, value| {
+        let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_VERSION)?;
+        if id.main > at {
+            return Ok(());
+        }
+        let tombstone = record::is_tombstone(value);
+        let (visible, retained) = scan.classify(prefix, id, tombstone, compacted);
+        let tombstone_kept = purpose == HashPurpose::Compaction && tombstone && id.main == at;
+        any_visible |= visible || tombstone_kept;
+        let retention = match (id.main > compacted, visible, retained) {
+            (true, ..) => Retention::Always,
+            (false, true, _) => Retention::Visible,
+            (false, false, true) => Retention::Superseded,
+            (false, false, false) => return Ok(()),
+        };
+        if tombstone && id.main == compacted {
+            return Ok(());
+        }
+        let version = VersionRecord::decode(value).ok_or(BAD_VERSION)?;
+        encode(&mut record, record::unescape(prefix).into(), id, version);
+        let length = u32::try_from(record.len()).map_err(|_| BAD_VERSION)?;
+        let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
+        sorter.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
+    })?;
     let sorted = sorter.finish().map_err(sort_error)?;
     let mut records = sorted.records().map_err(sort_error)?;
     let mut hash = crc32c::crc32c(SEED);
@@ -158,7 +153,6 @@ impl ZeroTable {
     }
 }
 
-/// The scan's state for the current key.
 struct KeyScan {
     key: Vec<u8>,
     visible_found: bool,
@@ -169,8 +163,7 @@ impl KeyScan {
     /// Whether this version is visible at the requested revision, and whether a compaction keeps it.
     fn classify(&mut self, prefix: &[u8], id: ChangeId, tombstone: bool, compacted: Revision) -> (bool, bool) {
         if self.key != prefix {
-            self.key.clear();
-            self.key.extend_from_slice(prefix);
+            prefix.clone_into(&mut self.key);
             self.visible_found = false;
             self.retained_found = false;
         }

@@ -12,20 +12,19 @@ use crate::mvcc::key_index::KeyState;
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::record::{self, ChangeRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::store::{
     INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, decode_version, emit, record_at, scan,
 };
-use crate::storage::{Keyspace, StorageError, StorageView};
+use crate::storage::{Keyspace, StorageView};
 
 /// The typical size of a change record.
 const CHANGE_BYTES: u64 = 128;
 /// At most one in this many keys of a page may have changed since. Each costs a lookup, so with more a scan is cheaper.
 const CHANGED_ONE_IN: usize = 8;
 
-/// A read at an older revision.
 pub(super) struct HistoricalRead<'a> {
     pub(super) keys: KeyRange<'a>,
     pub(super) at: ChangeId,
@@ -46,7 +45,6 @@ pub(super) struct CurrentRange {
     first: KeyStates,
 }
 
-/// The result of reading the changes since the older revision.
 struct ChangesSince {
     /// The number of keys that the range held then.
     count: usize,
@@ -65,8 +63,8 @@ impl HistoricalRead<'_> {
         let usage = published.index.usage(self.keys);
         let [count, by_bytes] =
             [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
-        let first =
-            KeyStates::collect(&published.index, self.keys, self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX));
+        let limit = self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX);
+        let first = KeyStates::collect(&published.index, self.keys, limit);
         CurrentRange { revision: published.revision, count, break_even_changes: count.max(by_bytes), first }
     }
 
@@ -154,8 +152,7 @@ fn count_from_changes(
     for found in view.scan(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
         let (_, value) = found?;
         budget.charge(value.len())?;
-        let change =
-            ChangeRecord::decode(&value).ok_or(StorageError::CorruptRecord { what: "a change record is malformed" })?;
+        let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;
         records += 1;
         if records > now.break_even_changes {
             return Ok(None);

@@ -7,7 +7,7 @@ use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::ReadError;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind, PreviousVersion};
-use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord, VersionRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::storage::{Keyspace, StorageError, StorageView};
@@ -61,16 +61,13 @@ fn read(
     keep: &mut dyn FnMut(&[u8]) -> bool,
 ) -> Result<History, StorageError> {
     let lowest = record::rev_key(ChangeId { main: from, sub: 0 });
-    let highest = record::rev_key(ChangeId { main: through, sub: u32::MAX });
+    let highest = record::rev_key(ChangeId::end_of(through));
     let mut changes: Vec<Change> = Vec::new();
     let (mut revisions, mut bytes, mut records) = (0, 0, 0);
     let mut last = from;
     for found in view.scan(Keyspace::Rev, (Bound::Included(&lowest), Bound::Included(&highest))) {
         let (record_key, value) = found?;
-        let corrupt = StorageError::CorruptRecord { what: "a change record is malformed" };
-        let (Some(id), Some(stored)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
-            return Err(corrupt);
-        };
+        let (id, stored) = record::parse_rev_key(&record_key).zip(ChangeRecord::decode(&value)).ok_or(BAD_CHANGE)?;
         if id.main != last && records >= limit.records_max {
             return Ok(History { changes, next: id.main });
         }
@@ -94,17 +91,16 @@ fn read(
 }
 
 fn load(view: &StorageView, id: ChangeId, stored: ChangeRecord) -> Result<Option<Change>, StorageError> {
-    let superseded_bytes = stored.superseded_bytes;
+    let ChangeRecord { key, tombstone, superseded_bytes, .. } = stored;
     let previous =
         if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
-    let key = stored.key;
-    if stored.tombstone {
+    if tombstone {
         let kv = KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() };
         return Ok(Some(Change { id, kind: ChangeKind::Delete, kv, previous }));
     }
     let Some(record) = view.get(Keyspace::Kv, &record::kv_key(&key, id))? else { return Ok(None) };
     let Some(VersionRecord::Value { created, version, lease, value }) = VersionRecord::decode(&record) else {
-        return Err(StorageError::CorruptRecord { what: "a version record is malformed" });
+        return Err(BAD_VERSION);
     };
     let value = Bytes::copy_from_slice(&value);
     let kv = KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease };

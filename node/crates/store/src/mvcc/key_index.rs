@@ -89,8 +89,7 @@ impl KeyIndex {
         }
     }
 
-    /// Removes the keys in `range`. Returns their number. Leaves that lie wholly inside the range cost next to
-    /// nothing.
+    /// Removes the keys in `range`. Returns their number. Leaves that lie wholly inside the range cost next to nothing.
     pub(crate) fn remove_range(&mut self, range: KeyRange<'_>) -> usize {
         let removed = match range {
             KeyRange::One(key) => return usize::from(self.remove(key).is_some()),
@@ -104,7 +103,6 @@ impl KeyIndex {
         removed
     }
 
-    /// The number of keys.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -140,9 +138,14 @@ impl KeyIndex {
     }
 
     /// Calls `f` with each key in `range`, in ascending order, until `f` breaks.
-    pub(crate) fn visit(&self, range: KeyRange<'_>, f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
+    pub(crate) fn visit(&self, range: KeyRange<'_>, mut f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
         // A break only ends the scan, so the result has no meaning here.
-        let (ControlFlow::Continue(()) | ControlFlow::Break(())) = self.scan(range, f);
+        let _flow = match range {
+            KeyRange::One(key) => self.get(key).map_or(ControlFlow::Continue(()), |state| f(key, &state)),
+            KeyRange::Span(start, end) if end <= start => return,
+            KeyRange::Span(start, end) => self.root.visit(Some(start), Some(end), &mut Vec::new(), &mut f),
+            KeyRange::From(start) => self.root.visit(Some(start), None, &mut Vec::new(), &mut f),
+        };
     }
 
     /// Calls `f` with each key that has a lease, and with that lease. Leaves without such keys cost next to nothing.
@@ -164,20 +167,5 @@ impl KeyIndex {
     #[cfg(test)]
     pub(crate) fn resident_bytes(&self) -> usize {
         size_of::<Self>() + self.root.resident_bytes()
-    }
-
-    fn scan(&self, range: KeyRange<'_>, mut f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) -> ControlFlow<()> {
-        if range.is_empty() {
-            return ControlFlow::Continue(());
-        }
-        let (start, end) = match range {
-            KeyRange::One(key) => {
-                let state = self.get(key);
-                return state.map_or(ControlFlow::Continue(()), |state| f(key, &state));
-            }
-            KeyRange::Span(start, end) => (start, Some(end)),
-            KeyRange::From(start) => (start, None),
-        };
-        self.root.visit(Some(start), end, &mut Vec::new(), &mut f)
     }
 }

@@ -4,7 +4,7 @@
 //! the pair, and all other code matches on the three forms. It accepts every pair. If a request must not have an
 //! empty key, the caller refuses it first.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 /// etcd's three forms of a range. They are one key, `[key, end)`, and every key from `key` on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -16,7 +16,6 @@ pub enum KeyRange<'a> {
 }
 
 impl<'a> KeyRange<'a> {
-    /// Every key.
     pub(crate) const ALL: KeyRange<'static> = KeyRange::From(&[]);
 
     /// Reads the pair of `key` and `range_end` from the wire.
@@ -54,29 +53,16 @@ impl<'a> KeyRange<'a> {
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.start() <= key && self.ends_at_or_after(key)
-    }
-
-    fn ends_at_or_after(&self, key: &[u8]) -> bool {
-        match self.end() {
-            Bound::Included(end) => key <= end,
-            Bound::Excluded(end) => key < end,
-            Bound::Unbounded => true,
-        }
+        RangeBounds::<[u8]>::contains(&(Bound::Included(self.start()), self.end()), key)
     }
 }
 
 /// The wire `range_end` that covers all keys with this prefix. One zero byte means the end of all keys.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
-    match kept {
-        None => vec![0],
-        Some(last) => {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            end
-        }
-    }
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return vec![0] };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end
 }
 
 #[cfg(test)]

@@ -95,20 +95,16 @@ impl KeyRanges {
         let ends_by = |key: &[u8]| matches!(end, Bound::Excluded(end) if end <= key);
         let mut rest = Vec::new();
         if let Some((_, to)) = self.at_or_before(from) {
-            match to {
-                None => return rest,
-                Some(to) => from = from.max(&to[..]),
-            }
+            let Some(to) = to else { return rest };
+            from = from.max(&to[..]);
         }
         for (start, to) in self.0.range::<[u8], _>((Bound::Excluded(from), Bound::Unbounded)) {
             if ends_by(start) {
                 break;
             }
             rest.push(KeyRange::Span(from, start));
-            match to {
-                None => return rest,
-                Some(to) => from = to,
-            }
+            let Some(to) = to else { return rest };
+            from = to;
         }
         match end {
             Bound::Excluded(end) if end <= from => {}

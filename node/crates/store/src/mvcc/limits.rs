@@ -69,7 +69,6 @@ impl WriteSet<'_> {
     }
 }
 
-/// The error for a request that would exceed a limit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OverLimit {
     limit: PrefixLimit,
@@ -106,7 +105,6 @@ impl fmt::Display for OverLimit {
     }
 }
 
-/// A change in the usage of a prefix.
 #[derive(Clone, Copy, Default, Debug)]
 struct UsageDelta {
     keys: i64,
@@ -234,7 +232,6 @@ impl UsageCache {
 pub(super) struct BatchUsage(Vec<UsageDelta>);
 
 impl BatchUsage {
-    /// No changes yet, for these limits.
     pub(super) fn new(limits: &PrefixLimits) -> Self {
         Self(vec![UsageDelta::default(); limits.0.len()])
     }

@@ -48,21 +48,14 @@ impl<'a> ValueLoader<'a> {
             return Ok(true);
         }
         self.misses += 1;
-        if self.misses <= MISSES_BEFORE_SCAN {
-            let loaded = self.inner.load_value(key, state.modified)?;
-            return Ok(loaded.as_deref().map(visit).is_some());
+        if self.misses > MISSES_BEFORE_SCAN
+            && let Some(record) = self.advance_to(&record::kv_key(key, state.modified))?
+        {
+            visit(record::value_record(&record).ok_or(NO_VALUE)?.value);
+            return Ok(true);
         }
-        let wanted = record::kv_key(key, state.modified);
-        match self.advance_to(&wanted)? {
-            Some(record) => {
-                visit(record::value_record(&record).ok_or(NO_VALUE)?.value);
-                Ok(true)
-            }
-            None => {
-                let loaded = self.inner.load_value(key, state.modified)?;
-                Ok(loaded.as_deref().map(visit).is_some())
-            }
-        }
+        let loaded = self.inner.load_value(key, state.modified)?;
+        Ok(loaded.as_deref().map(visit).is_some())
     }
 
     /// Advances the iterator to this record. `None` when the iterator is past it, or too far from it.

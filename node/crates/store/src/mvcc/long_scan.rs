@@ -37,9 +37,7 @@ pub(super) fn visit(
                 break;
             }
         }
-        match last {
-            Some(key) => low = Bound::Excluded(key),
-            None => return Ok(()),
-        }
+        let Some(last) = last else { return Ok(()) };
+        low = Bound::Excluded(last);
     }
 }

@@ -51,10 +51,9 @@ impl Overlay {
 
     /// Notes that every key of a range is deleted. The range must not be a single key.
     pub(super) fn delete_range(&mut self, range: KeyRange<'_>) {
-        let owned = |bound: Bound<&[u8]>| bound.map(Bytes::copy_from_slice);
         if !range.is_empty() {
-            let bounds = (Bound::Included(Bytes::copy_from_slice(range.start())), owned(range.end()));
-            self.keys.extract_if(bounds, |_, _| true).for_each(drop);
+            let [start, end] = [Bound::Included(range.start()), range.end()].map(|it| it.map(Bytes::copy_from_slice));
+            self.keys.extract_if((start, end), |_, _| true).for_each(drop);
             self.deleted_ranges.insert(range);
         }
     }
@@ -74,10 +73,8 @@ impl Overlay {
             return;
         }
         let mut pending = self.keys.range::<[u8], _>((Bound::Included(range.start()), range.end())).peekable();
-        let mut emit = |key: &[u8], state: Option<&KeyState>| match state {
-            Some(state) => f(key, state),
-            None => ControlFlow::Continue(()),
-        };
+        let mut emit =
+            |key: &[u8], state: Option<&KeyState>| state.map_or(ControlFlow::Continue(()), |state| f(key, state));
         let mut flow = ControlFlow::Continue(());
         let one = [range];
         let rest;
@@ -110,20 +107,15 @@ impl Overlay {
         }
     }
 
-    /// Writes the changes into the index.
     pub(super) fn merge_into(self, index: &mut KeyIndex) {
         for range in self.deleted_ranges.iter() {
             index.remove_range(range);
         }
         for (key, put) in &self.keys {
             match put {
-                Some(put) => {
-                    index.insert(key, put.state);
-                }
-                None => {
-                    index.remove(key);
-                }
-            }
+                Some(put) => index.insert(key, put.state),
+                None => index.remove(key),
+            };
         }
     }
 }

@@ -16,11 +16,8 @@ use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::RangeSink;
 use crate::mvcc::store::{ScanExtent, Store, scan};
 
-/// The pinned revisions.
-pub(super) struct RevisionPins(
-    // A lock, because readers pin on any thread while the disk thread checks. It is held for map operations only.
-    Mutex<PinState>,
-);
+// A lock, because readers pin on any thread while the disk thread checks. It is held for map operations only.
+pub(super) struct RevisionPins(Mutex<PinState>);
 
 struct PinState {
     /// The number of readers of each revision.
@@ -85,8 +82,7 @@ impl RevisionPin {
     /// Returns `Compacted` if a compaction did not wait. Keys read since the last check may then be missing.
     pub(super) fn check(&self) -> Result<(), ReadError> {
         if self.at < self.store.0.pins.0.lock().removed {
-            let compacted = self.store.compacted();
-            return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
+            return Err(self.store.compacted_error());
         }
         Ok(())
     }

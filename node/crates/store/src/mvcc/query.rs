@@ -29,9 +29,7 @@ pub struct RangeQuery {
 impl RangeQuery {
     /// Whether the result is simply the keys of the range, in key order and up to the limit, with no sort and no filter.
     pub fn is_plain(&self) -> bool {
-        let bounds = [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision];
-        let in_key_order = self.target == SortTarget::Key && self.order != SortOrder::Descend;
-        in_key_order && bounds == [0; 4]
+        self.target == SortTarget::Key && self.order != SortOrder::Descend && !self.has_bounds()
     }
 }
 
@@ -44,7 +42,6 @@ pub enum SortOrder {
     Descend,
 }
 
-/// The field to sort by.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum SortTarget {
     #[default]
@@ -55,7 +52,6 @@ pub enum SortTarget {
     Value,
 }
 
-/// The result of a [`RangeQuery`].
 #[derive(Clone, Debug, Default)]
 pub struct RangeResult {
     pub kvs: Vec<KeyValue>,

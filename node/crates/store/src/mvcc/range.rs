@@ -19,10 +19,12 @@ impl RangeQuery {
             SortOrder::Ascend => self.target != SortTarget::Key,
             SortOrder::Descend => true,
         };
-        if self.limit <= 0 || sorted || self.has_bounds() {
-            return None;
-        }
-        usize::try_from(self.limit).ok()?.checked_add(1)
+        self.keys_max().filter(|_| !sorted && !self.has_bounds())?.checked_add(1)
+    }
+
+    /// The limit. `None` for all keys.
+    pub(super) fn keys_max(&self) -> Option<usize> {
+        usize::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
     /// Whether the query needs values. Keys alone come from the key index, without their lease, as in etcd 3.7.
@@ -30,7 +32,7 @@ impl RangeQuery {
         !self.keys_only || self.target == SortTarget::Value
     }
 
-    fn has_bounds(&self) -> bool {
+    pub(super) fn has_bounds(&self) -> bool {
         [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision] != [0; 4]
     }
 }
@@ -41,14 +43,9 @@ pub(crate) fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, r
         kvs.retain(|kv| within_bounds(query, KeyValueRef::of(kv)));
     }
     sort(query.target, query.order, &mut kvs);
-    let mut more = false;
-    if let Ok(limit) = usize::try_from(query.limit)
-        && limit > 0
-        && kvs.len() > limit
-    {
-        kvs.truncate(limit);
-        more = true;
-    }
+    let limit = query.keys_max().unwrap_or(usize::MAX);
+    let more = kvs.len() > limit;
+    kvs.truncate(limit);
     if query.keys_only {
         for kv in &mut kvs {
             kv.value.clear();

@@ -14,6 +14,11 @@ use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use crate::mvcc::revision::{ChangeId, Revision};
+use crate::storage::StorageError;
+
+pub(super) const BAD_KV_KEY: StorageError = StorageError::CorruptRecord { what: "a version's record key is malformed" };
+pub(super) const BAD_VERSION: StorageError = StorageError::CorruptRecord { what: "a version record is malformed" };
+pub(super) const BAD_CHANGE: StorageError = StorageError::CorruptRecord { what: "a change record is malformed" };
 
 const TERMINATOR: [u8; 2] = [0x00, 0x01];
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xff];
@@ -153,9 +158,9 @@ impl VersionRecord {
             Self::Value { created, version, lease, value } => {
                 let mut out = Vec::with_capacity(value.len() + 16);
                 out.push(0);
-                encode_varint(created.0.cast_unsigned(), &mut out);
-                encode_varint(version.cast_unsigned(), &mut out);
-                encode_varint(lease.cast_unsigned(), &mut out);
+                for number in [created.0, *version, *lease] {
+                    encode_varint(number.cast_unsigned(), &mut out);
+                }
                 out.extend_from_slice(value);
                 out
             }

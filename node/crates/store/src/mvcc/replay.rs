@@ -6,7 +6,7 @@
 use std::ops::{Bound, Range};
 
 use crate::mvcc::key_index::{KeyIndex, KeyState};
-use crate::mvcc::record::{self, ChangeRecord, PutMetadata};
+use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::storage::{Keyspace, Record, StorageError, StorageView};
 
@@ -29,8 +29,8 @@ pub(super) fn replay(
     revision: Revision,
     index: &mut KeyIndex,
 ) -> Result<bool, StorageError> {
-    let after = record::rev_key(ChangeId { main: checkpointed, sub: u32::MAX });
-    let last = record::rev_key(ChangeId { main: revision, sub: u32::MAX });
+    let after = record::rev_key(ChangeId::end_of(checkpointed));
+    let last = record::rev_key(ChangeId::end_of(revision));
     let mut records = view.scan(Keyspace::Rev, (Bound::Excluded(&after), Bound::Included(&last)));
     let mut next = ReplayChunk::read(&mut records)?;
     while let Some(mut chunk) = next {
@@ -57,10 +57,8 @@ impl ReplayChunk {
                 chunk.is_last = true;
                 break;
             };
-            let (Some(modified), Some(change)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value))
-            else {
-                return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
-            };
+            let modified = record::parse_rev_key(&record_key).ok_or(BAD_CHANGE)?;
+            let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;
             let state = match change.put {
                 Some(PutMetadata { created, version, lease }) => {
                     Some(KeyState { modified, created, version, lease, record_bytes: change.record_bytes })

@@ -29,9 +29,8 @@ pub(super) struct Selection<'a> {
 impl<'a> Selection<'a> {
     /// Makes an empty selection. It holds no more than the budget allows.
     pub(super) fn new(query: &'a RangeQuery, budget: &ReadBudget) -> Self {
-        let needed = usize::try_from(query.limit).ok().filter(|limit| *limit > 0).map(|limit| limit.saturating_add(1));
-        let (kvs, last_needed) = (Vec::new(), None);
-        Selection { query, kvs, needed, last_needed, bytes: 0, bytes_max: budget.result_bytes }
+        let needed = query.keys_max().map(|limit| limit.saturating_add(1));
+        Selection { query, kvs: Vec::new(), needed, last_needed: None, bytes: 0, bytes_max: budget.result_bytes }
     }
 
     /// Returns the result, and charges its memory to the budget.

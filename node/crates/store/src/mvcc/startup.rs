@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use bytes::Bytes;
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{disk_reserve, removal};
 use kuorum_base::warn;
@@ -22,13 +21,14 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex, KeyIndexBuilder, KeyState};
 use crate::mvcc::limits::UsageCache;
 use crate::mvcc::pin::RevisionPins;
-use crate::mvcc::record::{self, VersionRecord};
+use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, ValueRecord};
 use crate::mvcc::replay::replay;
-use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::revision::Revision;
 use crate::mvcc::store::{PublishedState, RATIO_ONE, Store, StoreInner};
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
 use crate::mvcc::{LastApplied, MvccOptions};
+use crate::storage::StorageError::CorruptRecord;
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The disk space that a checkpoint leaves free, unless the reserve for writes is larger.
@@ -90,28 +90,12 @@ pub fn open_with(
     loaded: Option<LoadedCheckpoint>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let view = storage.view();
-    let state = match view.get(Keyspace::Sys, STATE_RECORD)? {
-        Some(record) => StoreState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the state record" })?,
-        None => StoreState::EMPTY,
-    };
-    let revision_record = |name, what| match view.get(Keyspace::Sys, name)? {
-        Some(record) => {
-            let bytes = record.as_ref().try_into().map_err(|_| StorageError::CorruptRecord { what })?;
-            Ok(Some(Revision(i64::from_be_bytes(bytes))))
-        }
-        None => Ok::<_, StorageError>(None),
-    };
-    let compacted = revision_record(COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1));
+    let (state, compacted) = read_state(&view)?;
     if compacted > state.revision {
-        return Err(StorageError::CorruptRecord { what: "the compacted revision is later than the store's own" });
+        return Err(CorruptRecord { what: "the compacted revision is later than the store's own" });
     }
-    let retained_from = revision_record(RETAINED_RECORD, "the record of retained changes")?.unwrap_or(Revision(0));
-    let compaction = match view.get(Keyspace::Sys, COMPACTION_RECORD)? {
-        Some(record) => {
-            CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?
-        }
-        None => CompactionState::NONE,
-    };
+    let retained_from = read_revision(&view, RETAINED_RECORD, "the record of retained changes")?.unwrap_or_default();
+    let compaction = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?;
     let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
@@ -119,14 +103,10 @@ pub fn open_with(
     let changes = AtomicU64::new(state.revision.0.abs_diff(checkpointed.0));
     let checkpoint =
         IndexCheckpoint { path: options.checkpoint_path.clone(), revision: AtomicI64::new(checkpointed.0), changes };
+    let (limits, usage_cache) = (Arc::default(), UsageCache::default());
     let store = Store(Arc::new(StoreInner {
         storage,
-        published: RwLock::new(PublishedState {
-            index,
-            revision: state.revision,
-            limits: Arc::default(),
-            usage_cache: UsageCache::default(),
-        }),
+        published: RwLock::new(PublishedState { index, revision: state.revision, limits, usage_cache }),
         compacted: AtomicI64::new(compacted.0),
         compacted_at_start: compacted,
         values: ValueCache::new(options.value_cache_bytes),
@@ -144,6 +124,21 @@ pub fn open_with(
     }));
     let writer = StoreWriter::new(store.clone(), state, compacted);
     Ok((store, writer, state.applied))
+}
+
+/// Reads the state record and the compacted revision.
+pub(super) fn read_state(view: &StorageView) -> Result<(StoreState, Revision), StorageError> {
+    let state = match view.get(Keyspace::Sys, STATE_RECORD)? {
+        Some(record) => StoreState::decode(&record).ok_or(CorruptRecord { what: "the state record" })?,
+        None => StoreState::EMPTY,
+    };
+    Ok((state, read_revision(view, COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1))))
+}
+
+fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<Option<Revision>, StorageError> {
+    let Some(record) = view.get(Keyspace::Sys, name)? else { return Ok(None) };
+    let bytes = record.as_ref().try_into().map_err(|_| CorruptRecord { what })?;
+    Ok(Some(Revision(i64::from_be_bytes(bytes))))
 }
 
 /// Returns the key index and the revision of its checkpoint, which is 0 when no checkpoint is usable.
@@ -177,33 +172,20 @@ fn scan_index(view: &StorageView, revision: Revision) -> Result<KeyIndex, Storag
     let mut decided: Vec<u8> = Vec::new();
     for found in view.scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded)) {
         let (record_key, value) = found?;
-        let (prefix, id) = record::split_kv_key(&record_key)
-            .ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
+        let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
         if id.main > revision || decided == prefix {
             continue;
         }
-        decided.clear();
-        decided.extend_from_slice(prefix);
+        prefix.clone_into(&mut decided);
         if !record::is_tombstone(&value) {
-            let state = state_of(id, record_key.len(), &value)?;
-            builder
-                .push(&record::unescape(prefix), state)
-                .map_err(|_| StorageError::CorruptRecord { what: "versions are out of key order" })?;
+            let ValueRecord { created, version, lease, .. } = record::value_record(&value).ok_or(BAD_VERSION)?;
+            let record_bytes = u32::try_from(record_key.len() + value.len()).unwrap_or(u32::MAX);
+            let key = record::unescape(prefix);
+            let state = KeyState { modified: id, created, version, lease, record_bytes };
+            builder.push(&key, state).map_err(|_| CorruptRecord { what: "versions are out of key order" })?;
         }
     }
     Ok(builder.finish())
-}
-
-fn state_of(id: ChangeId, key_bytes: usize, record: &Bytes) -> Result<KeyState, StorageError> {
-    match VersionRecord::decode(record) {
-        Some(VersionRecord::Value { created, version, lease, .. }) => {
-            let record_bytes = u32::try_from(key_bytes + record.len()).unwrap_or(u32::MAX);
-            Ok(KeyState { modified: id, created, version, lease, record_bytes })
-        }
-        Some(VersionRecord::Tombstone) | None => {
-            Err(StorageError::CorruptRecord { what: "a version record is malformed" })
-        }
-    }
 }
 
 impl Store {
@@ -260,8 +242,11 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
-    use crate::mvcc::record::{ChangeRecord, PutMetadata};
+    use crate::mvcc::record::{ChangeRecord, PutMetadata, VersionRecord};
+    use crate::mvcc::revision::ChangeId;
 
     /// Writes a new version of the key "k" without the state record, as a crash may leave it.
     fn put_change(storage: &Storage, main: i64, version: i64) {

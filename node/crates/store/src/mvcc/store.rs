@@ -22,7 +22,7 @@ use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::pin::{RevisionPin, RevisionPins};
 use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::record;
+use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::selection::Selection;
 use crate::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
@@ -36,7 +36,6 @@ use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 const SYS_RECORDS_BYTES: u64 = 4_096;
 /// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine, without a lock.
 pub(super) const INDEX_KEYS_MAX: usize = 16_384;
-/// The error for a live key whose record holds no value.
 pub(super) const NO_VALUE: StorageError = StorageError::CorruptRecord { what: "a live key's record holds no value" };
 /// Versions of one key that a scan skips before it seeks to the next key. A seek costs about ten steps. Each [`STEP_BYTES`] of a
 /// value count as one more step.
@@ -115,7 +114,6 @@ pub(super) const RATIO_ONE: u64 = 1024;
 /// The smallest store whose compression ratio is measured. Below it, the engine's overhead and unflushed records distort it.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
 
-/// Sizes in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreSizes {
     /// Bytes of all records, live or obsolete.
@@ -236,9 +234,8 @@ impl Store {
         budget: &mut ReadBudget,
         sink: &mut dyn RangeSink,
     ) -> Result<RangeSummary, ReadError> {
-        let limit = plain_limit(query);
-        let read =
-            self.read(query, ReadParams { at: None, limit, is_pinned: false, is_counted: true }, budget, sink)?;
+        let params = ReadParams { at: None, limit: plain_limit(query), is_pinned: false, is_counted: true };
+        let read = self.read(query, params, budget, sink)?;
         Ok(plain_summary(query, &read, read.current))
     }
 
@@ -262,12 +259,8 @@ impl Store {
         sink: &mut dyn RangeSink,
     ) -> Result<(RevisionPin, RangeSummary), ReadError> {
         let (pin, current) = self.pin(query.revision)?;
-        let params = ReadParams {
-            at: Some(ChangeId::end_of(pin.at())),
-            limit: plain_limit(query),
-            is_pinned: true,
-            is_counted: true,
-        };
+        let at = Some(ChangeId::end_of(pin.at()));
+        let params = ReadParams { at, limit: plain_limit(query), is_pinned: true, is_counted: true };
         let read = self.read(query, params, &mut ReadBudget::UNBOUNDED.clone(), sink)?;
         pin.check()?;
         Ok((pin, plain_summary(query, &read, current)))
@@ -298,8 +291,7 @@ impl Store {
                 None => sink.restart(),
             }
         }
-        let compacted = self.compacted();
-        Err(ReadError::Refused(BadRevision::Compacted { compacted }))
+        Err(self.compacted_error())
     }
 
     /// Returns `None` when a compaction overtook a read at the current revision. The caller retries at the newer one.
@@ -320,7 +312,7 @@ impl Store {
             return Err(ReadError::Refused(BadRevision::Future { current }));
         }
         if self.is_compacted(at) && !params.is_pinned {
-            return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
+            return Err(self.compacted_error());
         }
         let values = query.wants_values();
         let count = if at == ChangeId::end_of(current) {
@@ -352,12 +344,13 @@ impl Store {
         };
         // Checked again after the read, since a compaction may have removed records meanwhile.
         if self.is_compacted(at) && !params.is_pinned {
-            if requested.is_some() {
-                return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
-            }
-            return Ok(None);
+            return if requested.is_some() { Err(self.compacted_error()) } else { Ok(None) };
         }
         Ok(Some(ReadOutcome { count, current }))
+    }
+
+    pub(super) fn compacted_error(&self) -> ReadError {
+        ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() })
     }
 
     /// Whether a compaction may remove versions that are current at this change. That includes a change of the compacted
@@ -403,10 +396,7 @@ impl Store {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
         let found = version_at(&self.0.storage.view(), key, at)?;
-        if at < self.compacted() {
-            return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
-        }
-        Ok(found)
+        if at < self.compacted() { Err(self.compacted_error()) } else { Ok(found) }
     }
 
     /// HashKV at a revision; 0 means the current one.
@@ -416,7 +406,7 @@ impl Store {
                 return Ok(hash);
             }
         }
-        Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }))
+        Err(self.compacted_error())
     }
 
     /// One attempt at [`Store::hash`]. `None` if a compaction ran meanwhile.
@@ -463,7 +453,6 @@ impl Store {
         self.0.storage.take_corruption_flag()
     }
 
-    /// Stores the hash taken at a physical compaction.
     pub(super) fn store_compaction_hash(&self, hash: KvHash) {
         let mut hashes = self.0.compaction_hashes.write();
         hashes.push(hash);
@@ -525,7 +514,7 @@ struct ReadParams {
 /// How many keys a plain query wants; `None` for all.
 fn plain_limit(query: &RangeQuery) -> Option<usize> {
     debug_assert!(query.is_plain(), "{query:?} needs sorting or filtering");
-    usize::try_from(query.limit).ok().filter(|limit| *limit > 0)
+    query.keys_max()
 }
 
 fn plain_summary(query: &RangeQuery, read: &ReadOutcome, revision: Revision) -> RangeSummary {
@@ -534,7 +523,6 @@ fn plain_summary(query: &RangeQuery, read: &ReadOutcome, revision: Revision) -> 
     RangeSummary { more, count, revision }
 }
 
-/// The outcome of a read.
 struct ReadOutcome {
     /// Live keys in the range, including those past the limit.
     count: usize,
@@ -572,18 +560,9 @@ impl KeyStates {
     }
 }
 
-pub(super) fn key_only(key: Bytes, state: &KeyState) -> KeyValue {
-    KeyValue {
-        key,
-        create_revision: state.created.0,
-        mod_revision: state.modified.main.0,
-        version: state.version,
-        ..KeyValue::default()
-    }
-}
-
 pub(super) fn key_value(key: Bytes, state: &KeyState, value: Bytes) -> KeyValue {
-    KeyValue { value, lease: state.lease, ..key_only(key, state) }
+    let KeyState { created, modified, version, lease, .. } = *state;
+    KeyValue { key, create_revision: created.0, mod_revision: modified.main.0, version, value, lease }
 }
 
 /// How far a scan goes.
@@ -639,8 +618,7 @@ pub(super) fn scan(
     while let Some(record) = records.next() {
         let (record_key, value) = record?;
         budget.charge(record_key.len() + value.len())?;
-        let (prefix, id) = record::split_kv_key(&record_key)
-            .ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
+        let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
         if id > at || decided == prefix {
             steps += 1 + value.len() / STEP_BYTES;
             if steps >= STEPS_MAX {
@@ -653,8 +631,7 @@ pub(super) fn scan(
             continue;
         }
         steps = 0;
-        decided.clear();
-        decided.extend_from_slice(prefix);
+        prefix.clone_into(&mut decided);
         if record::is_tombstone(&value) {
             continue;
         }
@@ -676,7 +653,6 @@ pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlF
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
-/// The version of one key at a revision.
 fn version_at(view: &StorageView, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
     let Some((id, record)) = record_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
     decode_version(key, id, &record, true).map(|found| Some(found.to_owned()))
@@ -706,8 +682,7 @@ pub(super) fn decode_version<'a>(
     record: &'a [u8],
     values: bool,
 ) -> Result<KeyValueRef<'a>, StorageError> {
-    let record =
-        record::value_record(record).ok_or(StorageError::CorruptRecord { what: "a version record is malformed" })?;
+    let record = record::value_record(record).ok_or(BAD_VERSION)?;
     let (value, lease) = if values { (record.value, record.lease) } else { (&[][..], 0) };
     Ok(KeyValueRef { key, created: record.created, modified: id.main, version: record.version, lease, value })
 }

@@ -1,8 +1,8 @@
 //! A cache of the current values of hot keys, so that their reads skip the engine. Bounded in bytes.
 
 use bytes::Bytes;
+use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use quick_cache::{DefaultHashBuilder, Weighter};
 
 use crate::mvcc::revision::ChangeId;
 
@@ -27,14 +27,7 @@ pub(super) struct ValueCache(Cache<Bytes, (ChangeId, Bytes), EntryWeight>);
 
 impl ValueCache {
     pub(super) fn new(bytes: u64) -> Self {
-        let cache = Cache::with(
-            ITEMS_ESTIMATED,
-            bytes,
-            EntryWeight,
-            DefaultHashBuilder::default(),
-            quick_cache::sync::DefaultLifecycle::default(),
-        );
-        Self(cache)
+        Self(Cache::with_weighter(ITEMS_ESTIMATED, bytes, EntryWeight))
     }
 
     /// The value of exactly this version.

@@ -155,7 +155,6 @@ impl<'a> WriteTxn<'a> {
         self.writer.overlay.visit(&self.writer.store.0.published.read().index, keys, f);
     }
 
-    /// Whether any prefix has a limit.
     pub fn has_limits(&self) -> bool {
         self.writer.has_limits()
     }
@@ -256,12 +255,8 @@ impl<'a> WriteTxn<'a> {
         self.write(key, id, VersionRecord::Tombstone.encode(), None, Some(*before));
         self.count_usage(key, Some(before), None);
         let kv = KeyValue { key: key.clone(), mod_revision: id.main.0, ..KeyValue::default() };
-        self.writer.push_change(Change {
-            id,
-            kind: ChangeKind::Delete,
-            kv,
-            previous: PreviousVersion::Unread(before.record_bytes),
-        });
+        let previous = PreviousVersion::Unread(before.record_bytes);
+        self.writer.push_change(Change { id, kind: ChangeKind::Delete, kv, previous });
         self.writer.store.0.values.remove(key);
     }
 
@@ -283,9 +278,8 @@ impl<'a> WriteTxn<'a> {
         let record_key = record::kv_key(key, id);
         let record_bytes = u32::try_from(record_key.len() + record.len()).expect("a request is smaller than 4 GiB");
         let superseded_bytes = before.map_or(0, |state| state.record_bytes);
-        let change_record =
-            ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
-        self.writer.write((record_key, record), (record::rev_key(id).to_vec(), change_record.encode()));
+        let change = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
+        self.writer.write((record_key, record), (record::rev_key(id).to_vec(), change.encode()));
         record_bytes
     }
 

@@ -103,16 +103,10 @@ impl StoreState {
     }
 
     pub(super) fn decode(record: &[u8]) -> Option<Self> {
-        let (numbers, rest) = record.as_chunks::<8>();
-        let [index, term, revision, written] = numbers else { return None };
-        rest.is_empty().then(|| Self {
-            applied: LastApplied {
-                index: Index::new(u64::from_be_bytes(*index)),
-                term: Term::new(u64::from_be_bytes(*term)),
-            },
-            revision: Revision(i64::from_be_bytes(*revision)),
-            written_bytes: u64::from_be_bytes(*written),
-        })
+        let (&[index, term, revision, written], []) = record.as_chunks::<8>() else { return None };
+        let [index, term, written_bytes] = [index, term, written].map(u64::from_be_bytes);
+        let applied = LastApplied { index: Index::new(index), term: Term::new(term) };
+        Some(Self { applied, revision: Revision(i64::from_be_bytes(revision)), written_bytes })
     }
 }
 
@@ -198,7 +192,6 @@ impl StoreWriter {
         published.limits = Arc::clone(&self.limits);
     }
 
-    /// Whether any prefix has a limit.
     pub fn has_limits(&self) -> bool {
         !self.limits.is_empty()
     }
@@ -253,18 +246,14 @@ impl StoreWriter {
         self.is_partly_committed = false;
         self.store.0.checkpoint.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
         let mut changes = std::mem::take(&mut self.changes);
-        if let Some(last) = changes.last() {
-            assert!(
-                last.id.main <= self.revision,
-                "a change of revision {} is committed with revision {}",
-                last.id.main.0,
-                self.revision.0
-            );
+        let revision = self.revision;
+        if let Some(last) = changes.last().map(|change| change.id.main) {
+            assert!(last <= revision, "a change of revision {last} is committed with revision {revision}");
         }
         if std::mem::take(&mut self.is_truncated) {
             changes.clear();
         }
-        Ok(CommittedBatch { revision: self.revision, compacted: self.compacted, changes })
+        Ok(CommittedBatch { revision, compacted: self.compacted, changes })
     }
 
     /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as full,
@@ -292,31 +281,22 @@ impl StoreWriter {
                 None => batch.remove(Keyspace::Sys, name),
             }
         }
-        let state = StoreState { applied, revision: self.revision, written_bytes: self.written_bytes };
+        let Self { revision, compacted, written_bytes, .. } = *self;
+        let state = StoreState { applied, revision, written_bytes };
         if is_enabled(Failpoint::AppliedIndexOutsideBatch) {
             let mut separate = inner.storage.batch();
-            separate.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
+            separate.put(Keyspace::Sys, STATE_RECORD, state.encode());
             separate.commit()?;
         }
-        batch.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
+        batch.put(Keyspace::Sys, STATE_RECORD, state.encode());
         batch.commit()?;
         if let Some(batch_view) = self.batch_view.take() {
             batch_view.set(&self.store);
         }
         (self.deletions, self.buffered_bytes) = (0, 0);
-        let written_before = inner.written_bytes.swap(self.written_bytes, Ordering::AcqRel);
-        assert!(
-            written_before <= self.written_bytes,
-            "{} bytes were ever written, after {written_before}",
-            self.written_bytes
-        );
-
-        assert!(
-            self.compacted <= self.revision,
-            "the history is compacted up to {}, and the revision is {}",
-            self.compacted.0,
-            self.revision.0
-        );
+        let written_before = inner.written_bytes.swap(written_bytes, Ordering::AcqRel);
+        assert!(written_before <= written_bytes, "{written_bytes} bytes were ever written, after {written_before}");
+        assert!(compacted <= revision, "the history is compacted up to {compacted}, and the revision is {revision}");
         let overlay = std::mem::take(&mut self.overlay);
         self.batch_usage.clear();
         for put in overlay.puts() {
@@ -325,17 +305,12 @@ impl StoreWriter {
             inner.values.insert(kv.key.clone(), put.state.modified, kv.value.clone());
         }
         let mut published = inner.published.write();
-        assert!(
-            self.revision >= published.revision,
-            "revision {} is committed after {}",
-            self.revision.0,
-            published.revision.0
-        );
+        assert!(revision >= published.revision, "revision {revision} is committed after {}", published.revision);
         overlay.merge_into(&mut published.index);
         published.usage_cache = UsageCache::new(&self.limits);
-        published.revision = self.revision;
+        published.revision = revision;
         // Stored under the same lock as the revision, so a reader that sees one sees the other.
-        inner.compacted.store(self.compacted.0, Ordering::Release);
+        inner.compacted.store(compacted.0, Ordering::Release);
         Ok(())
     }
 }

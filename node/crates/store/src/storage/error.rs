@@ -1,5 +1,6 @@
 //! Errors of the store, with messages for operators.
 
+use std::io::ErrorKind::{InvalidData, UnexpectedEof};
 use std::path::PathBuf;
 use std::{fmt, io};
 
@@ -10,60 +11,37 @@ use super::major_compaction;
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
 pub enum StorageError {
-    Open {
-        path: PathBuf,
-        source: Box<fjall::Error>,
-    },
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
-    Engine {
-        what: &'static str,
-        source: Box<fjall::Error>,
-    },
+    /// fjall can't open the store.
+    Open { path: PathBuf, source: Box<fjall::Error> },
+    /// A file operation outside fjall failed.
+    Io { path: PathBuf, source: io::Error },
+    /// A call to fjall failed while the store was open.
+    Engine { what: &'static str, source: Box<fjall::Error> },
     /// A foreign entry in the store's directory, which fjall would panic on or treat as its own.
-    ForeignFile {
-        path: PathBuf,
-    },
+    ForeignFile { path: PathBuf },
     /// The disk has too little free space for a compaction, a defragmentation or a checkpoint.
-    NoSpace {
-        needed_bytes: u64,
-        free_bytes: u64,
-    },
+    NoSpace { needed_bytes: u64, free_bytes: u64 },
     /// A file of the store is corrupt.
-    CorruptFile {
-        path: PathBuf,
-        offset: u64,
-        what: &'static str,
-    },
+    CorruptFile { path: PathBuf, offset: u64, what: &'static str },
     /// A flush of the memtables timed out.
     FlushTimeout,
     /// A record is malformed, missing or out of order.
-    CorruptRecord {
-        what: &'static str,
-    },
+    CorruptRecord { what: &'static str },
 }
 
 impl fmt::Display for StorageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Open { path, source } => match source.as_ref() {
-                fjall::Error::Locked => write!(f, "{}: the store is open in another process", path.display()),
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    write!(f, "{}: the store can't be opened ({error})", path.display())
-                }
-                error => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
+            Self::Open { path, source } => match (source.as_ref(), io_cause(source)) {
+                (fjall::Error::Locked, _) => write!(f, "{}: the store is open in another process", path.display()),
+                (_, Some(error)) => write!(f, "{}: the store can't be opened ({error})", path.display()),
+                (error, None) => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
             },
             Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::ForeignFile { path } => {
-                write!(f, "{}: not a part of the store; move it elsewhere", path.display())
-            }
-            Self::Engine { what, source } => match source.as_ref() {
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    write!(f, "{what}: {error}")
-                }
-                error => write!(f, "{what}: {error:?}"),
+            Self::ForeignFile { path } => write!(f, "{}: not a part of the store; move it elsewhere", path.display()),
+            Self::Engine { what, source } => match io_cause(source) {
+                Some(error) => write!(f, "{what}: {error}"),
+                None => write!(f, "{what}: {source:?}"),
             },
             Self::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
@@ -91,12 +69,9 @@ impl StorageError {
     pub fn is_unreadable(&self) -> bool {
         match self {
             Self::Io { source, .. } => files::is_unreadable(source),
-            Self::Open { source, .. } | Self::Engine { source, .. } => match source.as_ref() {
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    files::is_unreadable(error)
-                }
-                _ => false,
-            },
+            Self::Open { source, .. } | Self::Engine { source, .. } => {
+                io_cause(source).is_some_and(files::is_unreadable)
+            }
             _ => false,
         }
     }
@@ -106,14 +81,18 @@ impl StorageError {
         match self {
             Self::Open { source, .. } | Self::Engine { source, .. } => match source.as_ref() {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
-                }
-                _ => true,
+                error => io_cause(error).is_none_or(|error| matches!(error.kind(), UnexpectedEof | InvalidData)),
             },
             Self::CorruptFile { .. } | Self::CorruptRecord { .. } => true,
             Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::FlushTimeout => false,
         }
+    }
+}
+
+fn io_cause(error: &fjall::Error) -> Option<&io::Error> {
+    match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => Some(error),
+        _ => None,
     }
 }
 

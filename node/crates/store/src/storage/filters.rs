@@ -21,11 +21,8 @@ pub(super) fn by_keyspace(
 ) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
     move |keyspace| {
         let make_filter = (keyspace == "kv").then(|| Arc::clone(&make_filter));
-        Some(Arc::new(HookFactory {
-            make_filter,
-            pacer: pacer.clone(),
-            rewriting: AssertUnwindSafe(Arc::clone(&rewriting)),
-        }))
+        let rewriting = AssertUnwindSafe(Arc::clone(&rewriting));
+        Some(Arc::new(HookFactory { make_filter, pacer: pacer.clone(), rewriting }))
     }
 }
 
@@ -43,13 +40,8 @@ impl Factory for HookFactory {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let filter = self.make_filter.as_ref().map(|make| make());
-        Box::new(CompactionHook {
-            filter,
-            pacer: self.pacer.clone(),
-            rewriting: Arc::clone(&self.rewriting),
-            records: 0,
-            bytes: 0,
-        })
+        let (pacer, rewriting) = (self.pacer.clone(), Arc::clone(&self.rewriting));
+        Box::new(CompactionHook { filter, pacer, rewriting, records: 0, bytes: 0 })
     }
 }
 

@@ -104,10 +104,8 @@ impl FjallEngine {
             .map_err(failed)?;
         engine_thread::lower_worker_priority();
         // `rev` has no point lookups, so it needs no Bloom filter.
-        let unfiltered = || {
-            options()
-                .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0))))
-        };
+        let no_bloom = FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0));
+        let unfiltered = || options().filter_policy(FilterPolicy::all(no_bloom));
         let kv =
             database.keyspace("kv", || options().compaction_strategy(merging::worker_strategy())).map_err(failed)?;
         let rev = database.keyspace("rev", unfiltered).map_err(failed)?;

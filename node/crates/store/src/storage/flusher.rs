@@ -44,7 +44,6 @@ const L0_TABLES_MAX: usize = 26;
 /// If writers already stall, flushes go on up to this many L0 tables. From 30 on, fjall blocks writers.
 const L0_TABLES_HARD_MAX: usize = 28;
 
-/// The state of the flush thread.
 pub(super) struct Flusher {
     pub(super) database: Database,
     /// The keyspaces, in the order that `memtables` uses.
@@ -56,7 +55,6 @@ pub(super) struct Flusher {
     pub(super) worker_merges: bool,
 }
 
-/// Starts the thread.
 pub(super) fn start(flusher: Flusher) -> std::io::Result<EngineThread> {
     EngineThread::start("flush", move |stopped| run(&flusher, stopped))
 }
@@ -64,9 +62,8 @@ pub(super) fn start(flusher: Flusher) -> std::io::Result<EngineThread> {
 fn run(flusher: &Flusher, stopped: &Receiver<()>) {
     let mut pause = POLL_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        flusher
-            .pacer
-            .set_unpaced(flusher.keyspaces.iter().any(|keyspace| keyspace.tree.l0_run_count() > L0_TABLES_MANY));
+        let is_behind = flusher.keyspaces.iter().any(|keyspace| keyspace.tree.l0_run_count() > L0_TABLES_MANY);
+        flusher.pacer.set_unpaced(is_behind);
         let outcome = (0..SYS).try_for_each(|number| flusher.poll(number)).and_then(|()| flusher.poll_sys());
         if let Err(error) = &outcome
             && pause == POLL_INTERVAL

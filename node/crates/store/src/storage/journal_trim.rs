@@ -13,7 +13,6 @@ use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR};
 use super::journal::{FlushedSeqnos, TrimmedJournal};
 
-/// The temporary name of the new journal.
 const TEMPORARY_NAME: &str = "journal.new";
 
 /// The highest sequence number in the tables of this keyspace directory.

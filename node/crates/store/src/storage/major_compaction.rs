@@ -116,11 +116,8 @@ impl FjallEngine {
         // The caller counts the version records, but not the change records in `rev`.
         let needed_bytes = live_bytes.saturating_add(self.rev.disk_space()).min(all_bytes);
         // Leaves the reserve for writes free, unless the disk is already below it.
-        let reserve_bytes = if self.check_free_space(disk_reserve::reserved_bytes()).is_ok() {
-            disk_reserve::reserved_bytes()
-        } else {
-            0
-        };
+        let is_above_reserve = self.check_free_space(disk_reserve::reserved_bytes()).is_ok();
+        let reserve_bytes = if is_above_reserve { disk_reserve::reserved_bytes() } else { 0 };
         self.check_free_space(needed_bytes + needed_bytes / NEW_RECORDS_DIVISOR + reserve_bytes)?;
         // The largest keyspace comes last, since much is left to merge after it.
         for keyspace in [&self.sys, &self.rev, &self.kv] {

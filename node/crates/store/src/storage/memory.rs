@@ -108,11 +108,8 @@ impl MemoryEngine {
 
     pub(super) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
-        let rev = Keyspace::Rev as usize;
-        let old: Vec<Bytes> = state.live[rev]
-            .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(below)))
-            .map(|record| record.0.clone())
-            .collect();
+        let keys = state.live[Keyspace::Rev as usize].keys();
+        let old: Vec<Bytes> = keys.take_while(|key| key[..] < *below).cloned().collect();
         for key in &old[..old.len() / TABLE_RECORDS * TABLE_RECORDS] {
             state.remove(Keyspace::Rev, key);
         }
@@ -201,20 +198,13 @@ impl MemoryView {
 impl MemoryScan {
     /// The rest of the scan. `None` when the bounds have crossed, where `BTreeMap::range` would panic.
     fn rest(&self) -> Option<std::collections::btree_map::Range<'_, Bytes, Bytes>> {
-        let key = |bound: &Bound<Bytes>| match bound {
-            Bound::Included(key) => Some((key.clone(), true)),
-            Bound::Excluded(key) => Some((key.clone(), false)),
-            Bound::Unbounded => None,
+        let bounds = (self.low.as_ref(), self.high.as_ref());
+        let is_crossed = match bounds {
+            (Bound::Included(low), Bound::Included(high)) => low > high,
+            (Bound::Included(low) | Bound::Excluded(low), Bound::Included(high) | Bound::Excluded(high)) => low >= high,
+            (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         };
-        if let (Some((low, low_in)), Some((high, high_in))) = (key(&self.low), key(&self.high))
-            && (low > high || (low == high && !(low_in && high_in)))
-        {
-            return None;
-        }
-        Some(
-            self.records
-                .range::<[u8], _>((self.low.as_ref().map(AsRef::as_ref), self.high.as_ref().map(AsRef::as_ref))),
-        )
+        (!is_crossed).then(|| self.records.range::<Bytes, _>(bounds))
     }
 }
 

@@ -53,8 +53,6 @@ pub(super) fn worker_strategy() -> Arc<Leveled> {
 }
 
 impl MergeThread {
-    /// # Errors
-    /// When the thread can't be spawned.
     pub(super) fn start(database: Database, keyspace: Keyspace) -> std::io::Result<Self> {
         let is_needed = keyspace.config.compaction_strategy.get_config() == worker_strategy().get_config();
         let shared =
@@ -64,7 +62,6 @@ impl MergeThread {
         Ok(Self { thread, shared })
     }
 
-    /// Whether fjall's worker merges.
     pub(super) fn worker_merges(&self) -> bool {
         self.thread.is_none()
     }
@@ -79,11 +76,8 @@ impl MergeThread {
 
     /// Fails once a merge has failed, as fjall does for its worker's merges. Only a restart removes the leftover files.
     pub(super) fn check(&self) -> Result<(), StorageError> {
-        if self.shared.has_failed.load(Ordering::Relaxed) {
-            Err(engine_error(FAILED)(fjall::Error::Poisoned))
-        } else {
-            Ok(())
-        }
+        let has_failed = self.shared.has_failed.load(Ordering::Relaxed);
+        if has_failed { Err(engine_error(FAILED)(fjall::Error::Poisoned)) } else { Ok(()) }
     }
 }
 

@@ -128,10 +128,8 @@ pub(super) fn with_deferred_deletes<T>(store: &Path, open: impl FnOnce() -> T) -
     }
     let entries = dirs(store).into_iter().flat_map(fs::read_dir).flatten().flatten();
     // No client is connected yet, so the file descriptors reserved for clients are free.
-    let files = entries
-        .take(FileLimits::of_this_process().clients)
-        .flat_map(|entry| File::options().write(true).open(entry.path()));
-    let mut files: Vec<File> = files.collect();
+    let entries = entries.take(FileLimits::of_this_process().clients);
+    let mut files: Vec<File> = entries.flat_map(|entry| File::options().write(true).open(entry.path())).collect();
     let opened = open();
     files.retain(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
     let free = move || {

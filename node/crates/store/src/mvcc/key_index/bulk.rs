@@ -1,8 +1,6 @@
 //! Builds an index from keys in ascending order. This is several times faster than single inserts, and it leaves
 //! every leaf and node full.
 
-use std::fmt;
-
 use super::inner::{CHILDREN_MAX, InnerNode};
 use super::key_order::shortest_separator;
 use super::leaf::{Leaf, LeafEntry};
@@ -43,7 +41,7 @@ impl KeyIndexBuilder {
     /// Adds a key. It must be above all keys so far.
     pub(crate) fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), UnsortedKey> {
         if self.len > 0 && key <= self.last_key.as_slice() {
-            return Err(UnsortedKey { key_number: self.len });
+            return Err(UnsortedKey);
         }
         let value = state.pack();
         let entry = LeafEntry { key, value: value.as_slice(), bytes: state.pair_bytes(record::escapes(key)) };
@@ -65,13 +63,13 @@ impl KeyIndexBuilder {
         if self.len == 0 {
             self.leaves.clear();
         } else if first_key <= self.last_key {
-            return Err(UnsortedKey { key_number: self.len });
+            return Err(UnsortedKey);
         } else {
             self.separators.push(Box::from(shortest_separator(&self.last_key, &first_key)));
         }
         self.last_key = leaf.last_key();
         if self.last_key < first_key {
-            return Err(UnsortedKey { key_number: self.len });
+            return Err(UnsortedKey);
         }
         self.len += leaf.len();
         self.leaves.push(leaf);
@@ -97,9 +95,9 @@ fn group<C>(
     let (mut nodes, mut between) = (Vec::new(), Vec::new());
     let (mut children, mut separators) = (children.into_iter(), separators.into_iter());
     loop {
-        let group: Vec<_> = children.by_ref().take(CHILDREN_MAX).collect();
-        let inner_separators = separators.by_ref().take(group.len() - 1).collect();
-        nodes.push(node(inner_separators, group));
+        let node_children: Vec<_> = children.by_ref().take(CHILDREN_MAX).collect();
+        let inner_separators = separators.by_ref().take(node_children.len() - 1).collect();
+        nodes.push(node(inner_separators, node_children));
         match separators.next() {
             Some(separator) => between.push(separator),
             None => return (nodes, between),
@@ -109,15 +107,4 @@ fn group<C>(
 
 /// The error for a key that is not above the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct UnsortedKey {
-    /// The number of the key in the input, counted from 0.
-    pub(crate) key_number: usize,
-}
-
-impl fmt::Display for UnsortedKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key number {} is not above the key before it", self.key_number)
-    }
-}
-
-impl std::error::Error for UnsortedKey {}
+pub(crate) struct UnsortedKey;

@@ -70,7 +70,7 @@ impl KeyIndex {
             let mut leaves = block.as_slice();
             while !leaves.is_empty() {
                 let leaf = Leaf::decode_from(&mut leaves).ok_or(CheckpointError::Malformed { offset })?;
-                builder.push_leaf(leaf).map_err(|UnsortedKey { .. }| CheckpointError::OutOfOrder { offset })?;
+                builder.push_leaf(leaf).map_err(|UnsortedKey| CheckpointError::OutOfOrder { offset })?;
             }
             offset += (BLOCK_HEADER_BYTES + block.len()) as u64;
         }
@@ -228,27 +228,14 @@ impl fmt::Display for CheckpointError {
             Self::Version(version) => {
                 write!(f, "the index checkpoint has format {version}, and this build reads format {FORMAT_VERSION}")
             }
-            Self::Truncated { offset } => {
-                write!(f, "the index checkpoint is truncated after offset {offset}")
-            }
+            Self::Truncated { offset } => write!(f, "the index checkpoint is truncated after offset {offset}"),
             Self::Corrupt { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
             Self::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
-            Self::OutOfOrder { offset } => {
-                write!(f, "the index checkpoint has unsorted keys at offset {offset}")
-            }
+            Self::OutOfOrder { offset } => write!(f, "the index checkpoint has unsorted keys at offset {offset}"),
             Self::Count { declared, found } => {
                 write!(f, "the index checkpoint declares {declared} keys and holds {found}")
             }
             Self::Trailing => write!(f, "the index checkpoint has trailing bytes"),
-        }
-    }
-}
-
-impl std::error::Error for CheckpointError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io(error) => Some(error),
-            _ => None,
         }
     }
 }

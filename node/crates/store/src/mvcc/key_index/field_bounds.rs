@@ -14,16 +14,11 @@ pub struct FieldBounds {
 }
 
 impl FieldBounds {
-    /// Merges two sets of bounds.
     pub(crate) fn merge(self, others: Self) -> Self {
         Self {
             min: combine_fields(&self.min, &others.min, i64::min, u32::min),
             max: combine_fields(&self.max, &others.max, i64::max, u32::max),
         }
-    }
-
-    pub(super) fn merge_all(parts: impl Iterator<Item = Self>) -> Option<Self> {
-        parts.reduce(Self::merge)
     }
 }
 
@@ -35,11 +30,9 @@ impl From<KeyState> for FieldBounds {
 
 fn combine_fields(a: &KeyState, b: &KeyState, number: fn(i64, i64) -> i64, size: fn(u32, u32) -> u32) -> KeyState {
     let revision = |a: Revision, b: Revision| Revision(number(a.0, b.0));
+    let main = revision(a.modified.main, b.modified.main);
     KeyState {
-        modified: ChangeId {
-            main: revision(a.modified.main, b.modified.main),
-            sub: size(a.modified.sub, b.modified.sub),
-        },
+        modified: ChangeId { main, sub: size(a.modified.sub, b.modified.sub) },
         created: revision(a.created, b.created),
         version: number(a.version, b.version),
         lease: number(a.lease, b.lease),

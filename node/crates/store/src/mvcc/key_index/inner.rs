@@ -13,6 +13,7 @@ use std::iter::Sum;
 use std::ops::{AddAssign, ControlFlow};
 use std::sync::OnceLock;
 
+use self::NodeChildren::{Branches, Leaves};
 use super::field_bounds::FieldBounds;
 use super::key_order::shortest_separator;
 use super::leaf::{Leaf, LeafEntry};
@@ -66,28 +67,28 @@ impl InnerNode {
 
     pub(super) fn of_leaves(separators: Separators, leaves: Vec<Leaf>) -> Self {
         assert!(separators.len() + 1 == leaves.len(), "{} separators", separators.len());
-        Self { separators, children: NodeChildren::Leaves(leaves) }
+        Self { separators, children: Leaves(leaves) }
     }
 
     pub(super) fn of_nodes(separators: Separators, nodes: impl IntoIterator<Item = Self>) -> Self {
         let branches: Vec<_> = nodes.into_iter().map(Branch::new).collect();
         assert!(separators.len() + 1 == branches.len(), "{} separators", separators.len());
-        Self { separators, children: NodeChildren::Branches(branches) }
+        Self { separators, children: Branches(branches) }
     }
 
     /// The number of keys below this node.
     pub(super) fn count(&self) -> usize {
         match &self.children {
-            NodeChildren::Leaves(leaves) => leaves.iter().map(Leaf::len).sum(),
-            NodeChildren::Branches(branches) => branches.iter().map(|branch| branch.count).sum(),
+            Leaves(leaves) => leaves.iter().map(Leaf::len).sum(),
+            Branches(branches) => branches.iter().map(|branch| branch.count).sum(),
         }
     }
 
     /// The bytes of the keys below this node and their values.
     pub(super) fn bytes(&self) -> u64 {
         match &self.children {
-            NodeChildren::Leaves(leaves) => leaves.iter().map(Leaf::bytes).sum(),
-            NodeChildren::Branches(branches) => branches.iter().map(|branch| branch.bytes).sum(),
+            Leaves(leaves) => leaves.iter().map(Leaf::bytes).sum(),
+            Branches(branches) => branches.iter().map(|branch| branch.bytes).sum(),
         }
     }
 
@@ -96,11 +97,8 @@ impl InnerNode {
         loop {
             let at = node.separators.route(key);
             match &node.children {
-                NodeChildren::Leaves(leaves) => {
-                    let leaf = &leaves[at];
-                    return leaf.search(key).ok().map(|slot| leaf.state(slot));
-                }
-                NodeChildren::Branches(branches) => node = &branches[at].node,
+                Leaves(leaves) => return leaves[at].search(key).ok().map(|slot| leaves[at].state(slot)),
+                Branches(branches) => node = &branches[at].node,
             }
         }
     }
@@ -128,12 +126,12 @@ impl InnerNode {
         loop {
             let at = node.separators.route(key);
             match &node.children {
-                NodeChildren::Leaves(leaves) => {
+                Leaves(leaves) => {
                     before += leaves[..at].iter().map(leaf).sum::<T>();
                     before += part(&leaves[at], leaves[at].rank(key));
                     return before;
                 }
-                NodeChildren::Branches(branches) => {
+                Branches(branches) => {
                     before += branches[..at].iter().map(&branch).sum::<T>();
                     node = &branches[at].node;
                 }
@@ -145,21 +143,20 @@ impl InnerNode {
     pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
         let first = start.map_or(0, |start| self.separators.route(start));
         let last = end.map_or(self.len() - 1, |end| self.separators.route(end));
-        FieldBounds::merge_all((first..=last).filter_map(|at| {
+        let bounds = (first..=last).filter_map(|at| {
             // Only the children at the edges of the range have keys outside it.
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             match &self.children {
-                NodeChildren::Leaves(leaves) => leaves[at].field_bounds(start, end),
-                NodeChildren::Branches(branches) if start.is_some() || end.is_some() => {
-                    branches[at].node.field_bounds(start, end)
-                }
-                NodeChildren::Branches(branches) => {
+                Leaves(leaves) => leaves[at].field_bounds(start, end),
+                Branches(branches) if start.is_some() || end.is_some() => branches[at].node.field_bounds(start, end),
+                Branches(branches) => {
                     let Branch { node, field_bounds, .. } = &branches[at];
                     *field_bounds.get_or_init(|| node.field_bounds(None, None))
                 }
             }
-        }))
+        });
+        bounds.reduce(FieldBounds::merge)
     }
 
     /// Calls `f` with the keys from `start` up to but not including `end`, in order. `key` is the buffer for each key.
@@ -177,13 +174,8 @@ impl InnerNode {
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             match &self.children {
-                NodeChildren::Leaves(leaves) => {
-                    let leaf = &leaves[at];
-                    let from = start.map_or(0, |start| leaf.rank(start));
-                    let to = end.map_or(leaf.len(), |end| leaf.rank(end));
-                    leaf.visit(from..to, key, f)?;
-                }
-                NodeChildren::Branches(branches) => branches[at].node.visit(start, end, key, f)?,
+                Leaves(leaves) => leaves[at].visit(leaves[at].slots(start, end), key, f)?,
+                Branches(branches) => branches[at].node.visit(start, end, key, f)?,
             }
         }
         ControlFlow::Continue(())
@@ -193,10 +185,8 @@ impl InnerNode {
     pub(super) fn visit_leaves(&self, start: &[u8], f: &mut impl FnMut(&Leaf) -> ControlFlow<()>) -> ControlFlow<()> {
         let first = self.separators.route(start);
         match &self.children {
-            NodeChildren::Leaves(leaves) => leaves[first..].iter().try_for_each(f),
-            NodeChildren::Branches(branches) => {
-                branches[first..].iter().try_for_each(|branch| branch.node.visit_leaves(start, f))
-            }
+            Leaves(leaves) => leaves[first..].iter().try_for_each(f),
+            Branches(branches) => branches[first..].iter().try_for_each(|branch| branch.node.visit_leaves(start, f)),
         }
     }
 
@@ -204,10 +194,8 @@ impl InnerNode {
     pub(super) fn insert(&mut self, entry: LeafEntry<'_>) -> Option<SizedState> {
         let at = self.separators.route(entry.key);
         let branches = match &mut self.children {
-            NodeChildren::Leaves(leaves) => {
-                return LeafParent { separators: &mut self.separators, leaves }.insert(entry);
-            }
-            NodeChildren::Branches(branches) => branches,
+            Leaves(leaves) => return LeafParent { separators: &mut self.separators, leaves }.insert(entry),
+            Branches(branches) => branches,
         };
         let branch = &mut branches[at];
         let previous = branch.node_mut().insert(entry);
@@ -238,8 +226,8 @@ impl InnerNode {
         let at = if self.separators.route(key) == last { last.min(CHILDREN_MAX) } else { self.len() / 2 };
         let (separator, separators) = self.separators.split(at - 1);
         let children = match &mut self.children {
-            NodeChildren::Leaves(leaves) => NodeChildren::Leaves(leaves.split_off(at)),
-            NodeChildren::Branches(branches) => NodeChildren::Branches(branches.split_off(at)),
+            Leaves(leaves) => Leaves(leaves.split_off(at)),
+            Branches(branches) => Branches(branches.split_off(at)),
         };
         (separator, Self { separators, children })
     }
@@ -248,10 +236,8 @@ impl InnerNode {
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<SizedState> {
         let at = self.separators.route(key);
         let branches = match &mut self.children {
-            NodeChildren::Leaves(leaves) => {
-                return LeafParent { separators: &mut self.separators, leaves }.remove(at, key);
-            }
-            NodeChildren::Branches(branches) => branches,
+            Leaves(leaves) => return LeafParent { separators: &mut self.separators, leaves }.remove(at, key),
+            Branches(branches) => branches,
         };
         let branch = &mut branches[at];
         let previous = branch.node_mut().remove(key)?;
@@ -275,20 +261,16 @@ impl InnerNode {
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             let left = match &mut self.children {
-                NodeChildren::Leaves(leaves) => {
+                Leaves(leaves) => {
                     let leaf = &mut leaves[at];
-                    let from = start.map_or(0, |start| leaf.rank(start));
-                    let to = end.map_or(leaf.len(), |end| leaf.rank(end));
-                    let left = leaf.len() - (to - from);
-                    let bytes = if left > 0 {
-                        (from..to).rev().map(|slot| leaf.remove(slot).bytes).sum()
-                    } else {
-                        leaf.bytes()
-                    };
-                    removed += Usage { keys: (to - from) as u64, bytes };
+                    let slots = leaf.slots(start, end);
+                    let (keys, left) = (slots.len() as u64, leaf.len() - slots.len());
+                    let bytes =
+                        if left > 0 { slots.rev().map(|slot| leaf.remove(slot).bytes).sum() } else { leaf.bytes() };
+                    removed += Usage { keys, bytes };
                     left
                 }
-                NodeChildren::Branches(branches) => {
+                Branches(branches) => {
                     let branch = &mut branches[at];
                     let dropped = match (start, end) {
                         (None, None) => Usage { keys: branch.count as u64, bytes: branch.bytes },
@@ -313,9 +295,9 @@ impl InnerNode {
     /// Removes a child without keys. Keeps it if it is the only leaf.
     fn remove_child(&mut self, at: usize) {
         match &mut self.children {
-            NodeChildren::Leaves(leaves) if leaves.len() == 1 => leaves[at] = Leaf::default(),
-            NodeChildren::Leaves(leaves) => drop(leaves.remove(at)),
-            NodeChildren::Branches(branches) => drop(branches.remove(at)),
+            Leaves(leaves) if leaves.len() == 1 => leaves[at] = Leaf::default(),
+            Leaves(leaves) => drop(leaves.remove(at)),
+            Branches(branches) => drop(branches.remove(at)),
         }
         self.separators.remove_for_child(at);
     }
@@ -323,16 +305,16 @@ impl InnerNode {
     /// Merges the child at `at` with a neighbour if they fit together.
     fn merge_child(&mut self, at: usize) {
         match &mut self.children {
-            NodeChildren::Leaves(leaves) => LeafParent { separators: &mut self.separators, leaves }.merge(at),
-            NodeChildren::Branches(_) => self.merge_branch(at),
+            Leaves(leaves) => LeafParent { separators: &mut self.separators, leaves }.merge(at),
+            Branches(_) => self.merge_branch(at),
         }
     }
 
     /// Takes out the only child if it is a node. It can then replace this node.
     pub(super) fn take_only_node(&mut self) -> Option<Self> {
         match &mut self.children {
-            NodeChildren::Branches(branches) if branches.len() == 1 => branches.pop().map(|branch| *branch.node),
-            NodeChildren::Branches(_) | NodeChildren::Leaves(_) => None,
+            Branches(branches) if branches.len() == 1 => branches.pop().map(|branch| *branch.node),
+            Branches(_) | Leaves(_) => None,
         }
     }
 
@@ -340,11 +322,11 @@ impl InnerNode {
     #[cfg(test)]
     pub(super) fn resident_bytes(&self) -> usize {
         let children = match &self.children {
-            NodeChildren::Leaves(leaves) => {
+            Leaves(leaves) => {
                 let pages: usize = leaves.iter().map(Leaf::resident_bytes).sum();
                 leaves.capacity() * size_of::<Leaf>() + pages
             }
-            NodeChildren::Branches(branches) => {
+            Branches(branches) => {
                 let nodes: usize = branches.iter().map(|branch| branch.node.resident_bytes()).sum();
                 branches.capacity() * size_of::<Branch>() + branches.len() * size_of::<Self>() + nodes
             }
@@ -354,23 +336,21 @@ impl InnerNode {
 
     fn len(&self) -> usize {
         match &self.children {
-            NodeChildren::Leaves(leaves) => leaves.len(),
-            NodeChildren::Branches(branches) => branches.len(),
+            Leaves(leaves) => leaves.len(),
+            Branches(branches) => branches.len(),
         }
     }
 
     /// Merges the branch at `at` with a neighbour if they fit one node.
     fn merge_branch(&mut self, at: usize) {
-        let NodeChildren::Branches(branches) = &mut self.children else {
+        let Branches(branches) = &mut self.children else {
             unreachable!("a node with leaves has no branch to merge");
         };
         let fits = |left: &usize| {
             let pair = branches.get(*left..*left + 2);
             pair.is_some_and(|pair| pair[0].node.len() + pair[1].node.len() <= CHILDREN_MERGE_MAX)
         };
-        let Some(left) = at.checked_sub(1).into_iter().chain([at]).find(fits) else {
-            return;
-        };
+        let Some(left) = at.checked_sub(1).into_iter().chain([at]).find(fits) else { return };
         let right = branches.remove(left + 1);
         branches[left].count += right.count;
         branches[left].bytes += right.bytes;
@@ -382,12 +362,9 @@ impl InnerNode {
     fn append(&mut self, separator: &[u8], right: Self) {
         self.separators.append(separator, &right.separators);
         match (&mut self.children, right.children) {
-            (NodeChildren::Leaves(left), NodeChildren::Leaves(right)) => left.extend(right),
-            (NodeChildren::Branches(left), NodeChildren::Branches(right)) => left.extend(right),
-            (NodeChildren::Leaves(_), NodeChildren::Branches(_))
-            | (NodeChildren::Branches(_), NodeChildren::Leaves(_)) => {
-                unreachable!("neighbours have the same height")
-            }
+            (Leaves(left), Leaves(right)) => left.extend(right),
+            (Branches(left), Branches(right)) => left.extend(right),
+            (Leaves(_), Branches(_)) | (Branches(_), Leaves(_)) => unreachable!("neighbours have the same height"),
         }
     }
 }
@@ -476,9 +453,7 @@ impl LeafParent<'_> {
     /// Merges the leaf at `at` with a neighbour if they fit one leaf.
     fn merge(&mut self, at: usize) {
         for left in at.checked_sub(1).into_iter().chain([at]) {
-            let Some([a, b]) = self.leaves.get(left..left + 2) else {
-                continue;
-            };
+            let Some([a, b]) = self.leaves.get(left..left + 2) else { continue };
             if let Some(merged) = Leaf::merge(a, b) {
                 self.leaves[left] = merged;
                 self.leaves.remove(left + 1);
@@ -497,14 +472,14 @@ impl InnerNode {
         assert_eq!(self.separators.len() + 1, self.len());
         self.separators.check();
         let children: Vec<_> = match &self.children {
-            NodeChildren::Leaves(leaves) => leaves
+            Leaves(leaves) => leaves
                 .iter()
                 .map(|leaf| {
                     let (first, last) = leaf.check();
                     (0, first, last)
                 })
                 .collect(),
-            NodeChildren::Branches(branches) => {
+            Branches(branches) => {
                 assert!(branches.iter().all(|branch| branch.count == branch.node.count()));
                 assert!(branches.iter().all(|branch| branch.bytes == branch.node.bytes()));
                 branches.iter().map(|branch| branch.node.check()).collect()

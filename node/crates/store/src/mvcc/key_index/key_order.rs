@@ -28,7 +28,6 @@ pub(super) fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     &right[..=common_prefix_len(left, right)]
 }
 
-/// The length of the common prefix of `a` and `b`.
 pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

@@ -187,11 +187,16 @@ impl Leaf {
 
     /// The field bounds of the keys from `start` up to but not including `end`.
     pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
-        let of = |range: Range<usize>| FieldBounds::merge_all(range.map(|at| self.state(at).into()));
+        let of = |range: Range<usize>| range.map(|at| FieldBounds::from(self.state(at))).reduce(FieldBounds::merge);
         if start.is_none() && end.is_none() {
             return self.field_bounds.get_or_init(|| of(0..self.len()).map(Box::new)).as_deref().copied();
         }
-        of(start.map_or(0, |start| self.rank(start))..end.map_or(self.len(), |end| self.rank(end)))
+        of(self.slots(start, end))
+    }
+
+    /// The slots of the keys from `start` up to but not including `end`.
+    pub(super) fn slots(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Range<usize> {
+        start.map_or(0, |start| self.rank(start))..end.map_or(self.len(), |end| self.rank(end))
     }
 
     /// Calls `f` with the keys at `range`, in order. `key` is the buffer for each key.
@@ -324,7 +329,6 @@ impl Leaf {
         self.page.shrink_to_fit();
     }
 
-    /// The heap memory of the leaf.
     #[cfg(test)]
     pub(super) fn resident_bytes(&self) -> usize {
         self.page.capacity()
@@ -452,7 +456,6 @@ fn unpack(value: &[u8]) -> KeyState {
     KeyState::unpack(value, &mut 0).expect("every entry ends with a packed state")
 }
 
-/// Builds a new page.
 struct LeafBuilder {
     page: Vec<u8>,
     prefix_len: usize,

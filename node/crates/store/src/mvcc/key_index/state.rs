@@ -37,7 +37,6 @@ const FLAGS: u8 = HAS_SUB | HAS_AGE | HAS_VERSION | HAS_LEASE;
 /// The size of the flags and six numbers.
 const PACKED_BYTES_MAX: usize = 1 + 6 * VARINT_BYTES_MAX;
 
-/// A packed [`KeyState`].
 pub(super) struct PackedState {
     bytes: [u8; PACKED_BYTES_MAX],
     len: usize,
@@ -49,7 +48,6 @@ impl PackedState {
     }
 }
 
-/// Whether a packed state has a lease.
 pub(super) fn has_lease(packed: &[u8]) -> bool {
     packed[0] & HAS_LEASE != 0
 }
@@ -102,13 +100,8 @@ impl KeyState {
         let version = optional(HAS_VERSION, 1)?.cast_signed();
         let lease = optional(HAS_LEASE, 0)?.cast_signed();
         let record_bytes = u32::try_from(varint::read(bytes, at)?).ok()?;
-        Some(Self {
-            modified: ChangeId { main: Revision(main), sub },
-            created: Revision(main.wrapping_sub(age)),
-            version,
-            lease,
-            record_bytes,
-        })
+        let (modified, created) = (ChangeId { main: Revision(main), sub }, Revision(main.wrapping_sub(age)));
+        Some(Self { modified, created, version, lease, record_bytes })
     }
 }
 

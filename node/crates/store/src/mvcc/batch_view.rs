@@ -30,7 +30,7 @@ impl PartialEq for BatchView {
 
 impl fmt::Debug for BatchView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Moment").field(&self.0.get().is_some()).finish()
+        f.debug_tuple("BatchView").field(&self.0.get().is_some()).finish()
     }
 }
 

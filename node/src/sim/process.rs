@@ -44,7 +44,8 @@ use crate::sim::snapshots::{self, SimInbound, SimSnapshot, StoreSlot};
 
 /// Requests are small here. What matters is that the server's own checks apply the limits.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-const TXN_OPERATIONS_MAX: usize = 128;
+const LIMITS: RequestLimits =
+    RequestLimits { request_bytes_max: REQUEST_BYTES_MAX, txn_operations_max: 128, quota_bytes: None };
 const FEED_BYTES_MAX: usize = 2_000;
 /// More than clients here ever leave unread.
 const CLIENT_BYTES_MAX: usize = 1 << 20;
@@ -124,6 +125,18 @@ fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<
     })
 }
 
+fn peer_handler(id: u64, inbox: &Arc<Inbox<RaftEvent>>, shared: &Arc<SharedStatus>) -> RaftPeerHandler {
+    // Raft snapshots take another path here.
+    let receiver = snapshot_transfer::SnapshotReceiver::new(
+        PathBuf::new(),
+        identity(id),
+        0,
+        Arc::clone(shared),
+        Arc::clone(inbox),
+    );
+    RaftPeerHandler::new(Arc::clone(inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false))
+}
+
 impl Process {
     pub(super) fn new(
         core: RecoveredParts,
@@ -137,11 +150,6 @@ impl Process {
         let arrivals = SimInbound::default();
         let shared = Arc::new(SharedStatus::new(applied.index, 0));
         let inbox = Arc::new(Inbox::new());
-        let limits = RequestLimits {
-            request_bytes_max: REQUEST_BYTES_MAX,
-            txn_operations_max: TXN_OPERATIONS_MAX,
-            quota_bytes: None,
-        };
         let sizes = space::DiskUsage::default();
         let facts = Arc::new(HeaderFields::new(CLUSTER, MemberId(id)));
         let (hub, feed, watch) = watch::without_thread(store.clone(), facts, watch_options(plan));
@@ -164,17 +172,9 @@ impl Process {
             sizes: sizes.clone(),
             slow_after: Duration::MAX,
         });
-        // Raft snapshots take another path here.
-        let receiver = snapshot_transfer::SnapshotReceiver::new(
-            PathBuf::new(),
-            identity(id),
-            0,
-            Arc::clone(&shared),
-            Arc::clone(&inbox),
-        );
-        let room = space::FreeSpace::default();
+        let free_space = space::FreeSpace::default();
         let (sync_requests, durability_wanted) = bounded(1);
-        let writer = WalWriter::new(log, room.clone());
+        let writer = WalWriter::new(log, free_space.clone());
         let io = SimEnvironment::new(writer, Arc::clone(&inbox), current.clone(), members.clone());
         let round = RaftRound::new(round::RoundParts {
             driver,
@@ -189,7 +189,7 @@ impl Process {
         Self {
             id,
             round,
-            inlet: RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false)),
+            inlet: peer_handler(id, &inbox, &shared),
             handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
             inbox,
             shared,
@@ -197,7 +197,7 @@ impl Process {
             store: current,
             arrivals,
             leases,
-            admitter: Admitter::new(limits, sizes, room, &registry),
+            admitter: Admitter::new(LIMITS, sizes, free_space, &registry),
             registry,
             hub,
             watch,

@@ -30,19 +30,23 @@ mod store;
 mod takeover;
 mod trusted_keys;
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use crossbeam_channel::Sender;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
 use kuorum_base::progress::{self, Lines};
 use kuorum_base::{error, files, info, metrics};
-use kuorum_config::{self as config, Config, MetricsDetail};
+use kuorum_config::{self as config, Config, MetricsDetail, Url};
 use kuorum_net::tls::MemberTls;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
 use data_dir::DataDir;
@@ -56,7 +60,7 @@ pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, make_new_dir,
 /// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners are
 /// bound and the data directory is verified to be this member's.
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
-pub fn run(config: Config) -> anyhow::Result<()> {
+pub fn run(config: Config) -> Result<()> {
     let config = &config;
     abort_on_panic();
     let started = Instant::now();
@@ -80,7 +84,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let handles = SharedHandles::new(config, &data, (peer_credentials, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let member = RunningMember::start(config, &handles, data, plugins)?;
-    let front = api::start(config, &handles, &member.node, api::ApiParts { listeners, audit, data_dir })?;
+    let front = api::start(config, &handles, &member.node, listeners, audit, data_dir)?;
     corruption::start_scrub(config, &member.node)?;
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
@@ -98,7 +102,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 
 /// Logs etcd's startup line, with the effective configuration.
 fn log_startup(config: &Config) {
-    let joined = |urls: &[config::Url]| urls.iter().map(config::Url::text).collect::<Vec<_>>().join(",");
+    let joined = |urls: &[Url]| url_texts(urls).join(",");
     let cluster = &config.cluster;
     let members = cluster.initial.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     info!(
@@ -155,12 +159,7 @@ struct RunningMember {
 }
 
 impl RunningMember {
-    fn start(
-        config: &Config,
-        handles: &SharedHandles,
-        data: DataDir,
-        rules: plugins::PluginSettings,
-    ) -> anyhow::Result<Self> {
+    fn start(config: &Config, handles: &SharedHandles, data: DataDir, rules: plugins::PluginSettings) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, durability_wanted) = crossbeam_channel::bounded(1);
         let (members_changed, removed) = raft::members_changed(handles);
@@ -191,7 +190,7 @@ impl RunningMember {
     }
 
     /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.
-    fn stop(self) -> anyhow::Result<()> {
+    fn stop(self) -> Result<()> {
         drop(self.stop);
         self.background.stop();
         self.raft.stop();
@@ -217,6 +216,31 @@ fn start_metrics(config: &Config, data: &DataDir) {
 
 fn join(thread: JoinHandle<()>) {
     thread.join().expect("a thread of the node ends the process rather than panic");
+}
+
+fn new_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn url_texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.text().to_owned()).collect()
+}
+
+fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(content)?;
+    file.sync_all()
+}
+
+/// Replaces a file in `dir` atomically and durably, by renaming `temporary`.
+fn replace_file(dir: &Path, name: &str, temporary: &str, content: &[u8]) -> io::Result<()> {
+    write_synced(&dir.join(temporary), content)?;
+    fs::rename(dir.join(temporary), dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

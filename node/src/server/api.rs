@@ -17,7 +17,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
-use super::{signals, store};
+use super::{signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,32 +73,25 @@ pub(super) fn node(
     })
 }
 
-/// The parts that only the API layer needs.
-pub(super) struct ApiParts {
-    pub(super) listeners: BoundListeners,
-    pub(super) audit: Option<AuditLog>,
-    /// The random id of the data directory.
-    pub(super) data_dir: u64,
-}
-
 /// Serves other members at once, and clients once this member has caught up with its cluster.
 pub(super) fn start(
     config: &Config,
     handles: &SharedHandles,
     node: &Arc<Node>,
-    parts: ApiParts,
+    listeners: BoundListeners,
+    audit: Option<AuditLog>,
+    data_dir_id: u64,
 ) -> std::io::Result<ApiServer> {
-    let options = rpc::RpcOptions::new(config, parts.audit);
-    let (serving, opener) =
-        rpc::serve(Arc::clone(node), parts.listeners, handles.links.reply_router.clone(), &options)?;
-    publish_attributes(config, parts.data_dir, node, opener);
+    let options = rpc::RpcOptions::new(config, audit);
+    let (serving, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
+    publish_attributes(config, data_dir_id, node, opener);
     Ok(serving)
 }
 
 /// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then are
 /// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled.
 fn publish_attributes(config: &Config, data_dir: u64, node: &Arc<Node>, opener: ClientOpener) {
-    let client_urls = config.cluster.advertise_client_urls.iter().map(|url| url.text().to_owned()).collect();
+    let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {
         member_id: node.facts.member_id.0,
         member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir }),

@@ -14,7 +14,7 @@ use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
 use super::hashes::PeerHashClient;
-use super::join;
+use super::{join, millis};
 
 pub(super) struct BackgroundThreads {
     clock: JoinHandle<()>,
@@ -86,9 +86,7 @@ impl BackgroundThreads {
 fn mode(auto: AutoCompaction) -> AutoCompactionMode {
     match auto {
         AutoCompaction::Off => AutoCompactionMode::Off,
-        AutoCompaction::Periodic(retention) => {
-            AutoCompactionMode::Periodic { retention_ms: u64::try_from(retention.as_millis()).unwrap_or(u64::MAX) }
-        }
+        AutoCompaction::Periodic(retention) => AutoCompactionMode::Periodic { retention_ms: millis(retention) },
         AutoCompaction::Revision(retention) => AutoCompactionMode::Revision { retention },
     }
 }

@@ -1,7 +1,6 @@
 //! Starts the backup threads.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use kuorum_config::{BackupConfig, Config};
@@ -9,6 +8,7 @@ use kuorum_maintenance::backup::{self, BackupDeps, BackupTargets, BackupThreads}
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
 use super::handles::SharedHandles;
+use super::millis;
 
 /// The directory for backups in progress, below `member`.
 pub(super) const DIR: &str = "backup";
@@ -23,9 +23,9 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
         targets: BackupTargets { dir: dir.clone(), plugins: handles.loaded_plugins.clone() },
         recipients: recipients.clone(),
         schedule: BuiltinBackupSchedule {
-            full_interval_ms: milliseconds(*full_interval),
-            increment_interval_ms: milliseconds(*interval),
-            keep_ms: milliseconds(*keep),
+            full_interval_ms: millis(*full_interval),
+            increment_interval_ms: millis(*interval),
+            keep_ms: millis(*keep),
         },
         plugins: handles.loaded_plugins.clone(),
         registry: handles.state.plugins.clone(),
@@ -34,14 +34,6 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
         started: handles.started,
         stop: stop.clone(),
     };
-    backup::start(
-        parts,
-        handles.member_dir.join(DIR),
-        (handles.tap.clone(), handles.wal.clone()),
-        handles.space.admitter.clone(),
-    )
-}
-
-fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    let sources = (handles.tap.clone(), handles.wal.clone());
+    backup::start(parts, handles.member_dir.join(DIR), sources, handles.space.admitter.clone())
 }

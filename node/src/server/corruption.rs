@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result, bail};
 use kuorum_api::service::{Node, others_are_quorum};
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
@@ -30,6 +30,10 @@ use super::takeover::{self, DataLocation};
 
 /// How often a corrupt member checks whether the others have a quorum without it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RESTORE_ADVICE: &str =
+    "--initial-cluster names no other member that may have the data: name them, or restore a backup";
+const REBUILD_ADVICE: &str = "to give this member the data of the others, run `kuorum member rebuild` with the flags \
+    that it is started with, and start it again";
 
 /// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error message.
 // A lock, since the thread that panics may not be the one that starts the node.
@@ -54,24 +58,16 @@ impl fmt::Display for CorruptionError {
 impl std::error::Error for CorruptionError {}
 
 /// Opens the data directory. Rebuilds it if it is corrupt and the flags allow that.
-///
-/// # Errors
-/// One sentence that says what is wrong, where, and what to do.
-pub(super) fn open(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
+pub(super) fn open(config: &Config) -> Result<(DataLocation, DataDir)> {
     let error = match open_once(config) {
         Err(error) if is_corruption(&error) || is_unreadable(&error) => error,
         opened => return opened,
     };
     if !has_others(config) {
-        return Err(anyhow::anyhow!(
-            "{error:#}; --initial-cluster names no other member that may have the data: name them, or restore a backup"
-        ));
+        bail!("{error:#}; {RESTORE_ADVICE}");
     }
     if !config.member.rebuild_if_damaged {
-        return Err(anyhow::anyhow!(
-            "{error:#}; to give this member the data of the others, run `kuorum member rebuild` with the flags that it is \
-             started with, and start it again"
-        ));
+        bail!("{error:#}; {REBUILD_ADVICE}");
     }
     warn!("the data is corrupt, and is rebuilt from the other members", error = format!("{error:#}"));
     let member = rebuild::rebuild(config)?;
@@ -79,7 +75,7 @@ pub(super) fn open(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
     open_once(config)
 }
 
-fn open_once(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
+fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
     let location = takeover::settle_data_dir(config)?;
     let config = &location.config;
     if !config.cluster.force_new {
@@ -90,8 +86,7 @@ fn open_once(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
         // With --force-new-cluster no other member has the data.
         Ok(text) if config.cluster.force_new => warn!("the data is corrupt", damage = text.trim()),
         Ok(text) => return Err(CorruptionError(format!("{}: {}", marker.display(), text.trim())).into()),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) if error.kind() == ErrorKind::NotADirectory => {}
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
         Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     }
     *OPENING.lock() = Some(OpeningDir { data_dir: config.member.data_dir.clone(), has_others: has_others(config) });
@@ -128,9 +123,8 @@ fn is_unreadable(error: &anyhow::Error) -> bool {
 }
 
 fn has_cause(error: &anyhow::Error, wal_test: fn(&LogError) -> bool, store_test: fn(&StorageError) -> bool) -> bool {
-    error
-        .chain()
-        .any(|cause| cause.downcast_ref().is_some_and(wal_test) || cause.downcast_ref().is_some_and(store_test))
+    let mut causes = error.chain();
+    causes.any(|cause| cause.downcast_ref().is_some_and(wal_test) || cause.downcast_ref().is_some_and(store_test))
 }
 
 /// Records corruption that was found after [`open`], so that the next start detects it there.
@@ -184,14 +178,10 @@ pub(super) fn write_marker(data_dir: &Path, found: &str) {
 pub(super) fn exit_if_opening(panic: &str) {
     let Some(opening) = OPENING.try_lock().and_then(|opening| opening.clone()) else { return };
     let found = format!("the engine fails while it opens the store: {panic}");
-    let advice = match opening.has_others {
-        true => {
-            write_marker(&opening.data_dir, &found);
-            "to give this member the data of the others, run `kuorum member rebuild` with the flags that it is started with, \
-             and start it again"
-        }
-        false => "--initial-cluster names no other member that may have the data: name them, or restore a backup",
-    };
+    if opening.has_others {
+        write_marker(&opening.data_dir, &found);
+    }
+    let advice = if opening.has_others { REBUILD_ADVICE } else { RESTORE_ADVICE };
     kuorum_base::logging::flush();
     let line = format!("kuorum: {}: {found}; {advice}", opening.data_dir.display());
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();

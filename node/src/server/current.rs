@@ -4,15 +4,15 @@
 //! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
 //! does so. Stores that `current` does not name are removed at startup.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::Path;
+use std::{fs, io};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use kuorum_wal::{Index, SnapshotMark, Term};
 use serde::{Deserialize, Serialize};
 
 use super::corruption::CorruptionError;
+use super::replace_file;
 
 const FILE: &str = "current";
 const TEMPORARY: &str = "current.tmp";
@@ -43,7 +43,6 @@ impl CurrentFile {
     }
 }
 
-/// The store in use.
 pub(super) struct StoreInUse {
     /// The name of its directory.
     pub(super) store: String,
@@ -57,22 +56,18 @@ pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io:
     let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
     let mut content = CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None };
     content.crc32c = Some(content.checksum());
-    let temporary = member_dir.join(TEMPORARY);
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(&content)?)?;
-    file.sync_all()?;
-    fs::rename(&temporary, member_dir.join(FILE))?;
-    File::open(member_dir)?.sync_all()
+    replace_file(member_dir, FILE, TEMPORARY, &serde_json::to_vec(&content)?)
 }
 
 /// Finds the store in use, and removes the others.
-pub(super) fn find(member_dir: &Path) -> anyhow::Result<StoreInUse> {
+pub(super) fn find(member_dir: &Path) -> Result<StoreInUse> {
     let path = member_dir.join(FILE);
+    let corrupt = |problem: &str| anyhow::Error::new(CorruptionError(format!("{}: {problem}", path.display())));
     let current = match fs::read(&path) {
         Ok(bytes) => {
             let read = serde_json::from_slice::<CurrentFile>(&bytes).ok();
             let Some(content) = read.filter(|content| is_store(&content.store) && content.is_intact()) else {
-                return Err(CorruptionError(format!("{}: does not name the store in use", path.display())).into());
+                return Err(corrupt("does not name the store in use"));
             };
             let CurrentFile { store, index, term, voters, learners, .. } = content;
             let (index, term) = (Index::new(index), Term::new(term));
@@ -81,9 +76,7 @@ pub(super) fn find(member_dir: &Path) -> anyhow::Result<StoreInUse> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_intact = member_dir.join(FIRST).exists() || !has_stores(member_dir)?;
             if !is_intact {
-                return Err(
-                    CorruptionError(format!("{}: lost, and with it which store is in use", path.display())).into()
-                );
+                return Err(corrupt("lost, and with it which store is in use"));
             }
             StoreInUse { store: FIRST.to_owned(), mark: None }
         }

@@ -19,9 +19,10 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
@@ -38,9 +39,8 @@ use kuorum_wal::{
 };
 
 use super::current::{self, StoreInUse};
-use super::{backups, corruption, discovery, join, move_in, rebuild, recovery, restore, takeover};
+use super::{backups, corruption, discovery, join, move_in, rebuild, recovery, restore, takeover, url_texts};
 
-/// The directory of self-signed certificates.
 const SELF_SIGNED_DIR: &str = "fixtures";
 /// How long a start waits for the previous process to release its files, which happens after it releases its ports.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,7 +55,6 @@ pub(super) const NEVER_STARTED: &[u8] = b"restored\n";
 /// The name of a store until it is complete. A leftover one is discarded.
 pub(super) const STORE_TEMPORARY: &str = "store.new";
 
-/// An opened data directory.
 pub(super) struct DataDir {
     pub(super) path: PathBuf,
     pub(super) identity: MemberIdentity,
@@ -74,7 +73,7 @@ pub(super) struct DataDir {
 }
 
 /// Whether the directory contains a WAL of Kuorum or etcd.
-pub(super) fn has_wal(wal_dir: &Path) -> anyhow::Result<bool> {
+pub(super) fn has_wal(wal_dir: &Path) -> Result<bool> {
     Ok(wal_dir.exists() && Log::exists(&FileDisk::open_to_read(wal_dir)?)?)
 }
 
@@ -91,7 +90,7 @@ pub(super) fn remove_wal(wal_dir: &Path) -> std::io::Result<()> {
 
 impl DataDir {
     /// Opens or creates the directory. A failed first start leaves nothing behind.
-    pub(super) fn open(config: &Config) -> anyhow::Result<Self> {
+    pub(super) fn open(config: &Config) -> Result<Self> {
         let path = &config.member.data_dir;
         let member_dir = path.join("member");
         let [is_created, is_wal_created] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
@@ -119,7 +118,7 @@ impl DataDir {
         opened
     }
 
-    fn open_locked(config: &Config, lock: File) -> anyhow::Result<Self> {
+    fn open_locked(config: &Config, lock: File) -> Result<Self> {
         let path = config.member.data_dir.clone();
         let member_dir = path.join("member");
         let config = &discovery::with_members(config, &member_dir)?;
@@ -139,7 +138,7 @@ impl DataDir {
         let store_exists = storage::has_entries(&store_dir).with_context(|| store_dir.display().to_string())?;
         let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(&store_name)))?;
         let (mut log, mut recovered) = open_wal(config, store_exists, mark.as_ref())?;
-        let founders = founders(config, &recovered);
+        let (founders, founded_at) = founders(config, &recovered);
         let wal_identity = MemberIdentity {
             cluster_id: ClusterId(recovered.metadata.cluster_id),
             member_id: MemberId(recovered.metadata.node_id),
@@ -151,8 +150,7 @@ impl DataDir {
                 recovery::members(&store)?
             }
             None => {
-                let (founders, mark) = founders;
-                applied = mark;
+                applied = founded_at;
                 recovery::bootstrap_store((&store, &mut writer), wal_identity, founders, applied)?
             }
         };
@@ -178,7 +176,7 @@ impl DataDir {
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
-fn check_is_not_overlaid(member_dir: &Path) -> anyhow::Result<()> {
+fn check_is_not_overlaid(member_dir: &Path) -> Result<()> {
     let path = member_dir.join("lock");
     if !path.is_file() || !fs::read(&path).is_ok_and(|content| content == NEVER_STARTED) {
         return Ok(());
@@ -199,27 +197,18 @@ fn check_is_not_overlaid(member_dir: &Path) -> anyhow::Result<()> {
 
 /// Derives the member id and the cluster id from the flags, by etcd's rules.
 pub(super) fn identity_from_flags(config: &Config) -> MemberIdentity {
-    let member_ids: Vec<MemberId> = config
-        .cluster
-        .initial
-        .values()
-        .map(|urls| MemberId::at_bootstrap(&texts(urls), &config.cluster.token))
-        .collect();
-    let own = texts(&config.cluster.initial[&config.member.name]);
+    let id = |urls: &Vec<Url>| MemberId::at_bootstrap(&url_texts(urls), &config.cluster.token);
+    let member_ids: Vec<MemberId> = config.cluster.initial.values().map(id).collect();
     MemberIdentity {
         cluster_id: ClusterId::of(&member_ids),
-        member_id: MemberId::at_bootstrap(&own, &config.cluster.token),
+        member_id: id(&config.cluster.initial[&config.member.name]),
     }
-}
-
-fn texts(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(|url| url.text().to_owned()).collect()
 }
 
 /// The members of a new cluster with these flags. Each member publishes its name once it has started.
 pub(super) fn members_from_flags(config: &Config) -> Vec<Member> {
     let member = |urls: &Vec<Url>| {
-        let peer_urls = texts(urls);
+        let peer_urls = url_texts(urls);
         Member::unstarted(MemberId::at_bootstrap(&peer_urls, &config.cluster.token), peer_urls, false)
     };
     let mut members: Vec<Member> = config.cluster.initial.values().map(member).collect();
@@ -241,12 +230,7 @@ fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied
 
 /// Makes this member the only one of its cluster (--force-new-cluster). Its whole Raft log counts as committed from now on:
 /// any entry may have been committed, and no other member is left to ask.
-fn force_new_cluster(
-    own: MemberId,
-    members: &Members,
-    writer: &mut StoreWriter,
-    applied: LastApplied,
-) -> anyhow::Result<()> {
+fn force_new_cluster(own: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> Result<()> {
     if members.get(own).is_none() {
         bail!(
             "--force-new-cluster: the store does not know member {own} as one of its cluster; give it a member's directory"
@@ -264,7 +248,7 @@ fn force_new_cluster(
 
 /// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because no
 /// other member shares this Raft log any more.
-fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> anyhow::Result<()> {
+fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> Result<()> {
     let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
     let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
     for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
@@ -280,7 +264,7 @@ fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApp
 }
 
 /// Checks that the store's applied index lies within the WAL. A gap means lost data.
-fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir: &Path) -> anyhow::Result<()> {
+fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir: &Path) -> Result<()> {
     let first = recovered.snapshot.index;
     let last = recovered.entries.last().map_or(first, |entry| entry.index);
     if (first..=last).contains(&applied.index) {
@@ -295,7 +279,7 @@ fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir
     Err(corruption::CorruptionError(found).into())
 }
 
-fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> anyhow::Result<()> {
+fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> Result<()> {
     let stored: MemberIdentity =
         serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
     if stored != wal_identity {
@@ -313,8 +297,8 @@ fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) ->
 }
 
 /// Refuses another member's directory, since two processes would then share one id.
-fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> anyhow::Result<()> {
-    let advertised = texts(&config.cluster.advertise_peer_urls);
+fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> Result<()> {
+    let advertised = url_texts(&config.cluster.advertise_peer_urls);
     let taken = |member: &Member| {
         member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
     };
@@ -347,14 +331,19 @@ fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) 
 }
 
 /// Refuses to bootstrap with flags that describe no valid cluster.
-pub(super) fn check_can_bootstrap(config: &Config) -> anyhow::Result<()> {
+pub(super) fn check_can_bootstrap(config: &Config) -> Result<()> {
     let cluster = &config.cluster;
     let is_there = || join::resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
     let elsewhere = cluster.elsewhere.as_ref().filter(|_| !is_there());
-    elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow::anyhow!("{unfit}")))
+    elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow!("{unfit}")))
 }
 
-fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) -> anyhow::Result<(Log, Recovered)> {
+/// The metadata of a new WAL, with a random id for its data directory.
+pub(super) fn new_wal_metadata(MemberIdentity { cluster_id, member_id }: MemberIdentity) -> Metadata {
+    Metadata { node_id: member_id.0, cluster_id: cluster_id.0, data_dir: rand::random::<u64>().max(1) }
+}
+
+fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) -> Result<(Log, Recovered)> {
     let wal_dir = config.member.wal_dir();
     make_dir(&wal_dir)?;
     let context = || wal_dir.display().to_string();
@@ -379,9 +368,7 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
                 identity
             }
         };
-        let data_dir = rand::random::<u64>().max(1);
-        let metadata = Metadata { node_id: identity.member_id.0, cluster_id: identity.cluster_id.0, data_dir };
-        drop(Log::create(Arc::clone(&disk), metadata, options).with_context(context)?);
+        drop(Log::create(Arc::clone(&disk), new_wal_metadata(identity), options).with_context(context)?);
     }
     let (mut log, mut recovered) = recovery::open_wal(&disk, options, mark).with_context(context)?;
     check_no_restored_wal(config, recovered.metadata)?;
@@ -408,7 +395,7 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
 }
 
 /// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored store.
-fn check_no_restored_wal(config: &Config, used: Metadata) -> anyhow::Result<()> {
+fn check_no_restored_wal(config: &Config, used: Metadata) -> Result<()> {
     let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
     let unused_dir = config.member.data_dir.join("member").join("wal");
     // Usually there is none.
@@ -427,15 +414,14 @@ fn check_no_restored_wal(config: &Config, used: Metadata) -> anyhow::Result<()> 
 /// Reads the index checkpoint in parallel with opening the WAL and the engine.
 struct CheckpointReader {
     path: PathBuf,
-    thread: std::thread::JoinHandle<Option<mvcc::LoadedCheckpoint>>,
+    thread: thread::JoinHandle<Option<mvcc::LoadedCheckpoint>>,
 }
 
 impl CheckpointReader {
-    fn start(path: PathBuf) -> anyhow::Result<Self> {
+    fn start(path: PathBuf) -> Result<Self> {
         let read_path = path.clone();
-        let thread = std::thread::Builder::new()
-            .name("index-read".into())
-            .spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
+        let read = move || mvcc::LoadedCheckpoint::read(&read_path);
+        let thread = thread::Builder::new().name("index-read".into()).spawn(read);
         Ok(Self { path, thread: thread.context("starting a thread")? })
     }
 }
@@ -444,7 +430,7 @@ fn open_store(
     config: &Config,
     store_dir: &Path,
     checkpoint: CheckpointReader,
-) -> anyhow::Result<(Store, StoreWriter, LastApplied)> {
+) -> Result<(Store, StoreWriter, LastApplied)> {
     let floor = CompactionFloor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
     let options = MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max);
@@ -452,20 +438,13 @@ fn open_store(
     mvcc::open_with(storage, floor, options, loaded_index).with_context(|| store_dir.display().to_string())
 }
 
-pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
+pub(super) fn make_dir(path: &Path) -> Result<()> {
     // Mode 0700, as in etcd. The files hold every secret that clients store.
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
-            anyhow::anyhow!(
-                "{}: a file stands where a directory is needed; move it or use another --data-dir",
-                path.display()
-            )
-        }
-        _ => anyhow::anyhow!(
-            "{}: can't make the directory ({error}); make it writable or use another --data-dir",
-            path.display()
-        ),
-    })
+    let Err(error) = fs::DirBuilder::new().recursive(true).mode(0o700).create(path) else { return Ok(()) };
+    if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory) {
+        bail!("{}: a file stands where a directory is needed; move it or use another --data-dir", path.display());
+    }
+    bail!("{}: can't make the directory ({error}); make it writable or use another --data-dir", path.display())
 }
 
 /// Retries a lock until the timeout, since the process that holds it may be about to exit.
@@ -476,14 +455,13 @@ pub(super) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLoc
         if !matches!(locked, Err(TryLockError::WouldBlock)) || waiting.elapsed() >= timeout {
             return locked;
         }
-        std::thread::sleep(LOCK_POLL);
+        thread::sleep(LOCK_POLL);
     }
 }
 
-/// Takes the lock of a directory.
-pub(super) fn lock(path: &Path, timeout: Duration) -> anyhow::Result<File> {
+pub(super) fn lock(path: &Path, timeout: Duration) -> Result<File> {
     let file = File::create(path)
-        .map_err(|error| anyhow::anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
+        .map_err(|error| anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
     match retry_lock(timeout, || file.try_lock()) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
@@ -494,14 +472,11 @@ pub(super) fn lock(path: &Path, timeout: Duration) -> anyhow::Result<File> {
 }
 
 /// Logs a warning for each unknown file, and leaves it alone.
-fn warn_of_unknown_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow::Result<()> {
+fn warn_of_unknown_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> Result<()> {
     for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let name = entry.with_context(|| dir.display().to_string())?.file_name();
         if !name.to_str().is_some_and(is_known) {
-            warn!(
-                "found a file that is not part of the data directory; it is left alone",
-                path = dir.join(&name).display().to_string()
-            );
+            warn!("found a file that is not part of the data directory; it is left alone", path = dir.join(&name));
         }
     }
     Ok(())

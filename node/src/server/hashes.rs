@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use kuorum_api::http::{CLUSTER_ID, HASH_KV};
@@ -17,7 +17,7 @@ use kuorum_store::mvcc::revision::Revision;
 use serde::Deserialize;
 
 use super::data_dir::DataDir;
-use super::{corruption, join};
+use super::{corruption, join, new_runtime};
 
 /// The timeout of a hash request to a running member, which reads its whole store.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,24 +27,36 @@ const BEHIND_RETRIES_MAX: u32 = 20;
 /// The timeout of the liveness probe that precedes a hash request. At startup, the others may still be starting too.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The other members of this one's cluster.
+/// Requests hashes from the other members of this one's cluster.
 pub(super) struct PeerHashClient {
-    pub(super) members: Members,
-    pub(super) own: MemberId,
-    pub(super) cluster: ClusterId,
-    pub(super) timeout: Duration,
-    pub(super) credentials: TlsCredentials,
+    members: Members,
+    own: MemberId,
+    cluster: ClusterId,
+    timeout: Duration,
+    credentials: TlsCredentials,
 }
 
 impl PeerHashClient {
     pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> Self {
         Self { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
     }
+
+    /// Tries each of a member's peer URLs until one answers.
+    async fn request_from(&self, member: &Member, revision: Revision) -> Result<HashReply> {
+        let mut last = anyhow!("it has no peer URL");
+        for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
+            match request_at(&url, &self.credentials, self.cluster, revision).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => last = error.context(url.text().to_owned()),
+            }
+        }
+        Err(last)
+    }
 }
 
 impl PeerHashes for PeerHashClient {
     async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, HashReply)> {
-        let others: Vec<Member> = self.members.list().into_iter().filter(|member| member.id != self.own).collect();
+        let others = self.members.list().into_iter().filter(|member| member.id != self.own);
         let ask = async |member: Member| {
             let answer = tokio::time::timeout(self.timeout, self.request_from(&member, revision)).await;
             let reply = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
@@ -58,21 +70,7 @@ impl PeerHashes for PeerHashClient {
             });
             (member.id, reply)
         };
-        futures::future::join_all(others.into_iter().map(ask)).await
-    }
-}
-
-impl PeerHashClient {
-    /// Tries each of a member's peer URLs until one answers.
-    async fn request_from(&self, member: &Member, revision: Revision) -> anyhow::Result<HashReply> {
-        let mut last = anyhow::anyhow!("it has no peer URL");
-        for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
-            match request_at(&url, &self.credentials, self.cluster, revision).await {
-                Ok(reply) => return Ok(reply),
-                Err(error) => last = error.context(url.text().to_owned()),
-            }
-        }
-        Err(last)
+        futures::future::join_all(others.map(ask)).await
     }
 }
 
@@ -90,10 +88,9 @@ async fn request_at(
     credentials: &TlsCredentials,
     cluster: ClusterId,
     revision: Revision,
-) -> anyhow::Result<HashReply> {
-    tokio::time::timeout(PROBE_TIMEOUT, join::page(url, credentials, Request::get("/version").body(Body::empty())?))
-        .await
-        .context("it does not serve")??;
+) -> Result<HashReply> {
+    let probe = join::page(url, credentials, Request::get("/version").body(Body::empty())?);
+    tokio::time::timeout(PROBE_TIMEOUT, probe).await.context("it does not serve")??;
     for _ in 0..BEHIND_RETRIES_MAX {
         let body = format!(r#"{{"revision":{}}}"#, revision.0);
         let request = Request::get(HASH_KV).header(CLUSTER_ID, cluster.to_string()).body(Body::from(body))?;
@@ -116,7 +113,7 @@ async fn request_at(
 ///
 /// # Errors
 /// If the hash differs from another member's, and no quorum shares it.
-pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration) -> anyhow::Result<()> {
+pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration) -> Result<()> {
     let (own, revision) = (data.identity.member_id, data.store.revision());
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
         return Ok(());
@@ -129,7 +126,7 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let others = PeerHashClient::new(data.members.clone(), own, data.identity.cluster_id, credentials);
     let others = PeerHashClient { timeout, ..others };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = new_runtime()?;
     let mut all = runtime.block_on(others.request_hashes(revision));
     all.push((own, reply));
     // etcd's wording.

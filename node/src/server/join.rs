@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::HOST;
 use axum::http::{Request, Response, StatusCode};
@@ -25,6 +25,7 @@ use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
 use super::rebuild::AttemptMarker;
+use super::{new_runtime, url_texts};
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +60,7 @@ struct RemoteMember {
 ///
 /// # Errors
 /// If no member answers, or the members differ from --initial-cluster.
-pub(super) fn fetch_identity(config: &Config) -> anyhow::Result<MemberIdentity> {
+pub(super) fn fetch_identity(config: &Config) -> Result<MemberIdentity> {
     // A lagging member may answer first, and not know this member yet.
     let mismatch = RefCell::new(None);
     let answer = query_any(config, JOIN_TIMEOUT, &|others| {
@@ -75,7 +76,7 @@ pub(super) fn fetch_identity(config: &Config) -> anyhow::Result<MemberIdentity> 
 }
 
 /// Finds this member's ids in a member list. Refuses a list that differs from --initial-cluster.
-fn identity_among(config: &Config, others: &RemoteCluster) -> anyhow::Result<MemberIdentity> {
+fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdentity> {
     let named = &config.cluster.initial;
     if others.members.len() != named.len() {
         bail!(
@@ -93,7 +94,7 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> anyhow::Result<Mem
                 "error validating peerURLs: no member of the running cluster {} is at {}, as --initial-cluster says of {name}; \
                  add this member first (member add) and use the --initial-cluster that the answer prints",
                 others.cluster_id,
-                texts(urls).join(",")
+                url_texts(urls).join(",")
             );
         };
         if *name == config.member.name {
@@ -109,10 +110,7 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> anyhow::Result<Mem
 
 /// Refuses to bootstrap a cluster that is running and has seen this member start. The member's data is gone, and an empty
 /// start could lose acknowledged writes. Returns the id of the cluster if it is still waiting for this member.
-///
-/// # Errors
-/// If the cluster is already bootstrapped.
-pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::Result<Option<ClusterId>> {
+pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> Result<Option<ClusterId>> {
     if config.cluster.initial.len() < 2 {
         return Ok(None);
     }
@@ -136,7 +134,7 @@ pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::
 
 /// The error for a member that has voted or acknowledged entries before, and so must not start empty.
 fn already_bootstrapped(config: &Config, own: MemberId) -> anyhow::Error {
-    anyhow::anyhow!(
+    anyhow!(
         "member {own} has already been bootstrapped, and its data directory {} is gone or empty: put the directory back, or \
          remove the member from the cluster and add it anew (member remove {own}, member add), then start it with \
          --initial-cluster-state=existing",
@@ -153,11 +151,8 @@ pub(super) fn is_known_here(config: &Config, own: MemberId) -> bool {
     query_any(config, BOOTSTRAP_TIMEOUT, &is_known).is_ok()
 }
 
-/// Refuses to bootstrap from other data than the members that are waiting for this one.
-///
-/// # Errors
-/// If the cluster ids differ.
-pub(super) fn check_same_cluster_id(others: Option<ClusterId>, own: ClusterId) -> anyhow::Result<()> {
+/// Refuses to bootstrap from other data than the members that are waiting for this one. Their cluster id tells.
+pub(super) fn check_same_cluster_id(others: Option<ClusterId>, own: ClusterId) -> Result<()> {
     match others {
         Some(others) if others != own => bail!(
             "the other members of --initial-cluster began with other data, as cluster {others}, and this one would be of cluster \
@@ -167,25 +162,16 @@ pub(super) fn check_same_cluster_id(others: Option<ClusterId>, own: ClusterId) -
     }
 }
 
-fn texts(urls: &[Url]) -> Vec<&str> {
-    urls.iter().map(Url::text).collect()
-}
-
 /// Finds the member with these URLs, in any order.
 fn find<'a>(others: &'a RemoteCluster, urls: &[Url]) -> Option<&'a RemoteMember> {
+    let find_by = |is_same: fn(&Url, &Url) -> bool| {
+        others.members.iter().find(|other| {
+            let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
+            are_same(&known, urls, is_same)
+        })
+    };
     // Host names are resolved last, since that may be slow.
-    find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_address))
-}
-
-fn find_by<'a>(
-    others: &'a RemoteCluster,
-    urls: &[Url],
-    is_same: impl Fn(&Url, &Url) -> bool,
-) -> Option<&'a RemoteMember> {
-    others.members.iter().find(|other| {
-        let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
-        are_same(&known, urls, &is_same)
-    })
+    find_by(Url::is_same_endpoint).or_else(|| find_by(is_same_address))
 }
 
 /// Whether two lists contain the same URLs.
@@ -227,16 +213,21 @@ fn addresses(url: &Url) -> Vec<IpAddr> {
     found.map_or_else(|_| Vec::new(), |found| found.map(|found| found.ip()).collect())
 }
 
-/// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
-fn query_any<T>(
-    config: &Config,
-    timeout: Duration,
-    read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+fn other_peer_urls(config: &Config) -> Vec<&Url> {
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
-    let urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
+    others.flat_map(|(_, urls)| urls).collect()
+}
+
+async fn within<T>(timeout: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+    let response = tokio::time::timeout(timeout, request).await;
+    response.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", timeout.as_secs())))
+}
+
+/// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
+fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster) -> Result<T>) -> Result<T> {
+    let runtime = new_runtime()?;
+    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let urls = other_peer_urls(config);
     let answer = runtime.block_on(first_answer(&urls, timeout, &credentials, read));
     // Do not wait for pending DNS lookups.
     runtime.shutdown_background();
@@ -248,22 +239,21 @@ async fn first_answer<T>(
     urls: &[&Url],
     timeout: Duration,
     credentials: &TlsCredentials,
-    read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
+    read: &dyn Fn(RemoteCluster) -> Result<T>,
+) -> Result<T> {
     if urls.is_empty() {
         bail!("it names no other member");
     }
     let asked = urls.iter().map(|url| {
         Box::pin(async move {
-            let answer = tokio::time::timeout(timeout, fetch_members(url, credentials)).await;
-            let answer = answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", timeout.as_secs())));
+            let answer = within(timeout, fetch_members(url, credentials)).await;
             read(answer.with_context(|| url.text().to_owned())?)
         })
     });
     Ok(select_ok(asked).await?.0)
 }
 
-async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> anyhow::Result<RemoteCluster> {
+async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<RemoteCluster> {
     let response = page(url, credentials, Request::get("/members").body(Body::empty())?).await?;
     let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
     let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
@@ -276,11 +266,7 @@ async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> anyhow::Resul
 }
 
 /// Sends an HTTP request to a member's peer URL.
-pub(super) async fn page(
-    url: &Url,
-    credentials: &TlsCredentials,
-    request: Request<Body>,
-) -> anyhow::Result<Response<Bytes>> {
+pub(super) async fn page(url: &Url, credentials: &TlsCredentials, request: Request<Body>) -> Result<Response<Bytes>> {
     let connection = match url.scheme() {
         Scheme::Http | Scheme::Https => connect(url, credentials.local_address()).await?,
         // TCP and Unix sockets use the same system calls to read and write.
@@ -300,7 +286,7 @@ pub(super) async fn page(
 }
 
 /// Connects, from the given source address if there is one.
-async fn connect(url: &Url, from: Option<IpAddr>) -> anyhow::Result<TcpStream> {
+async fn connect(url: &Url, from: Option<IpAddr>) -> Result<TcpStream> {
     let target = (url.host(), url.port());
     let Some(from) = from else { return Ok(TcpStream::connect(target).await?) };
     let mut addresses = tokio::net::lookup_host(target).await?.filter(|address| address.is_ipv4() == from.is_ipv4());
@@ -310,7 +296,7 @@ async fn connect(url: &Url, from: Option<IpAddr>) -> anyhow::Result<TcpStream> {
     Ok(socket.connect(address).await?)
 }
 
-async fn request_over<S>(connection: S, url: &Url, mut request: Request<Body>) -> anyhow::Result<Response<Bytes>>
+async fn request_over<S>(connection: S, url: &Url, mut request: Request<Body>) -> Result<Response<Bytes>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -331,23 +317,20 @@ where
 pub(super) fn request_replacement(
     config: &Config,
     attempt_marker: &mut AttemptMarker<'_>,
-) -> anyhow::Result<Option<MemberIdentity>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+) -> Result<Option<MemberIdentity>> {
+    let runtime = new_runtime()?;
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let name = &config.member.name;
-    let peer_urls: Vec<String> = config.cluster.initial[name].iter().map(|url| url.text().to_owned()).collect();
-    let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
-    let urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
-    let mut last = anyhow::anyhow!("--initial-cluster names no other member");
+    let peer_urls = url_texts(&config.cluster.initial[name]);
+    let urls = other_peer_urls(config);
+    let mut last = anyhow!("--initial-cluster names no other member");
     for attempt in 0..REPLACE_ATTEMPTS_MAX {
         if attempt > 0 {
             std::thread::sleep(REPLACE_RETRY_DELAY);
         }
         for url in &urls {
-            let answer = runtime.block_on(async {
-                tokio::time::timeout(JOIN_TIMEOUT, replace(url, &credentials, (name, &peer_urls), attempt_marker)).await
-            });
-            match answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", JOIN_TIMEOUT.as_secs()))) {
+            match runtime.block_on(within(JOIN_TIMEOUT, replace(url, &credentials, (name, &peer_urls), attempt_marker)))
+            {
                 Ok(answer) => return Ok(answer),
                 Err(error) => last = error.context(url.text().to_owned()),
             }
@@ -361,7 +344,7 @@ async fn replace(
     credentials: &TlsCredentials,
     (name, peer_urls): (&str, &[String]),
     attempt_marker: &mut AttemptMarker<'_>,
-) -> anyhow::Result<Option<MemberIdentity>> {
+) -> Result<Option<MemberIdentity>> {
     let cluster_id = fetch_members(url, credentials).await?.cluster_id;
     // Recorded first, since the request may succeed although its response is lost.
     let is_again = attempt_marker.record()?;
@@ -446,7 +429,7 @@ mod tests {
             connection.write_all(page.as_bytes()).unwrap();
         });
         let credentials = TlsCredentials::load(&SecurityConfig::default()).unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = new_runtime().unwrap();
         let urls = urls.each_ref();
         let found = runtime.block_on(async {
             let found = first_answer(&urls, 4 * JOIN_TIMEOUT, &credentials, &Ok);

@@ -4,19 +4,17 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use kuorum_api::service::jwt::Jwt;
 use kuorum_api::service::users::TokenProvider;
 use kuorum_base::files;
 use kuorum_config::TokenConfig;
 use kuorum_state::auth::token::SimpleTokens;
 
-pub(super) fn from_config(config: &TokenConfig) -> anyhow::Result<TokenProvider> {
+pub(super) fn from_config(config: &TokenConfig) -> Result<TokenProvider> {
     match config {
         TokenConfig::None => Ok(TokenProvider::None),
-        TokenConfig::Simple { ttl } => {
-            Ok(TokenProvider::Simple(SimpleTokens::new(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
-        }
+        TokenConfig::Simple { ttl } => Ok(TokenProvider::Simple(SimpleTokens::new(super::millis(*ttl)))),
         TokenConfig::Jwt { method, public_key, private_key, ttl } => {
             let (public, private) = (read("pub-key", public_key)?, read("priv-key", private_key)?);
             let jwt = Jwt::new(method, private.as_deref(), public.as_deref(), ttl.as_secs());
@@ -26,7 +24,7 @@ pub(super) fn from_config(config: &TokenConfig) -> anyhow::Result<TokenProvider>
     }
 }
 
-fn read(option: &str, file: &Option<PathBuf>) -> anyhow::Result<Option<Vec<u8>>> {
+fn read(option: &str, file: &Option<PathBuf>) -> Result<Option<Vec<u8>>> {
     let Some(file) = file else { return Ok(None) };
     let named = || format!("--auth-token has {option}={}", file.display());
     files::named::read(file).map(Some).with_context(named)

@@ -10,7 +10,8 @@
 //! WAL directory are never removed: they may be mount points, and tools treat a member without them as new. A marker file in
 //! the source says whose segments the WAL directory holds: etcd's with `moving`, Kuorum's with `moving-wal`.
 //!
-//! The stores move first. Build 01855d9 refuses a store in `member` next to other data, so it never serves a partial move.
+//! The stores move first. The release with the legacy layout refuses a store in `member` next to other data, so it
+//! never serves a partial move.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -18,7 +19,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
@@ -65,10 +66,14 @@ impl DirMove {
         }
     }
 
+    fn destinations(&self) -> [PathBuf; 3] {
+        [self.to.clone(), self.to_wal.clone(), self.to.join(SNAP)]
+    }
+
     pub(super) fn is_possible(&self) -> bool {
         let is_writable = |dir: &Path| !dir.is_dir() || access(dir, Access::WRITE_OK).is_ok();
         let nearest = |dir: &'_ Path| dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")).to_owned();
-        [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().all(|dir| is_writable(dir))
+        self.destinations().iter().all(|dir| is_writable(dir))
             && !crosses_file_systems(&self.from, &nearest(&self.to))
             && !crosses_file_systems(&self.from_wal, &nearest(&self.to_wal))
     }
@@ -78,22 +83,16 @@ impl DirMove {
     }
 
     /// Clears the destination and writes the marker. `member` must have no store.
-    pub(super) fn begin(&self) -> anyhow::Result<()> {
+    pub(super) fn begin(&self) -> Result<()> {
         data_dir::make_dir(&self.to)?;
         let begin = || {
             // A member whose store was removed by hand may have left these. They would be attributed to the new store.
-            restore::remove_stores(
-                &self.to,
-                &[restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS],
-            )?;
-            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)]
-                .into_iter()
-                .filter(|dir| dir.join(ETCD_FILES_DIR).exists())
-            {
+            let leftovers = [restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS];
+            restore::remove_stores(&self.to, &leftovers)?;
+            for dir in self.destinations().iter().filter(|dir| dir.join(ETCD_FILES_DIR).exists()) {
                 // The files of a previous takeover are kept, under the first free number.
-                let free = (1..=u32::MAX)
-                    .map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}")))
-                    .find(|path| !path.exists());
+                let mut numbered = (1..=u32::MAX).map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}")));
+                let free = numbered.find(|path| !path.exists());
                 rename(&dir.join(ETCD_FILES_DIR), &free.ok_or(ErrorKind::AlreadyExists)?)?;
             }
             sync_parent(&self.to)?;
@@ -104,7 +103,7 @@ impl DirMove {
     }
 
     /// Performs all remaining steps.
-    pub(super) fn finish(&self) -> anyhow::Result<()> {
+    pub(super) fn finish(&self) -> Result<()> {
         if self.from.join(MOVING).exists() && !data_dir::has_wal(&self.from_wal)? {
             bail!("{}: no WAL here: start the member with the --wal-dir that it had", self.from_wal.display());
         }
@@ -122,7 +121,7 @@ impl DirMove {
     }
 
     /// Performs the next step. Returns false if there is none.
-    pub(super) fn step(&self) -> anyhow::Result<bool> {
+    pub(super) fn step(&self) -> Result<bool> {
         if let Some((from, to)) = self.next_rename()? {
             data_dir::make_dir(to.parent().expect("it is a name in a directory"))?;
             rename(&from, &to).with_context(|| from.display().to_string())?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use crossbeam_channel::Sender;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
@@ -19,7 +20,7 @@ use kuorum_raft::consensus::handle::SharedStatus;
 use kuorum_raft::consensus::peer_handler::RaftPeerHandler;
 use kuorum_raft::consensus::pending::{Mailboxes, ResultBatch};
 use kuorum_raft::consensus::{RaftHandle, runner};
-use kuorum_raft::snapshot_transfer;
+use kuorum_raft::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
 use kuorum_raft::transport::{LocalMember, Peers};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
@@ -27,7 +28,7 @@ use tokio::sync::Notify;
 
 use super::data_dir::DataDir;
 use super::handles::SharedHandles;
-use super::recovery;
+use super::{recovery, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,14 +44,14 @@ pub(super) struct RaftLinks {
     pub(super) reply_router: Mailboxes,
     pub(super) peers: Peers,
     pub(super) peer_rpcs: PeerRpcs,
-    pub(super) snapshots_in: snapshot_transfer::SnapshotReceiver,
+    pub(super) snapshots_in: SnapshotReceiver,
 }
 
 impl RaftLinks {
-    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> anyhow::Result<Self> {
+    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> Result<Self> {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
-        let snapshots_in = snapshot_transfer::SnapshotReceiver::new(
+        let snapshots_in = SnapshotReceiver::new(
             data.path.join("member"),
             data.identity,
             config.compaction.batch_revisions_max,
@@ -62,7 +63,7 @@ impl RaftLinks {
         let is_removed = Box::new(move || members.was_removed(own));
         let inlet =
             RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
-        let urls = config.cluster.advertise_peer_urls.iter().map(|url| url.text().to_owned()).collect();
+        let urls = url_texts(&config.cluster.advertise_peer_urls);
         let own = LocalMember { data_dir: data.id, urls, credentials };
         let peers = Peers::new(data.identity, own, data.members.clone(), Arc::new(inlet));
         peers.sync_members()?;
@@ -93,7 +94,7 @@ pub(super) struct RunningRaft {
     peers: Peers,
 }
 
-pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartParts) -> anyhow::Result<RunningRaft> {
+pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartParts) -> Result<RunningRaft> {
     let RaftLinks { inbox, shared, reply_router, peers, .. } = &handles.links;
     let threads = runner::start(runner::RunnerParts {
         driver: driver(config, handles, parts.recovered, parts.applied.index)?,
@@ -104,7 +105,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartPa
         shared: Arc::clone(shared),
         header_fields: Arc::clone(&handles.facts),
         peers: peers.clone(),
-        snapshots: snapshot_transfer::SnapshotSender::new(
+        snapshots: SnapshotSender::new(
             handles.state.store.clone(),
             peers.clone(),
             Arc::clone(shared),
@@ -124,13 +125,7 @@ impl RunningRaft {
     }
 }
 
-/// Builds the Raft driver from the recovered WAL.
-fn driver(
-    config: &Config,
-    handles: &SharedHandles,
-    recovered: Recovered,
-    applied: Index,
-) -> anyhow::Result<RaftDriver> {
+fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applied: Index) -> Result<RaftDriver> {
     let mark = (recovered.snapshot.term, recovered.snapshot.index);
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
     // After quorum loss, operators use this line to find the most up-to-date member.

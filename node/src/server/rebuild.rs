@@ -14,20 +14,20 @@
 //! A start or a rebuild that finds the file resumes from that step.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_state::cluster::{MemberId, MemberIdentity};
-use kuorum_wal::{FileDisk, Log, LogOptions, Metadata};
+use kuorum_wal::{FileDisk, Log, LogOptions};
 use rustix::process::geteuid;
 
-use super::{corruption, data_dir, discovery, join, restore, takeover};
+use super::{corruption, data_dir, discovery, join, replace_file, restore, takeover};
 
 pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
@@ -43,10 +43,10 @@ pub(super) fn is_known(name: &str) -> bool {
 ///
 /// # Errors
 /// One sentence that says what prevents it. Nothing is deleted before the others have agreed.
-pub(crate) fn rebuild(config: &Config) -> anyhow::Result<MemberId> {
+pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
     data_dir::check_can_bootstrap(config)?;
     if !corruption::has_others(config) {
-        bail!("--initial-cluster names no other member that may have the data: name them, or restore a backup");
+        bail!(corruption::RESTORE_ADVICE);
     }
     let place = takeover::find(config)?;
     let config = &place.config;
@@ -82,17 +82,17 @@ pub(super) struct AttemptMarker<'a> {
 
 impl AttemptMarker<'_> {
     /// Call this before each request to the others. Returns whether a request was sent before.
-    pub(super) fn record(&mut self) -> anyhow::Result<bool> {
+    pub(super) fn record(&mut self) -> Result<bool> {
         if self.is_recorded {
             return Ok(true);
         }
-        write_progress(self.member_dir, &RebuildProgress::AttemptMarker)?;
+        write_progress(self.member_dir, &RebuildProgress::Requested)?;
         self.is_recorded = true;
         Ok(false)
     }
 
     /// Clears the record, since the others have changed nothing.
-    pub(super) fn forget(&mut self) -> anyhow::Result<()> {
+    pub(super) fn forget(&mut self) -> Result<()> {
         self.is_recorded = false;
         fs::remove_file(self.member_dir.join(PROGRESS_FILE)).with_context(|| self.member_dir.display().to_string())
     }
@@ -104,7 +104,7 @@ pub(super) fn forget(config: &Config) {
 }
 
 /// Completes an interrupted rebuild, if the others have agreed to it.
-pub(super) fn finish(config: &Config) -> anyhow::Result<()> {
+pub(super) fn finish(config: &Config) -> Result<()> {
     let member_dir = config.member.data_dir.join("member");
     match read_progress(&member_dir)? {
         Some(RebuildProgress::Added(identity)) => {
@@ -112,44 +112,37 @@ pub(super) fn finish(config: &Config) -> anyhow::Result<()> {
             reset_data(config, &member_dir, identity)
         }
         // The data is unchanged. If the others have removed this member, they will tell it.
-        Some(RebuildProgress::AttemptMarker) | None => Ok(()),
+        Some(RebuildProgress::Requested) | None => Ok(()),
     }
 }
 
 enum RebuildProgress {
-    AttemptMarker,
+    Requested,
     Added(MemberIdentity),
 }
 
-fn read_progress(member_dir: &Path) -> anyhow::Result<Option<RebuildProgress>> {
+fn read_progress(member_dir: &Path) -> Result<Option<RebuildProgress>> {
     let path = member_dir.join(PROGRESS_FILE);
     match fs::read(&path) {
         // An unparsable file is incomplete, or as corrupt as the other data.
         Ok(bytes) => {
-            Ok(Some(serde_json::from_slice(&bytes).map_or(RebuildProgress::AttemptMarker, RebuildProgress::Added)))
+            Ok(Some(serde_json::from_slice(&bytes).map_or(RebuildProgress::Requested, RebuildProgress::Added)))
         }
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => Ok(None),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
     }
 }
 
-fn write_progress(member_dir: &Path, plan: &RebuildProgress) -> anyhow::Result<()> {
+fn write_progress(member_dir: &Path, plan: &RebuildProgress) -> Result<()> {
     let text = match plan {
-        RebuildProgress::AttemptMarker => b"{}".to_vec(),
+        RebuildProgress::Requested => b"{}".to_vec(),
         RebuildProgress::Added(identity) => serde_json::to_vec(identity)?,
     };
-    let write = || {
-        let mut file = File::create(member_dir.join(TEMPORARY))?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(member_dir.join(TEMPORARY), member_dir.join(PROGRESS_FILE))?;
-        File::open(member_dir)?.sync_all()
-    };
-    write().with_context(|| member_dir.display().to_string())
+    replace_file(member_dir, PROGRESS_FILE, TEMPORARY, &text).with_context(|| member_dir.display().to_string())
 }
 
 /// Replaces all data with an empty WAL that has the new id.
-fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> anyhow::Result<()> {
+fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> Result<()> {
     let wal_dir = config.member.wal_dir();
     data_dir::make_dir(&wal_dir)?;
     let place = || wal_dir.display().to_string();
@@ -160,13 +153,8 @@ fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> a
         data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;
-    let metadata = Metadata {
-        node_id: identity.member_id.0,
-        cluster_id: identity.cluster_id.0,
-        data_dir: rand::random::<u64>().max(1),
-    };
     let options = LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() };
-    drop(Log::create(disk, metadata, options).with_context(place)?);
+    drop(Log::create(disk, data_dir::new_wal_metadata(identity), options).with_context(place)?);
     chown_to_owner(config, member_dir);
     let done = || {
         fs::remove_file(member_dir.join(PROGRESS_FILE))?;
@@ -191,7 +179,7 @@ fn chown_to_owner(config: &Config, member_dir: &Path) {
         if is_roots && let Err(error) = lchown(&path, Some(owner.uid()), Some(owner.gid())) {
             warn!(
                 "a file stays owned by root; change its owner to that of the data directory",
-                path = path.display().to_string(),
+                path = path,
                 error = error.to_string()
             );
         }
@@ -236,7 +224,7 @@ mod tests {
             assert!(read_progress(&member_dir).unwrap().is_none());
         }
         // While the others have not agreed, the data stays.
-        write_progress(&member_dir, &RebuildProgress::AttemptMarker).unwrap();
+        write_progress(&member_dir, &RebuildProgress::Requested).unwrap();
         fs::write(member_dir.join(CORRUPTION_MARKER), "").unwrap();
         finish(&config).unwrap();
         assert!(member_dir.join(CORRUPTION_MARKER).exists() && node_id() == 8);

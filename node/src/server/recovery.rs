@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use kuorum_raft::consensus::driver::{DriverOptions, RaftDriver};
 use kuorum_raft::consensus::tail::LogTail;
 use kuorum_state::cluster::{self, BOOTSTRAP_TERM, Member, MemberIdentity, Members, bootstrap_entries};
@@ -54,8 +54,7 @@ pub(crate) fn bootstrap_store(
     Ok(members)
 }
 
-/// Reads the members from the store.
-pub(crate) fn members(store: &Store) -> anyhow::Result<Members> {
+pub(crate) fn members(store: &Store) -> Result<Members> {
     let row = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members =

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::clock::date;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
@@ -32,10 +32,9 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogO
 
 use super::corruption::CorruptionError;
 use super::data_dir::{self, STORE_TEMPORARY};
-use super::{backups, current, join, takeover};
+use super::{backups, current, join, takeover, write_synced};
 
 pub(super) const MARKER: &str = "restoring";
-/// The number of entries in one append to a new WAL.
 const ENTRIES_PER_APPEND: usize = 64;
 
 /// The source of a new store's content.
@@ -82,18 +81,12 @@ impl InitialRaftState {
 }
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
-///
-/// # Errors
-/// A sentence that says what prevents it, where, and what to do.
-pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Result<RestoreSummary> {
+pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
     make_new_dir(config, || open_snapshot(from))
 }
 
 /// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
-///
-/// # Errors
-/// A sentence that names the directory.
-pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
+pub(crate) fn check_is_new(config: &Config) -> Result<()> {
     data_dir::check_can_bootstrap(config)?;
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
@@ -125,13 +118,10 @@ fn has_only(dir: &Path, name: &str) -> bool {
 }
 
 /// Creates the new data directory that `config` names, from the source that `open` returns.
-///
-/// # Errors
-/// The same as [`into_new_dir`].
 pub(crate) fn make_new_dir<'a>(
     config: &Config,
-    open: impl FnOnce() -> anyhow::Result<RestoreInput<'a>>,
-) -> anyhow::Result<RestoreSummary> {
+    open: impl FnOnce() -> Result<RestoreInput<'a>>,
+) -> Result<RestoreSummary> {
     check_is_new(config)?;
     let source = open()?;
     let data_dir = &config.member.data_dir;
@@ -162,14 +152,14 @@ pub(crate) fn make_new_dir<'a>(
 
 /// Applies --restore-from at a member's first start, with the directory locked. A member that has data keeps it, so that it
 /// can always be started with the same flags.
-pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Result<()> {
+pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
     let mark = member_dir.join(MARKER);
-    if config.restore.is_none() {
+    let Some(from) = &config.restore else {
         if mark.exists() {
             bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
         }
         return Ok(());
-    }
+    };
     let wal_dir = config.member.wal_dir();
     if mark.exists() {
         clear(member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
@@ -177,25 +167,21 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     let has_store = storage::has_entries(&member_dir.join(current::find(member_dir)?.store))?;
     let has_data = has_store || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?);
     let is_used = |log: &Recovered| !log.entries.is_empty() || log.snapshot.index > Index::new(0);
-    if config.restore.is_some() && has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
+    if has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
         // This counts as corruption if there are other members: this one has voted and acknowledged the entries in its WAL.
         let (log, data) = (wal_dir.display(), config.member.data_dir.display());
         let advice = "for a new cluster, move the WAL away";
         return Err(CorruptionError(format!("{data} has no data, and {log} has a member's WAL: {advice}")).into());
     }
-    match &config.restore {
-        Some(from) if has_data => info!(
-            "the data directory is in use already; the snapshot is ignored",
-            "restore-from" = from.file.display().to_string()
-        ),
-        Some(from) => restore_initial_data(config, from, member_dir)?,
-        None => {}
+    if !has_data {
+        return restore_initial_data(config, from, member_dir);
     }
+    info!("the data directory is in use already; the snapshot is ignored", "restore-from" = from.file);
     Ok(())
 }
 
 /// Restores the initial data of a new cluster's member.
-fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyhow::Result<()> {
+fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path) -> Result<()> {
     data_dir::check_can_bootstrap(config)?;
     let others = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
     let initial = InitialRaftState { others, ..InitialRaftState::of_new_cluster(config) };
@@ -221,7 +207,7 @@ fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<RestoreInput<'_>> {
+pub(crate) fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     let source = |incoming| RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision };
     let context = || from.file.display().to_string();
     takeover::check_source(&from.file)?;
@@ -243,7 +229,7 @@ pub(super) fn make(
     source: RestoreInput<'_>,
     initial: InitialRaftState,
     member_dir: &Path,
-) -> anyhow::Result<RestoreSummary> {
+) -> Result<RestoreSummary> {
     let wal_dir = config.member.wal_dir();
     let context = || member_dir.display().to_string();
     let number = rand::random::<u64>().max(1);
@@ -256,10 +242,8 @@ pub(super) fn make(
     let owner = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
     let temporary = member_dir.join(STORE_TEMPORARY);
     let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
-    let restored = source
-        .incoming
-        .restore(&owner, source.bump_revision, (member_dir, &temporary), options)
-        .with_context(|| source.name.display().to_string())?;
+    let restored = source.incoming.restore(&owner, source.bump_revision, (member_dir, &temporary), options);
+    let restored = restored.with_context(|| source.name.display().to_string())?;
     join::check_same_cluster_id(initial.others, restored.cluster_id)?;
     fs::rename(&temporary, member_dir.join(current::FIRST)).with_context(context)?;
 
@@ -288,9 +272,7 @@ fn init_wal(mut log: Log, initial: &InitialRaftState) -> Result<(), LogError> {
 
 /// Writes the marker of a running restore, with the id that identifies its WAL.
 fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
-    let mut file = File::create(member_dir.join(MARKER))?;
-    file.write_all(number.to_string().as_bytes())?;
-    file.sync_all()?;
+    write_synced(&member_dir.join(MARKER), number.to_string().as_bytes())?;
     File::open(member_dir)?.sync_all()
 }
 
@@ -313,7 +295,7 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
 }
 
 /// Removes a restore's files, the marker last. Keeps the WAL of another member, which may have started there meanwhile.
-pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
+pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> Result<()> {
     let mark = member_dir.join(MARKER);
     let marked = fs::read(&mark)?;
     remove_stores(member_dir, &[])?;

@@ -15,7 +15,6 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use kuorum_api::audit::AuditLog;
 use kuorum_base::{info, warn};
-use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 
@@ -24,7 +23,7 @@ use tokio::sync::{Notify, mpsc};
 /// # Errors
 /// If the OS refuses a signal handler.
 pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let runtime = super::new_runtime()?;
     let context = runtime.enter();
     let [mut terminate, mut interrupt] = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     // Without an audit log, SIGHUP keeps its default action and ends the process.

@@ -19,7 +19,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::handles::SharedHandles;
-use super::{corruption, current, join};
+use super::{corruption, current, join, millis};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
@@ -126,7 +126,7 @@ impl RunningStore {
 fn watch_options(config: &Config, handles: &SharedHandles) -> watch::WatchOptions {
     watch::WatchOptions {
         fragment_bytes: config.limits.request_bytes_max + rpc::MESSAGE_OVERHEAD_BYTES,
-        progress_interval_ms: u64::try_from(config.upkeep.watch_progress_interval.as_millis()).unwrap_or(u64::MAX),
+        progress_interval_ms: millis(config.upkeep.watch_progress_interval),
         feed_bytes_max: WATCH_FEED_BYTES_MAX,
         recent_bytes_max: WATCH_RECENT_BYTES_MAX,
         stream_bytes_max: WATCH_STREAM_BYTES_MAX,

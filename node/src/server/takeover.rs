@@ -3,7 +3,7 @@
 //! ```text
 //! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
 //! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in <wal-dir>/takeover)
-//! kuorum/                    the same in the legacy layout of build 01855d9 (the WAL may be in <wal-dir>/kuorum)
+//! kuorum/                    the same in the legacy layout (the WAL may be in <wal-dir>/kuorum)
 //! ```
 //!
 //! Operators and their tools know only `member`. So before anything is served, Kuorum's files replace etcd's there (see
@@ -14,10 +14,10 @@
 //! No member decides on its own what was committed.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
 use kuorum_maintenance::snapshot::{self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary};
@@ -28,7 +28,7 @@ use kuorum_wal::{HardState, Recovered};
 use super::corruption::CorruptionError;
 use super::move_in::{self, DirMove};
 use super::restore::{self, InitialRaftState, RestoreInput};
-use super::{current, data_dir, rebuild};
+use super::{current, data_dir, rebuild, write_synced};
 
 /// The name of the legacy data directory next to `member`.
 pub(super) const LEGACY_DIR: &str = "kuorum";
@@ -60,10 +60,7 @@ pub(super) fn is_known(name: &str) -> bool {
 }
 
 /// Brings the member's data into `member`. Takes over etcd's data if the directory holds that.
-///
-/// # Errors
-/// A sentence that says what prevents it, where, and what to do.
-pub(super) fn settle_data_dir(config: &Config) -> anyhow::Result<DataLocation> {
+pub(super) fn settle_data_dir(config: &Config) -> Result<DataLocation> {
     let place = find(config)?;
     let own = &place.config;
     let Some(etcd) = &own.predecessor else { return Ok(place) };
@@ -117,7 +114,7 @@ pub(super) fn settle_data_dir(config: &Config) -> anyhow::Result<DataLocation> {
 ///
 /// # Errors
 /// If etcd is running, or there is data in two locations.
-pub(super) fn find(config: &Config) -> anyhow::Result<DataLocation> {
+pub(super) fn find(config: &Config) -> Result<DataLocation> {
     let member_dir = config.member.data_dir.join("member");
     let snap_dir = member_dir.join("snap");
     let database = snap_dir.join(DATABASE_FILE);
@@ -183,7 +180,7 @@ fn with_dirs(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Op
 }
 
 /// Whether a member has a store or a WAL that is not left from an interrupted takeover.
-fn has_data(own: &Config) -> anyhow::Result<bool> {
+fn has_data(own: &Config) -> Result<bool> {
     let (member_dir, wal_dir) = (own.member.data_dir.join("member"), own.member.wal_dir());
     let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
     let has_log = data_dir::has_wal(&wal_dir).with_context(|| wal_dir.display().to_string())?;
@@ -191,7 +188,7 @@ fn has_data(own: &Config) -> anyhow::Result<bool> {
 }
 
 /// Refuses to start from etcd's WAL while Kuorum's newer WAL is still in --wal-dir.
-fn check_no_wal_is_left(legacy: &Config, member_dir: &Path) -> anyhow::Result<()> {
+fn check_no_wal_is_left(legacy: &Config, member_dir: &Path) -> Result<()> {
     let Some(wal_dir) = legacy.member.wal_dir.as_ref().filter(|dir| dir.is_dir()) else { return Ok(()) };
     if data_dir::has_wal(wal_dir)? && !current::has_stores(member_dir)? {
         bail!(
@@ -207,7 +204,7 @@ fn check_no_wal_is_left(legacy: &Config, member_dir: &Path) -> anyhow::Result<()
 ///
 /// # Errors
 /// A sentence that says how to get the data.
-pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
+pub(super) fn check_source(source: &Path) -> Result<()> {
     let absolute = std::path::absolute(source).with_context(|| source.display().to_string())?;
     let of_database = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/snap/db"));
     let data_dir = of_database.unwrap_or(source);
@@ -237,7 +234,7 @@ pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
 }
 
 /// Locks a file or a directory. `holder` is the start of the error message if it is already locked.
-fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> anyhow::Result<File> {
+fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> Result<File> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
     match data_dir::retry_lock(data_dir::LOCK_TIMEOUT, || lock(&file)) {
         Err(TryLockError::WouldBlock) => bail!("{}: {holder} this data directory: stop it first", path.display()),
@@ -247,10 +244,7 @@ fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &
 }
 
 /// Creates a member's store and WAL from etcd's.
-///
-/// # Errors
-/// A sentence that says what prevents it, where, and what to do.
-fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
+fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<()> {
     let database = from.snap_dir.join(DATABASE_FILE);
     if config.restore.is_some() {
         bail!(
@@ -261,7 +255,7 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::
     }
     info!(
         "taking over the data of etcd",
-        path = database.display().to_string(),
+        path = database,
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
     );
     let place = || database.display().to_string();
@@ -304,33 +298,25 @@ fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), Restore
         false => HardState { commit, ..hard_state },
     };
     let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
-    Ok((
-        database,
-        InitialRaftState {
-            identity,
-            is_new_cluster: false,
-            others: None,
-            members,
-            applied,
-            before,
-            entries,
-            hard_state,
-        },
-    ))
-}
-
-/// Records the fingerprint of etcd's database.
-fn record_fingerprint(member_dir: &Path, database: &Path) -> anyhow::Result<()> {
-    let path = member_dir.join(FINGERPRINT_FILE);
-    let write = |fingerprint: &str| {
-        let mut file = File::create(&path)?;
-        file.write_all(fingerprint.as_bytes())?;
-        file.sync_all()
+    let initial = InitialRaftState {
+        identity,
+        is_new_cluster: false,
+        others: None,
+        members,
+        applied,
+        before,
+        entries,
+        hard_state,
     };
-    write(&fingerprint(database)?).with_context(|| path.display().to_string())
+    Ok((database, initial))
 }
 
-fn fingerprint(database: &Path) -> anyhow::Result<String> {
+fn record_fingerprint(member_dir: &Path, database: &Path) -> Result<()> {
+    let path = member_dir.join(FINGERPRINT_FILE);
+    write_synced(&path, fingerprint(database)?.as_bytes()).with_context(|| path.display().to_string())
+}
+
+fn fingerprint(database: &Path) -> Result<String> {
     snapshot::fingerprint(database).with_context(|| database.display().to_string())
 }
 
@@ -340,7 +326,7 @@ fn is_same(recorded: &str, found: &str) -> bool {
 }
 
 /// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot there.
-fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
+fn check_unchanged(own: &Config, from: &Predecessor) -> Result<()> {
     let member_dir = own.member.data_dir.join("member");
     let (path, database) = (member_dir.join(FINGERPRINT_FILE), from.snap_dir.join(DATABASE_FILE));
     let recorded = match fs::read_to_string(&path) {
@@ -372,7 +358,7 @@ fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
 }
 
 /// Warns that data in `kuorum` has outlived `member`, which may have been deleted to free space or to wipe the member.
-fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
+fn check_is_not_wiped(own: &Config, from: &Predecessor) -> Result<()> {
     if from.snap_dir.join(DATABASE_FILE).exists() {
         return Ok(());
     }

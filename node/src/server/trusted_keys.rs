@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use kuorum_base::files;
 use kuorum_state::policy::plugins::{TrustedKeys, keys_of_pem};
 
-pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<TrustedKeys> {
+pub(super) fn read(files: &[PathBuf]) -> Result<TrustedKeys> {
     let mut keys = Vec::new();
     for file in files {
         let named = || format!("--plugin-trusted-keys names {}", file.display());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
-use anyhow::bail;
+use anyhow::{Result, anyhow, bail};
 use kuorum_base::warn;
 use kuorum_config::{DnsConfig, Scheme, Url};
 use kuorum_net::dns;
@@ -14,7 +14,6 @@ const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server
 /// A member named by an SRV record.
 struct SrvMember {
     scheme: &'static str,
-    /// Host and port.
     host_port: String,
     addresses: Vec<SocketAddr>,
 }
@@ -23,7 +22,7 @@ struct SrvMember {
 ///
 /// # Errors
 /// If there is no SRV record, or none resolves to this member.
-pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Result<String> {
+pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> Result<String> {
     let mut found = Vec::new();
     let mut last = None;
     for (service, scheme) in SERVICES {
@@ -35,7 +34,7 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
         }
     }
     if found.is_empty() {
-        let reason = last.unwrap_or_else(|| anyhow::anyhow!("no SRV record resolves to an address"));
+        let reason = last.unwrap_or_else(|| anyhow!("no SRV record resolves to an address"));
         return Err(reason.context(format!("--discovery-srv: no member is found below {}", dns.domain)));
     }
     let mut own_addresses = Vec::new();
@@ -62,7 +61,7 @@ fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
 }
 
 /// Names the members, since SRV records carry no names. This member is identified by its address.
-fn listed(found: &[SrvMember], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::Result<String> {
+fn listed(found: &[SrvMember], name: &str, own: &[(SocketAddr, Scheme)]) -> Result<String> {
     let mut listed = BTreeSet::new();
     let mut has_own = false;
     for (number, SrvMember { scheme, host_port, addresses }) in found.iter().enumerate() {

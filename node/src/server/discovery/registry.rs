@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use kuorum_base::{info, warn};
 use kuorum_config::RegistryConfig;
 use kuorum_net::channel::{self, Endpoint, TokenInterceptor};
@@ -24,7 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Why discovery did not succeed.
 enum RegistryError {
     /// Trying again will not help.
     Refused(String),
@@ -42,7 +41,7 @@ impl From<anyhow::Error> for RegistryError {
 ///
 /// # Errors
 /// If the operator has not prepared the token, or another cluster has used it.
-pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str) -> anyhow::Result<String> {
+pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str) -> Result<String> {
     let mut pause = BACKOFF_MIN;
     loop {
         let mut last = anyhow!("no endpoint is named");
@@ -67,7 +66,8 @@ async fn join_at(
 ) -> Result<String, RegistryError> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
     let mut client = RegistryClient::connect(registry, endpoint).await?;
-    let size = size(client.get(&format!("{prefix}/_config/size"), false).await?.kvs.first(), &prefix)?;
+    let size_key = format!("{prefix}/_config/size");
+    let size = size(client.get(&size_key, false).await?.kvs.first(), &size_key)?;
     let own_key = format!("{prefix}/members/{member}");
     let members_key = format!("{prefix}/members/");
     let is_in = |members: &[KeyValue]| members.len() < size || members.iter().take(size).any(|kv| kv.key == own_key);
@@ -115,13 +115,9 @@ fn duplicate_name(members: &[String]) -> Option<&str> {
 }
 
 /// Parses the cluster size that the operator has written.
-fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, RegistryError> {
-    let key = format!("{prefix}/_config/size");
-    let kv = kv.ok_or_else(|| {
-        RegistryError::Refused(format!(
-            "size key not found: put the number of members at {key} before the first starts"
-        ))
-    })?;
+fn size(kv: Option<&KeyValue>, key: &str) -> Result<usize, RegistryError> {
+    let missing = || format!("size key not found: put the number of members at {key} before the first starts");
+    let kv = kv.ok_or_else(|| RegistryError::Refused(missing()))?;
     let text = String::from_utf8_lossy(&kv.value);
     text.parse().ok().filter(|size| *size > 0).ok_or_else(|| {
         RegistryError::Refused(format!("size key is bad: {key} is {text:?}, and has to be the number of members"))
@@ -135,7 +131,7 @@ struct RegistryClient {
 }
 
 impl RegistryClient {
-    async fn connect(registry: &RegistryConfig, endpoint: &str) -> anyhow::Result<Self> {
+    async fn connect(registry: &RegistryConfig, endpoint: &str) -> Result<Self> {
         let settings = |server: Endpoint| {
             let server = server.connect_timeout(registry.dial_timeout);
             server.http2_keep_alive_interval(registry.keepalive_interval).keep_alive_timeout(registry.keepalive_timeout)
@@ -153,12 +149,9 @@ impl RegistryClient {
     }
 
     /// Reads a key or a prefix, sorted by create revision.
-    async fn get(&mut self, key: &str, is_prefix: bool) -> anyhow::Result<RangeResponse> {
-        let mut range_end = Vec::new();
-        if is_prefix {
-            // All prefixes end with a slash, and `0` is the next byte.
-            range_end = [key.trim_end_matches('/').as_bytes(), b"0"].concat();
-        }
+    async fn get(&mut self, key: &str, is_prefix: bool) -> Result<RangeResponse> {
+        // All prefixes end with a slash, and `0` is the next byte.
+        let range_end = if is_prefix { [key.trim_end_matches('/').as_bytes(), b"0"].concat() } else { Vec::new() };
         let request = RangeRequest {
             key: key.to_owned().into(),
             range_end: range_end.into(),
@@ -170,7 +163,7 @@ impl RegistryClient {
         answer.map(|answer| answer.into_inner()).map_err(|status| anyhow!("{}", status.message()))
     }
 
-    async fn put(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
+    async fn put(&mut self, key: &str, value: &str) -> Result<()> {
         let request =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
         let answer = timeout(self.timeout, self.kv.put(request)).await.context("no answer in time")?;

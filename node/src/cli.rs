@@ -23,7 +23,7 @@ use std::iter;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use clap::{FromArgMatches as _, Parser};
 use kuorum_base::progress::{self, Lines};
 use tokio::runtime::Builder;
@@ -115,7 +115,7 @@ fn run_command(
 
 /// Parses a command line. Also returns the names of the commands that it recognized, each with a leading space.
 /// The error is a [`UsageError`], or a `clap::Error` that holds the help text that was requested.
-fn parse(name: &str, arguments: Vec<OsString>) -> (String, anyhow::Result<Cli>) {
+fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
     let mut tree = syntax::tree();
     tree.build();
     let arguments = match syntax::normalize(&tree, name, arguments) {
@@ -133,7 +133,7 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, anyhow::Result<Cli>) 
 }
 
 /// Returns false if the command has failed and has already printed why.
-fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<bool> {
+fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Result<bool> {
     match cli {
         Cli::Plugin(arguments) => return plugin::execute(*arguments),
         Cli::Quota(arguments) => plugin::quota::execute(*arguments)?,
@@ -148,7 +148,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> any
     Ok(true)
 }
 
-fn print_help(command: impl IntoIterator<Item = OsString>) -> anyhow::Result<()> {
+fn print_help(command: impl IntoIterator<Item = OsString>) -> Result<()> {
     match syntax::tree().try_get_matches_from(command.into_iter().chain(iter::once("--help".into()))) {
         Err(error) if error.use_stderr() => Err(UsageError::from(error).into()),
         Err(help) => print(&help.to_string()),
@@ -159,7 +159,7 @@ fn print_help(command: impl IntoIterator<Item = OsString>) -> anyhow::Result<()>
 const UNWRITABLE: &str = "standard output can't be written";
 
 /// Writes to standard output, with control characters escaped. A closed pipe is not an error.
-fn print(text: &str) -> anyhow::Result<()> {
+fn print(text: &str) -> Result<()> {
     match io::stdout().write_all(kuorum_base::logging::escaped_lines(text).as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
         Ok(()) | Err(_) => Ok(()),
@@ -172,7 +172,7 @@ pub fn say(line: &str) {
 }
 
 /// Runs a command's network I/O on a runtime of its own.
-fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build().context("the async runtime can't be started")?;
     runtime.block_on(work)
 }

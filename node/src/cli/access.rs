@@ -1,12 +1,18 @@
 //! The flags that say how a command reaches a member. The TLS flags are those of etcdctl, and mean the same.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use kuorum_config::{CertificateFiles, SecurityConfig};
-use kuorum_net::channel::{self, Channel, Endpoint};
+use kuorum_net::channel::{self, Channel, Endpoint, TokenInterceptor};
 
-use super::UsageError;
+use super::{UsageError, login};
+
+/// How long each endpoint may take to accept a connection.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a silent member is pinged during a backup or a snapshot.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub(super) struct TlsFlags {
@@ -80,7 +86,6 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
 }
 
-/// A command's TLS settings.
 pub(super) struct ClientTls {
     tls: SecurityConfig,
     /// Whether endpoints without a scheme use TLS.
@@ -97,12 +102,18 @@ impl ClientTls {
         }
     }
 
-    /// Connects to the member at a URL.
-    ///
-    /// # Errors
-    /// When the connection fails, or a certificate can't be used.
+    /// Connects to the member at a URL. Fails also if a certificate can't be used.
     pub(super) async fn connect(&self, url: &str, settings: impl Fn(Endpoint) -> Endpoint) -> anyhow::Result<Channel> {
         channel::connect(url, &self.tls, settings).await
+    }
+
+    /// Connects for a long call, and logs in if the environment names a user.
+    pub(super) async fn log_in(&self, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
+        let settings =
+            |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
+        let channel = self.connect(url, settings).await?;
+        let login = login::from_environment(&channel).await?;
+        Ok((channel, login))
     }
 }
 

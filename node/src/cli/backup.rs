@@ -8,16 +8,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_maintenance::backup::{self, CHILD_FLAG, RestorePoint, RestoreRequest};
+use kuorum_maintenance::backup::{self, CHILD_FLAG};
 use kuorum_maintenance::encryption::DecryptionKeys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;
 use super::access::MemberFlags;
 use super::plugin::arguments::PluginSetup;
-use super::plugin::local_target::{self, LocalTarget};
+use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use super::plugin::output;
 use super::plugin::test_run::ScratchDir;
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
@@ -94,7 +94,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     super::run_command("backup", arguments, std::iter::empty())
 }
 
-pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
+pub(super) fn execute(command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Now { full, accept_loss, output, member } => {
             show::taken(member::take(&member.resolve()?, BackupTakeRequest { full, accept_loss })?, output.format);
@@ -117,20 +117,14 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
             // The member takes all of standard error for the reason of a failure.
             kuorum_base::progress::show(None);
             let text = io::read_to_string(io::stdin())?;
-            let keys = if text.is_empty() {
-                DecryptionKeys::default()
-            } else {
-                DecryptionKeys::parse(&text).map_err(anyhow::Error::msg)?
-            };
+            let keys = if text.is_empty() { Ok(DecryptionKeys::default()) } else { DecryptionKeys::parse(&text) };
+            let keys = keys.map_err(anyhow::Error::msg)?;
             // The member has already had the earlier backups of the chain verified.
-            verify_one(&dir, (&id, keys), &verify.work_dir(), output.format)?;
+            verify_one(&dir, &id, keys, &verify.work_dir(), output.format)?;
         }
-        BackupCommand::Verify { dir: component, verify, output, plugin, .. }
-            if local_target::is_component(&component) =>
-        {
+        BackupCommand::Verify { dir, verify, output, plugin, .. } if local_target::is_component(&dir) => {
             let copies = ScratchDir::within(&verify.work_dir())?;
-            LocalTarget::open(&component, &plugin)?
-                .fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, &copies.0)?;
+            LocalTarget::open(&dir, &plugin)?.fetch(NEWEST_BACKUP, &copies.0)?;
             verify_all(&copies.0, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
@@ -143,13 +137,12 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
 }
 
 /// Checks every backup in a directory, and restores the newest.
-fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> anyhow::Result<()> {
+fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> Result<()> {
     let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
     let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     let chain = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
-    let verified =
-        chain.and_then(|chain| verify_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
+    let verified = chain.and_then(|chain| verify_one(dir, &chain[chain.len() - 1].id, keys, &flags.work_dir(), format));
     if faults.is_empty() {
         return verified;
     }
@@ -161,12 +154,7 @@ fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> anyhow::
 }
 
 /// Verifies a backup by restoring it into a temporary directory.
-fn verify_one(
-    dir: &Path,
-    (id, keys): (&str, DecryptionKeys),
-    work_dir: &Path,
-    format: BackupFormat,
-) -> anyhow::Result<()> {
+fn verify_one(dir: &Path, id: &str, keys: DecryptionKeys, work_dir: &Path, format: BackupFormat) -> Result<()> {
     let open = || {
         let incoming = backup::open_one(dir, id, keys).with_context(|| dir.display().to_string())?;
         Ok(RestoreInput { incoming, name: dir, bump_revision: 0 })

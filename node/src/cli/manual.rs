@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fs, iter};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use clap::{Arg, ArgAction};
 use clap_complete::Shell;
 
@@ -16,7 +16,7 @@ pub(super) fn completions(shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-pub(super) fn write_pages(dir: &Path) -> anyhow::Result<()> {
+pub(super) fn write_pages(dir: &Path) -> Result<()> {
     let written =
         fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(syntax::tree().args(server_flags()), dir));
     written.with_context(|| format!("{} can't be written", dir.display()))

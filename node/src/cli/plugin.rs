@@ -42,7 +42,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// Returns false if the command has failed and has already printed why.
 pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<bool> {
     let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetModeArgs| {
-        connection::with(cluster, async |connection| mode::set(connection, output, mode, set).await)
+        cluster.run(async |member| mode::set(member, output, mode, set).await)
     };
     match command {
         PluginCommand::New(new) => new::create(output, &new),
@@ -54,29 +54,19 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::Replay(replay) => replay::replay(output, &replay),
         PluginCommand::Load(on) => {
             let granted = on.args.grants.granted()?;
-            connection::with(&on.cluster, async |connection| load::load(connection, output, &on.args, granted).await)
+            on.cluster.run(async |member| load::load(member, output, &on.args, granted).await)
         }
-        PluginCommand::List(cluster) => {
-            connection::with(&cluster, async |connection| show::list(connection, output).await)
-        }
-        PluginCommand::Inspect(on) => {
-            connection::with(&on.cluster, async |connection| show::inspect(connection, output, &on.args.name).await)
-        }
+        PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),
+        PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
         PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
         PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),
         PluginCommand::Off { name, revision, expected_epoch, cluster } => {
             let change = ChangeArgs { name, expected_epoch, allow_missing_members: false };
             set_mode(&cluster, PluginMode::Off, &SetModeArgs { revision, change })
         }
-        PluginCommand::Rollback(on) => {
-            connection::with(&on.cluster, async |connection| mode::roll_back(connection, output, &on.args).await)
-        }
-        PluginCommand::Remove(on) => {
-            connection::with(&on.cluster, async |connection| mode::remove(connection, output, &on.args.name).await)
-        }
-        PluginCommand::Tail(on) => {
-            connection::with(&on.cluster, async |connection| tail::tail(connection, output, &on.args.name).await)
-        }
+        PluginCommand::Rollback(on) => on.cluster.run(async |member| mode::roll_back(member, output, &on.args).await),
+        PluginCommand::Remove(on) => on.cluster.run(async |member| mode::remove(member, output, &on.args.name).await),
+        PluginCommand::Tail(on) => on.cluster.run(async |member| tail::tail(member, output, &on.args.name).await),
         PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
     }
 }

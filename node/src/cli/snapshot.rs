@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_maintenance::backup::RestoreRequest;
@@ -182,7 +182,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     super::run_command("snapshot", arguments, std::iter::empty())
 }
 
-pub(super) fn execute(command: SnapshotCommand) -> anyhow::Result<()> {
+pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
     super::print(&match command {
         SnapshotCommand::Save { file, member, .. } => {
             let member = member.resolve()?;
@@ -202,9 +202,9 @@ pub(super) fn execute(command: SnapshotCommand) -> anyhow::Result<()> {
     })
 }
 
-fn restore(arguments: &RestoreArgs) -> anyhow::Result<RestoreSummary> {
+fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
-    let config = configuration(arguments.server_flags()?)?;
+    let config = parse_server_flags(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
     let restored = if local_target::is_component(&from.file) {
         restore_from_plugin(&config, from, plugin, work_dir.as_deref())?
@@ -224,7 +224,7 @@ fn restore_from_plugin(
     from: &RestoreConfig,
     setup: &PluginSetup,
     work_dir: Option<&Path>,
-) -> anyhow::Result<RestoreSummary> {
+) -> Result<RestoreSummary> {
     server::check_is_new(config)?;
     let data_dir = std::path::absolute(&config.member.data_dir)?;
     let work_dir = std::path::absolute(work_dir.or(data_dir.parent()).unwrap_or(&data_dir))?;
@@ -232,13 +232,12 @@ fn restore_from_plugin(
         bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
     }
     let copies = ScratchDir::within(&work_dir)?;
-    LocalTarget::open(&from.file, setup)?
-        .fetch(RestoreRequest { point: from.moment.into(), cluster: from.cluster }, &copies.0)?;
+    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
+    LocalTarget::open(&from.file, setup)?.fetch(wanted, &copies.0)?;
     server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
-/// Parses server flags.
-fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
+fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
     match kuorum_config::parse(flags.into_iter(), std::iter::empty()) {
         Ok(Command::Serve(config, _)) => Ok(*config),
         Ok(Command::PrintVersion | Command::PrintHelp(_)) => bail!("no snapshot is named"),
@@ -248,11 +247,11 @@ fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
 
 /// Restores a snapshot into a temporary directory.
 pub(super) fn restore_and_remove<'a>(
-    open: impl FnOnce() -> anyhow::Result<RestoreInput<'a>>,
+    open: impl FnOnce() -> Result<RestoreInput<'a>>,
     work_dir: &Path,
-) -> anyhow::Result<RestoreSummary> {
+) -> Result<RestoreSummary> {
     let scratch = ScratchDir::within(work_dir)?;
-    let mut config = configuration(Vec::new())?;
+    let mut config = parse_server_flags(Vec::new())?;
     config.member.data_dir.clone_from(&scratch.0);
     server::make_new_dir(&config, open)
 }

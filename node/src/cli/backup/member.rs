@@ -2,39 +2,36 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use futures::future::join_all;
 use kuorum_base::progress::Progress;
-use kuorum_net::channel::{Channel, Endpoint, TokenInterceptor};
+use kuorum_net::channel::{Channel, TokenInterceptor};
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 use tonic::Status;
 
-use crate::cli::access::{ClientTls, MemberEndpoint};
-use crate::cli::{block_on, login};
+use crate::cli::access::MemberEndpoint;
+use crate::cli::block_on;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a silent member is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the progress of a backup is polled.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The backup lists of a cluster's members.
 pub(super) struct MemberBackupLists {
     /// The response of the member that `--endpoints` names.
     pub(super) own: BackupListResponse,
     /// The names of the others, each with its response or error.
-    pub(super) others: Vec<(String, anyhow::Result<BackupListResponse>)>,
+    pub(super) others: Vec<(String, Result<BackupListResponse>)>,
 }
 
 /// Has the member take a backup. Shows progress on standard error.
-pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyhow::Result<BackupTakeResponse> {
+pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
     block_on(async {
-        let connection = connect(&member.access, &member.url).await?;
+        let connection = member.access.log_in(&member.url).await?;
         let mut client = BackupsClient::with_interceptor(connection.0.clone(), connection.1.clone());
         let taken = client.take(request);
         tokio::pin!(taken);
@@ -58,16 +55,16 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyho
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
-pub(super) fn list(member: &MemberEndpoint) -> anyhow::Result<MemberBackupLists> {
+pub(super) fn list(member: &MemberEndpoint) -> Result<MemberBackupLists> {
     block_on(async {
-        let connection = connect(&member.access, &member.url).await?;
+        let connection = member.access.log_in(&member.url).await?;
         // The others come first, so that this member's list includes the backups that they add.
         let others = list_others(member, connection.clone()).await;
         Ok(MemberBackupLists { own: list_at(connection).await?, others })
     })
 }
 
-async fn list_at((channel, login): (Channel, TokenInterceptor)) -> anyhow::Result<BackupListResponse> {
+async fn list_at((channel, login): (Channel, TokenInterceptor)) -> Result<BackupListResponse> {
     let mut client = BackupsClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
     Ok(client.list(BackupListRequest {}).await.map_err(|status| status_error(&status))?.into_inner())
 }
@@ -76,7 +73,7 @@ async fn list_at((channel, login): (Channel, TokenInterceptor)) -> anyhow::Resul
 async fn list_others(
     member: &MemberEndpoint,
     (channel, login): (Channel, TokenInterceptor),
-) -> Vec<(String, anyhow::Result<BackupListResponse>)> {
+) -> Vec<(String, Result<BackupListResponse>)> {
     let mut cluster = ClusterClient::with_interceptor(channel, login);
     // A member that refuses this refuses the list of backups too, with the reason.
     let Ok(listed) = cluster.member_list(MemberListRequest { linearizable: false }).await else { return Vec::new() };
@@ -87,25 +84,17 @@ async fn list_others(
     let responses = others.map(|other| async move {
         let call = async {
             let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.url));
-            let url = url.ok_or_else(|| anyhow::anyhow!("it has no client URL with the scheme of the endpoint"))?;
-            list_at(connect(&member.access, url).await?).await
+            let url = url.ok_or_else(|| anyhow!("it has no client URL with the scheme of the endpoint"))?;
+            list_at(member.access.log_in(url).await?).await
         };
         let response = tokio::time::timeout(OTHERS_TIMEOUT, call).await;
-        (other.name, response.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not answer in time"))))
+        (other.name, response.unwrap_or_else(|_| Err(anyhow!("it does not answer in time"))))
     });
     join_all(responses).await
-}
-
-async fn connect(access: &ClientTls, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
-    let settings =
-        |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
-    let channel = access.connect(url, settings).await?;
-    let login = login::from_environment(&channel).await?;
-    Ok((channel, login))
 }
 
 fn status_error(status: &Status) -> anyhow::Error {
     let message = status.message();
     let reason = message.strip_prefix("kuorum: ").or(message.strip_prefix("etcdserver: ")).unwrap_or(message);
-    anyhow::anyhow!("{}", if reason.is_empty() { status.code().description() } else { reason })
+    anyhow!("{}", if reason.is_empty() { status.code().description() } else { reason })
 }

@@ -29,7 +29,6 @@ impl MemberReports {
     }
 }
 
-/// Writes the backups of a target.
 pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
     list_with(inventory, MemberReports::default(), format);
 }

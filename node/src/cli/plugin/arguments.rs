@@ -328,7 +328,6 @@ pub(super) struct LoadArgs {
     pub(super) wait: Duration,
 }
 
-/// The location of a component to load.
 #[derive(Clone, Debug)]
 pub(super) enum ComponentLocation {
     File(PathBuf),
@@ -403,9 +402,8 @@ fn reference(text: &str) -> Result<Reference, String> {
 }
 
 fn location(text: &str) -> Result<ComponentLocation, String> {
-    Ok(Reference::parse(text)
-        .transpose()?
-        .map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
+    let reference = Reference::parse(text).transpose()?;
+    Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
 }
 
 /// Parses a key prefix, and warns if it looks like a glob.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use kuorum_maintenance::loaded_plugins::recorded;
 use kuorum_plugin_host::{CallCost, MemoryKv, PluginFailure, PolicyKind, PreparedPlugin, TestInstance};
 use kuorum_proto::kuorum::v1::PluginRecordedRequest;
@@ -26,7 +26,7 @@ const SECONDS_MAX: f64 = 2.0;
 /// The most requests that are taken from a recording.
 const REQUESTS_MAX: usize = 10_000;
 
-pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> anyhow::Result<bool> {
+pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<bool> {
     let stored = match &bench.recording {
         Some(path) => recording::scan(path)?.keys,
         None => MemoryKv::default(),
@@ -68,7 +68,6 @@ impl BenchInput {
         }
     }
 
-    /// Calls an instance. Returns the cost.
     fn call(&self, instance: &mut TestInstance<'_>) -> Result<CallCost, PluginFailure> {
         match self {
             Self::Suggested(case) => case.with(|question| instance.admission(question)).map(|checked| checked.spent),
@@ -87,7 +86,7 @@ fn suggested_inputs(prepared: &PreparedPlugin) -> Vec<BenchInput> {
 }
 
 /// The first requests of a recording that match the plugin's rules.
-fn recorded_inputs(path: &Path, prepared: &PreparedPlugin) -> anyhow::Result<Vec<BenchInput>> {
+fn recorded_inputs(path: &Path, prepared: &PreparedPlugin) -> Result<Vec<BenchInput>> {
     let (mut reader, mut inputs) = (RecordingReader::open(path)?, Vec::new());
     while let Some(records) = reader.next()? {
         for record in records.records {
@@ -119,7 +118,7 @@ struct Series {
 }
 
 /// Runs the inputs in turn, until the call limit or the time limit.
-fn measure(prepared: &PreparedPlugin, inputs: &[&BenchInput], is_warm: bool) -> anyhow::Result<Vec<Cost>> {
+fn measure(prepared: &PreparedPlugin, inputs: &[&BenchInput], is_warm: bool) -> Result<Vec<Cost>> {
     let describe = |failure: PluginFailure| anyhow!("the plugin has no answer: {failure}");
     let (mut costs, mut seconds, mut warm) = (Vec::new(), 0.0, None);
     for input in inputs.iter().cycle().take(CALLS_MAX) {
@@ -183,8 +182,7 @@ fn report(output: OutputFormat, prepared: &PreparedPlugin, all: &[Series]) {
         })),
         OutputFormat::Table => {
             let head = ["KIND", "INSTANCE", "CALLS", "US", "US P99", "FUEL", "FUEL P99", "KIB", "KIB P99"];
-            let head = head.map(str::to_owned).to_vec();
-            output::table(std::iter::once(head).chain(all.iter().map(Series::row)).collect());
+            output::headed_table(&head, all.iter().map(Series::row));
         }
     }
 }

@@ -10,8 +10,8 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context as _, anyhow, bail};
-use kuorum_plugin_host::{self as plugin_host, PolicyKind};
+use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_plugin_host::{Manifest, PolicyKind, describe_component, make_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -33,24 +33,19 @@ const PROFILE: [(&str, &str); 6] = [
     ("CARGO_PROFILE_RELEASE_STRIP", "debuginfo"),
 ];
 
-pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> anyhow::Result<bool> {
+pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
     let project = &build.path;
     let toml = project.join(MANIFEST);
     let text = kuorum_base::files::text::read(&toml)
         .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
     let (manifest, section) =
-        plugin_host::Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
+        Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
     super::wildcard::check_manifest(&manifest);
 
-    let module = match &build.module {
-        Some(module) => module.clone(),
-        None => compile(project, &manifest.name)?,
-    };
+    let module = build.module.clone().map_or_else(|| compile(project, &manifest.name), Ok)?;
     let bytes = read(&module)?;
-    let component =
-        plugin_host::make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
-    let (_, kinds) =
-        plugin_host::describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
+    let component = make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
+    let (_, kinds) = describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
 
@@ -77,7 +72,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> anyhow::Result<b
 }
 
 /// Compiles the project's core module with cargo. Returns its path.
-fn compile(project: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn compile(project: &Path, name: &str) -> Result<PathBuf> {
     if !project.join("Cargo.toml").is_file() {
         bail!(
             "{} has no Cargo.toml: for a plugin that is not written in Rust, say with --module where its core module is",

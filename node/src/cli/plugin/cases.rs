@@ -178,29 +178,17 @@ impl Default for CtxCase {
 
 impl CtxCase {
     fn ctx(self) -> Ctx {
-        let Self {
-            now_ms,
-            seed,
-            revision,
-            compact_revision,
-            raft_term,
-            raft_index,
-            member,
-            leader,
-            policy_epoch,
-            deadline_ms,
-        } = self;
         Ctx {
-            now_ms,
-            seed,
-            revision,
-            compact_revision,
-            raft_term,
-            raft_index,
-            member,
-            leader,
-            policy_epoch,
-            deadline_ms,
+            now_ms: self.now_ms,
+            seed: self.seed,
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+            raft_term: self.raft_term,
+            raft_index: self.raft_index,
+            member: self.member,
+            leader: self.leader,
+            policy_epoch: self.policy_epoch,
+            deadline_ms: self.deadline_ms,
         }
     }
 }
@@ -370,7 +358,6 @@ impl OpCase {
     }
 }
 
-/// An operation as text.
 pub(super) fn op_text(op: &Op<'_>) -> String {
     match *op {
         Op::Put { key, value, .. } => format!("put {}, {} bytes", key_text(key), value.len()),
@@ -488,11 +475,10 @@ impl TestCases {
     pub(super) fn suggested(manifest: &Manifest, kinds: &[PolicyKind]) -> Self {
         let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
         let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_of(*op, rule.prefix.as_ref())));
-        let compaction =
-            if kinds.contains(&PolicyKind::Compaction) { CompactionCase::suggested().into() } else { Vec::new() };
-        let quota = if kinds.contains(&PolicyKind::Quota) { QuotaCase::suggested(manifest).into() } else { Vec::new() };
-        let backup_schedule =
-            if kinds.contains(&PolicyKind::BackupSchedule) { BackupCase::suggested().into() } else { Vec::new() };
+        let has = |kind| kinds.contains(&kind);
+        let compaction = if has(PolicyKind::Compaction) { CompactionCase::suggested().into() } else { Vec::new() };
+        let quota = if has(PolicyKind::Quota) { QuotaCase::suggested(manifest).into() } else { Vec::new() };
+        let backup_schedule = if has(PolicyKind::BackupSchedule) { BackupCase::suggested().into() } else { Vec::new() };
         let admission = admission.map(|op| AdmissionCase::of(vec![op])).collect();
         Self { keys: Vec::new(), admission, compaction, quota, backup_schedule }
     }
@@ -511,11 +497,8 @@ fn suggested_of(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
         // Plugins are not called for the delete of a single key.
         OpKind::Delete => {
             // Keys are never empty. The smallest is a zero byte.
-            let first = if prefix.is_empty() { &[0][..] } else { prefix };
-            vec![OpCase::Delete(DeleteCase {
-                key: ManifestKey(first.to_vec()),
-                range_end: Some(ManifestKey(prefix_end(prefix))),
-            })]
+            let key = ManifestKey(if prefix.is_empty() { vec![0] } else { prefix.to_vec() });
+            vec![OpCase::Delete(DeleteCase { key, range_end: Some(ManifestKey(prefix_end(prefix))) })]
         }
         OpKind::LeaseGrant => vec![OpCase::LeaseGrant(LeaseGrantCase { id: 0, ttl_s: LEASE_TTL_S })],
     }

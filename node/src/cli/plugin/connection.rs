@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Result, anyhow};
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
@@ -10,10 +10,9 @@ use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 use super::arguments::{ClusterEndpoints, ClusterFlags};
+use crate::cli::access::{CONNECT_TIMEOUT, certificate_hint};
 use crate::cli::login;
 
-/// How long each endpoint may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
@@ -21,16 +20,14 @@ const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<AuthChannel>;
 
-/// Runs a command over a connection to the first member that responds.
-pub(super) fn with<T>(
-    cluster: &ClusterFlags,
-    command: impl AsyncFnOnce(&mut MemberConnection) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let members = cluster.resolve()?;
-    crate::cli::block_on(async { command(&mut MemberConnection::open(&members).await?).await })
+impl ClusterFlags {
+    /// Runs a command over a connection to the first member that responds.
+    pub(super) fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
+        let members = self.resolve()?;
+        crate::cli::block_on(async { command(&mut MemberConnection::open(&members).await?).await })
+    }
 }
 
-/// A connection to the first endpoint that responded.
 pub(super) struct MemberConnection {
     pub(super) client: Client,
     /// For clients of other services.
@@ -43,28 +40,23 @@ pub(super) struct MemberConnection {
 
 impl MemberConnection {
     /// Connects to the first member that responds.
-    pub(super) async fn open(members: &ClusterEndpoints) -> anyhow::Result<Self> {
+    pub(super) async fn open(members: &ClusterEndpoints) -> Result<Self> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
             match Self::to(members, endpoint).await {
-                Ok(mut connection) => {
-                    // With a single endpoint, the first request shows whether it responds.
-                    if members.endpoints.len() == 1 {
-                        return Ok(connection);
-                    }
-                    match connection.check_responds().await {
-                        Ok(()) => return Ok(connection),
-                        Err(error) => last = error,
-                    }
-                }
+                // With a single endpoint, the first request shows whether it responds.
+                Ok(connection) if members.endpoints.len() == 1 => return Ok(connection),
+                Ok(mut connection) => match connection.check_responds().await {
+                    Ok(()) => return Ok(connection),
+                    Err(error) => last = error,
+                },
                 Err(error) => last = error,
             }
         }
         Err(last)
     }
 
-    /// Connects to one member.
-    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> anyhow::Result<Self> {
+    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
@@ -73,7 +65,7 @@ impl MemberConnection {
         Self::over(channel, endpoint.to_owned(), members.timeout).await
     }
 
-    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<Self> {
+    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> Result<Self> {
         let login = login::from_environment(&channel).await?;
         let has_token = login.has_token();
         let service = AuthChannel::new(channel.clone(), login);
@@ -81,8 +73,8 @@ impl MemberConnection {
         Ok(Self { client, service, channel, has_token, endpoint, timeout })
     }
 
-    /// Logs in again, after a stream has ended with an [auth error](is_about_rights).
-    pub(super) async fn log_in_again(&mut self) -> anyhow::Result<()> {
+    /// Logs in again, after a stream has ended with an [auth error](is_auth_error).
+    pub(super) async fn log_in_again(&mut self) -> Result<()> {
         *self = Self::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
         Ok(())
     }
@@ -103,7 +95,7 @@ impl MemberConnection {
     }
 
     /// Checks that the member responds. A stalled process accepts connections, but never responds.
-    pub(super) async fn check_responds(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn check_responds(&mut self) -> Result<()> {
         let request = PluginListRequest { serializable: true };
         match tokio::time::timeout(self.timeout, self.client.list(request)).await {
             Ok(Err(status)) if is_transport_error(&status) => Err(self.error_of(&status)),
@@ -121,7 +113,7 @@ impl MemberConnection {
     pub(super) async fn call<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<tonic::Response<T>, Status>,
-    ) -> anyhow::Result<T> {
+    ) -> Result<T> {
         match tokio::time::timeout(self.timeout, call(&mut self.client)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.error_of(&status)),
@@ -132,7 +124,7 @@ impl MemberConnection {
     /// The error of a call, with the member's message if there is one.
     pub(super) fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_transport_error(status) {
-            let (endpoint, hint) = (&self.endpoint, crate::cli::access::certificate_hint(&self.endpoint));
+            let (endpoint, hint) = (&self.endpoint, certificate_hint(&self.endpoint));
             anyhow!(
                 "the connection to {endpoint} broke before all of the answer came; what was asked may have been done{hint}"
             )

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::Path;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_plugin_host::{Manifest, RequestedLimits, describe_component, read_interfaces};
@@ -32,16 +32,13 @@ pub(super) async fn load(
     output: OutputFormat,
     load: &LoadArgs,
     granted: PluginOutside,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let (component, source) = fetch(&load.component).await?;
     let (manifest, not_granted) = check(&component, load, &granted)?;
     wildcard::check_manifest(&manifest);
     if output == OutputFormat::Table && !not_granted.is_empty() {
-        output::say(&format!(
-            "{} asks to read what it is not granted (--kv-read): {}",
-            manifest.name,
-            output::prefixes_text(&not_granted)
-        ));
+        let prefixes = output::prefixes_text(&not_granted);
+        output::say(&format!("{} asks to read what it is not granted (--kv-read): {prefixes}", manifest.name));
     }
     let lacking = manifest.external_not_granted(&granted);
     if output == OutputFormat::Table && !lacking.is_empty() {
@@ -50,10 +47,7 @@ pub(super) async fn load(
     }
     let outside_not_granted: Vec<String> = lacking.into_iter().map(str::to_owned).collect();
     let config = load.config.text()?;
-    let signature = match &load.signature {
-        Some(path) => read_signature(path)?,
-        None => Bytes::new(),
-    };
+    let signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
     let sha256 = Bytes::copy_from_slice(&Sha256::digest(&component));
     let uploaded = upload(connection, output, component, &sha256).await?;
     let request = PluginLoadRequest {
@@ -92,11 +86,9 @@ pub(super) async fn load(
     if !ready {
         let members = last.members.iter().filter(|member| !is_ready(member));
         let lacking: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
+        let (revision, name, lacking) = (last.revision, &last.name, lacking.join("; "));
         output::say(&format!(
-            "kuorum plugin load: revision {} of {} is not ready on every member: {}",
-            last.revision,
-            last.name,
-            lacking.join("; ")
+            "kuorum plugin load: revision {revision} of {name} is not ready on every member: {lacking}"
         ));
     }
     Ok(ready)
@@ -104,7 +96,7 @@ pub(super) async fn load(
 
 impl ConfigFlags {
     /// The JSON that the plugin is given. Empty if there is no configuration.
-    pub(super) fn text(&self) -> anyhow::Result<String> {
+    pub(super) fn text(&self) -> Result<String> {
         let text = match &self.config {
             Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
             None => self.config_json.clone().unwrap_or_default(),
@@ -124,7 +116,7 @@ impl ConfigFlags {
 }
 
 /// Reads a component. Also returns its reference by digest, which is empty for a file.
-async fn fetch(location: &ComponentLocation) -> anyhow::Result<(Bytes, String)> {
+async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
     match location {
         ComponentLocation::File(path) => Ok((read(path)?, String::new())),
         ComponentLocation::Registry(reference) => {
@@ -136,21 +128,19 @@ async fn fetch(location: &ComponentLocation) -> anyhow::Result<(Bytes, String)> 
 }
 
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
-pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> anyhow::Result<bool> {
+pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> {
     let PushArgs { component: path, to } = push;
     let told = |problem: String| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
     let (manifest, _) = describe_component(&component).map_err(told)?;
     let interfaces = read_interfaces(&component).map_err(told)?;
     let pinned = registry::push(to, component, &manifest, &interfaces).await?;
-    match output {
-        OutputFormat::Json => output::json(&json!({ "reference": to.to_string(), "pinned": pinned.to_string() })),
-        OutputFormat::Table => output::line(&format!("{to} is {pinned}")),
-    }
+    let value = json!({ "reference": to.to_string(), "pinned": pinned.to_string() });
+    output::json_or_line(output, &value, &format!("{to} is {pinned}"));
     Ok(true)
 }
 
-pub(super) fn read(path: &Path) -> anyhow::Result<Bytes> {
+pub(super) fn read(path: &Path) -> Result<Bytes> {
     let component = fs::read(path).with_context(|| format!("component {}", path.display()))?;
     if component.is_empty() {
         bail!("component {} is empty", path.display());
@@ -158,7 +148,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Bytes> {
     Ok(component.into())
 }
 
-fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
+fn read_signature(path: &Path) -> Result<Bytes> {
     let named = || format!("signature {}", path.display());
     let signature = fs::read(path).with_context(named)?;
     if signature.len() != SIGNATURE_BYTES {
@@ -168,7 +158,7 @@ fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
 }
 
 /// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
-fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
+fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> Result<(Manifest, Vec<Bytes>)> {
     let LoadArgs { component: location, name, kv_read, limits, .. } = load;
     let limits = PluginLimits::from(*limits);
     let told = |problem: String| anyhow!("{location}: {problem}");
@@ -187,7 +177,7 @@ async fn upload(
     output: OutputFormat,
     component: Bytes,
     sha256: &Bytes,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let part = |part| PluginUploadRequest { part: Some(part) };
     let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
     let all = component.len();
@@ -222,7 +212,7 @@ async fn follow(
     connection: &mut MemberConnection,
     output: OutputFormat,
     request: PluginLoadRequest,
-) -> anyhow::Result<PluginLoadProgress> {
+) -> Result<PluginLoadProgress> {
     let mut progress = connection.call(async |client| client.load(request).await).await?;
     let mut last: Option<PluginLoadProgress> = None;
     while let Some(next) = progress.message().await.map_err(|status| connection.error_of(&status))? {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::anyhow;
+use anyhow::{Result, anyhow};
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describe_component};
 use kuorum_proto::kuorum::v1::PluginOutside;
@@ -18,24 +18,25 @@ pub(super) struct LocalHost {
 
 impl LocalHost {
     /// Starts a host whose plugins can read these keys. Their own log lines are not shown.
-    pub(super) fn start(stored: MemoryKv) -> anyhow::Result<Self> {
-        logging::init(&LogConfig {
-            level: Level::Error,
-            format: LogFormat::Console,
-            outputs: vec![LogOutput::Stderr],
-        })?;
+    pub(super) fn start(stored: MemoryKv) -> Result<Self> {
+        init_logging(Level::Error)?;
         let scratch = ScratchDir::new()?;
         let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
         Ok(Self { host, _scratch: scratch })
     }
 
     /// Prepares the plugin in a file, and lets it read all prefixes that it requests.
-    pub(super) fn prepare_file(&self, plugin: &LocalPlugin) -> anyhow::Result<PreparedPlugin> {
+    pub(super) fn prepare_file(&self, plugin: &LocalPlugin) -> Result<PreparedPlugin> {
         let shown = plugin.component.display();
         let component = read(&plugin.component)?;
         let (manifest, _) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
         let source =
-            source(&manifest, component, plugin.config.text()?, (PluginOutside::default(), plugin.limits.into()));
+            source(&manifest, component, plugin.config.text()?, PluginOutside::default(), plugin.limits.into());
         self.host.prepare(&source).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
+}
+
+/// Sends log lines of this level and above to standard error.
+pub(super) fn init_logging(level: Level) -> Result<()> {
+    Ok(logging::init(&LogConfig { level, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?)
 }

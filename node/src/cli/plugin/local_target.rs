@@ -5,18 +5,20 @@ use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow, bail};
-use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_maintenance::backup::{self, Inventory, PluginTarget, RestoreRequest, Target as _};
+use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_base::logging::Level;
+use kuorum_maintenance::backup::{self, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
 use super::load::read;
+use super::local_host::init_logging;
 use super::test_run::{ScratchDir, source};
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
 pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";
 
+pub(in crate::cli) const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
 /// The first bytes of a component.
 const MAGIC: &[u8; 4] = b"\0asm";
 
@@ -26,14 +28,13 @@ pub(in crate::cli) struct LocalTarget {
     _scratch: ScratchDir,
 }
 
-/// Whether a path names a component.
 pub(in crate::cli) fn is_component(path: &Path) -> bool {
     let mut magic = [0; MAGIC.len()];
     path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == *MAGIC
 }
 
 /// Fails if flags for a plugin were given for `dir`, which is not a component.
-pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> anyhow::Result<()> {
+pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
     if *setup != PluginSetup::default() {
         bail!("{} is not a plugin: leave out --config, --http, --files and the other plugin flags", dir.display());
     }
@@ -42,27 +43,26 @@ pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> anyhow::R
 
 impl LocalTarget {
     /// Starts the plugin in a file.
-    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> anyhow::Result<Self> {
+    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
         let (grants, component) = (setup.local_grants()?, read(path)?);
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
         let (manifest, _) = describe_component(&component).map_err(in_file)?;
         let scratch = ScratchDir::new()?;
-        logging::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
+        init_logging(Level::Warn)?;
         let mut host =
             PluginHost::start(&scratch.0, Compiler::own(), Arc::new(MemoryKv::default())).map_err(in_file)?;
         host.set_external(grants.outside()?);
-        let source = source(&manifest, component, setup.config.text()?, (grants.granted, setup.limits.into()));
+        let source = source(&manifest, component, setup.config.text()?, grants.granted, setup.limits.into());
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }
 
-    /// Lists the backups that the plugin stores.
-    pub(in crate::cli) fn list(&mut self) -> anyhow::Result<Inventory> {
+    pub(in crate::cli) fn list(&mut self) -> Result<Inventory> {
         Ok(backup::inventory_of(&self.target.list()?, None))
     }
 
     /// Copies the backups that a restore point needs into a directory. Returns their ids.
-    pub(in crate::cli) fn fetch(&mut self, wanted: RestoreRequest, to: &Path) -> anyhow::Result<Vec<String>> {
+    pub(in crate::cli) fn fetch(&mut self, wanted: RestoreRequest, to: &Path) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
         backup::fetch(&mut self.target, wanted, to).map_err(anyhow::Error::msg)
     }

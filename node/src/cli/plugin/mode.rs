@@ -1,6 +1,6 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result, bail};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginListRequest, PluginListResponse, PluginMode, PluginRemoveRequest,
     PluginRevision, PluginRollbackRequest, PluginSetModeRequest,
@@ -16,12 +16,12 @@ pub(super) async fn set(
     output: OutputFormat,
     mode: PluginMode,
     set: &SetModeArgs,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let ChangeArgs { name, expected_epoch, allow_missing_members } = &set.change;
     let expected_policy_epoch = match (mode, *expected_epoch) {
         // Concurrent changes must not keep an operator from switching a plugin off.
         (PluginMode::Off, epoch) | (_, epoch @ Some(_)) => epoch,
-        (PluginMode::Shadow | PluginMode::Enforce, None) => Some(epoch(connection).await?),
+        (PluginMode::Shadow | PluginMode::Enforce, None) => Some(plugins(connection).await?.policy_epoch),
     };
     let request = PluginSetModeRequest {
         name: name.clone(),
@@ -38,7 +38,7 @@ pub(super) async fn roll_back(
     connection: &mut MemberConnection,
     output: OutputFormat,
     change: &ChangeArgs,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let epoch = match change.expected_epoch {
         Some(epoch) => epoch,
         None => {
@@ -57,25 +57,19 @@ pub(super) async fn roll_back(
     show(output, response)
 }
 
-pub(super) async fn remove(
-    connection: &mut MemberConnection,
-    output: OutputFormat,
-    name: &str,
-) -> anyhow::Result<bool> {
+pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
     let request = PluginRemoveRequest { name: name.to_owned() };
     let response = connection.call(async |client| client.remove(request).await).await?;
-    match output {
-        OutputFormat::Json => output::json(&json!({ "name": name, "policy_epoch": response.policy_epoch })),
-        OutputFormat::Table => output::line(&format!("{name} is removed")),
-    }
+    let value = json!({ "name": name, "policy_epoch": response.policy_epoch });
+    output::json_or_line(output, &value, &format!("{name} is removed"));
     Ok(true)
 }
 
 /// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has replaced.
-fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
+fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> Result<()> {
     let number = |revision: &Option<PluginRevision>| revision.as_ref().map(|revision| revision.number);
     match (number(&plugin.current), number(&plugin.previous)) {
-        (Some(current), Some(previous)) if previous > current => anyhow::bail!(
+        (Some(current), Some(previous)) if previous > current => bail!(
             "plugin {} is back at revision {current} already: to put revision {previous} in force again, add \
              --expected-epoch {epoch}",
             plugin.name
@@ -84,24 +78,16 @@ fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
     }
 }
 
-async fn epoch(connection: &mut MemberConnection) -> anyhow::Result<u64> {
-    Ok(plugins(connection).await?.policy_epoch)
-}
-
-async fn plugins(connection: &mut MemberConnection) -> anyhow::Result<PluginListResponse> {
+async fn plugins(connection: &mut MemberConnection) -> Result<PluginListResponse> {
     let request = PluginListRequest { serializable: false };
     connection.call(async |client| client.list(request).await).await
 }
 
-fn show(output: OutputFormat, response: PluginChangeResponse) -> anyhow::Result<bool> {
+fn show(output: OutputFormat, response: PluginChangeResponse) -> Result<bool> {
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
-    match output {
-        OutputFormat::Json => {
-            output::json(&json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) }))
-        }
-        OutputFormat::Table => output::line(&format!("{} (policy epoch {policy_epoch})", summary(&plugin))),
-    }
+    let value = json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) });
+    output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
     Ok(true)
 }
 

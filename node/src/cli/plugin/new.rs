@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_plugin_host::{PolicyKind, check_name};
 use serde_json::json;
 
@@ -101,7 +101,7 @@ impl Template {
     }
 }
 
-pub(super) fn create(output: OutputFormat, new: &NewArgs) -> anyhow::Result<bool> {
+pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
     let NewArgs { name, kind, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
@@ -109,10 +109,7 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> anyhow::Result<bool
         bail!("{name:?} can't be the name of a crate: choose another");
     }
     refuse_non_empty(path)?;
-    let sdk = match sdk {
-        Some(sdk) => check_sdk(sdk)?,
-        None => find_sdk(path)?,
-    };
+    let sdk = sdk.as_deref().map_or_else(|| find_sdk(path), check_sdk)?;
     for (file, text) in files(name, *kind, path, &sdk)? {
         let file = path.join(file);
         if let Some(directory) = file.parent() {
@@ -131,20 +128,17 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> anyhow::Result<bool
     Ok(true)
 }
 
-/// Refuses a directory that is not empty.
-fn refuse_non_empty(path: &Path) -> anyhow::Result<()> {
-    match fs::read_dir(path) {
-        Ok(mut entries) => match entries.next() {
-            None => Ok(()),
-            Some(_) => bail!("{} exists and is not empty", path.display()),
-        },
+fn refuse_non_empty(path: &Path) -> Result<()> {
+    match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => Ok(()),
+        Ok(false) => bail!("{} exists and is not empty", path.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
     }
 }
 
 /// Checks that the directory has the SDK. Returns its full path.
-fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
+fn check_sdk(directory: &Path) -> Result<PathBuf> {
     let package = directory.join("Cargo.toml");
     let text = kuorum_base::files::text::read(&package).with_context(|| format!("--sdk: {}", package.display()))?;
     if !text.contains(&format!("name = \"{SDK}\"")) {
@@ -154,7 +148,7 @@ fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Searches the ancestors of the project and of this binary for the SDK.
-fn find_sdk(path: &Path) -> anyhow::Result<PathBuf> {
+fn find_sdk(path: &Path) -> Result<PathBuf> {
     let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
     // If the binary's path is unknown, only the project's ancestors are searched.
     let binary = std::env::current_exe().unwrap_or_default();
@@ -165,7 +159,7 @@ fn find_sdk(path: &Path) -> anyhow::Result<PathBuf> {
     })
 }
 
-fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> anyhow::Result<[(&'static str, String); 6]> {
+fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> Result<[(&'static str, String); 6]> {
     let template = Template::of(kind);
     let description = template.description();
     let manifest =
@@ -188,7 +182,7 @@ fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> anyhow::Resul
     ])
 }
 
-fn package(name: &str, description: &str, path: &Path, sdk: &Path) -> anyhow::Result<String> {
+fn package(name: &str, description: &str, path: &Path, sdk: &Path) -> Result<String> {
     let sdk_text = sdk.to_str().with_context(|| format!("{} is not UTF-8", sdk.display()))?;
     let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
     // A project in this directory is a member of Kuorum's own workspace.

@@ -11,6 +11,7 @@ use kuorum_proto::kuorum::v1::{
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::arguments::OutputFormat;
 use super::grants;
 
 /// Spaces between columns.
@@ -55,6 +56,18 @@ pub(super) fn try_line(text: &str) -> bool {
 /// Writes JSON on one line. Escaping does not change its meaning.
 pub(in crate::cli) fn json(value: &Value) {
     try_line(&value.to_string());
+}
+
+/// Writes a command's result in the chosen format.
+pub(super) fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
+    match format {
+        OutputFormat::Json => json(value),
+        OutputFormat::Table => line(text),
+    }
+}
+
+pub(super) fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+    table(std::iter::once(headings.iter().map(ToString::to_string).collect()).chain(rows).collect());
 }
 
 /// Writes rows of equal length as a table.
@@ -138,7 +151,6 @@ fn limits(limits: Option<PluginLimits>) -> Value {
     json!({ "fuel": fuel, "memory_bytes": memory_bytes, "deadline_ms": deadline_ms })
 }
 
-/// A change as JSON.
 fn change(change: &PluginChange) -> Value {
     let PluginChange { change, revision, user, remote, at_ms } = change;
     json!({ "change": change, "revision": revision, "user": user, "remote": remote, "at_ms": at_ms })

@@ -13,7 +13,6 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 
 use super::arguments::{self, ClusterFlags, OutputFormat};
-use super::connection;
 use super::output::{self, key_text, member_label};
 
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
@@ -56,7 +55,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Result<()> {
     match command {
-        QuotaCommand::Show { prefixes, cluster } => connection::with(&cluster, async |connection| {
+        QuotaCommand::Show { prefixes, cluster } => cluster.run(async |connection| {
             let shown = connection.call(async |client| client.show_quota(QuotaShowRequest { prefixes }).await).await?;
             match output {
                 OutputFormat::Json => output::json(&as_json(&shown)),
@@ -80,13 +79,9 @@ fn size(text: &str) -> Result<u64, &'static str> {
 /// Without `bytes`, each member uses its own flag again.
 fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
     let request = QuotaSetRequest { quota_bytes: bytes };
-    let response = connection::with(cluster, async |connection| {
-        connection.call(async |client| client.set_quota(request).await).await
-    })?;
-    match output {
-        OutputFormat::Json => output::json(&json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() })),
-        OutputFormat::Table => output::line(&quota_text(response.quota_bytes, bytes.is_some())),
-    }
+    let response = cluster.run(async |member| member.call(async |client| client.set_quota(request).await).await)?;
+    let value = json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() });
+    output::json_or_line(output, &value, &quota_text(response.quota_bytes, bytes.is_some()));
     Ok(())
 }
 
@@ -99,13 +94,11 @@ fn quota_text(bytes: u64, is_set: bool) -> String {
 fn show(shown: &QuotaShowResponse) {
     let QuotaShowResponse { quota_bytes, is_set, members, prefixes, decision, .. } = shown;
     output::line(&quota_text(*quota_bytes, *is_set));
-    let head = ["MEMBER", "DATABASE", "IN USE", "DISK FREE"].map(str::to_owned).to_vec();
-    output::table(std::iter::once(head).chain(members.iter().map(row_of_member)).collect());
+    output::headed_table(&["MEMBER", "DATABASE", "IN USE", "DISK FREE"], members.iter().map(row_of_member));
     if !prefixes.is_empty() {
-        let head = ["PREFIX", "KEYS", "BYTES", "LIMIT"].map(str::to_owned).to_vec();
         let limits = decision.as_ref().map_or(&[][..], |decision| &decision.limits);
         let rows = prefixes.iter().map(|usage| row_of_prefix(usage, limits));
-        output::table(std::iter::once(head).chain(rows).collect());
+        output::headed_table(&["PREFIX", "KEYS", "BYTES", "LIMIT"], rows);
     }
     if let Some(decision) = decision {
         output::line(&decision_text(decision));
@@ -141,14 +134,12 @@ fn row_of_prefix(usage: &PrefixUsage, limits: &[PrefixLimit]) -> Vec<String> {
     vec![prefix, keys.to_string(), bytes.to_string(), if limits.is_empty() { "-".to_owned() } else { limits }]
 }
 
-/// A decision as text.
 pub(super) fn decision_text(decision: &QuotaDecision) -> String {
     let QuotaDecision { plugin, revision, reason, limits, .. } = decision;
     let (alarm, limits) = (alarm_text(decision.alarm()), limits.len());
     format!("{plugin}/{revision} decided: alarm {alarm}; {limits} limits; {reason}")
 }
 
-/// A decision as JSON.
 pub(super) fn decision_json(decision: &QuotaDecision) -> Value {
     let limit = |PrefixLimit { prefix, max_keys, max_bytes }: &PrefixLimit| json!({ "prefix": key_text(prefix), "max_keys": max_keys, "max_bytes": max_bytes });
     json!({

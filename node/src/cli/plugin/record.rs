@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use futures::stream::{self, Stream, StreamExt as _};
 use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
@@ -27,18 +27,13 @@ use super::recording::RecordingWriter;
 const VALUE_BYTES_MAX: u32 = 8 << 10;
 /// Keys that are read at a time.
 const PAGE_KEYS: i64 = 256;
-/// The delay before reconnecting to a member.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long records may be in flight from a responsive member, which batches them briefly.
 const DRAIN_DELAY: Duration = Duration::from_millis(300);
 /// How long the end of a recording waits for stalled members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn record(
-    members: &ClusterEndpoints,
-    output: OutputFormat,
-    record: &RecordArgs,
-) -> anyhow::Result<bool> {
+pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, record: &RecordArgs) -> Result<bool> {
     let request = PluginRecordRequest {
         prefixes: record.prefixes.clone(),
         value_bytes_max: if record.redact { 0 } else { VALUE_BYTES_MAX },
@@ -75,10 +70,10 @@ pub(super) async fn record(
 
 /// Writes records to the file until `end` completes. Returns false if the file is full before that.
 async fn write_until(
-    records: &mut (impl Stream<Item = anyhow::Result<PluginRecords>> + Unpin),
+    records: &mut (impl Stream<Item = Result<PluginRecords>> + Unpin),
     file: &mut RecordingWriter,
     end: impl Future,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let mut end = pin!(end);
     loop {
         tokio::select! {
@@ -104,7 +99,7 @@ async fn open(
     members: &ClusterEndpoints,
     endpoint: &str,
     request: &PluginRecordRequest,
-) -> anyhow::Result<(Streaming<PluginRecords>, JoinSet<()>)> {
+) -> Result<(Streaming<PluginRecords>, JoinSet<()>)> {
     let mut connection = MemberConnection::to(members, endpoint).await?;
     let records = connection.call(async |client| client.record(request.clone()).await).await;
     Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token_alive()))
@@ -120,40 +115,32 @@ struct MemberStream<'a> {
 }
 
 impl MemberStream<'_> {
-    async fn next(&mut self) -> anyhow::Result<PluginRecords> {
+    async fn next(&mut self) -> Result<PluginRecords> {
+        let endpoint = self.endpoint;
         loop {
             if let Some((stream, _)) = &mut self.stream {
                 match stream.message().await {
                     Ok(Some(records)) => return Ok(records),
                     Err(status) if is_auth_error(&status) => {
-                        let again = open(self.members, self.endpoint, self.request).await;
+                        let again = open(self.members, endpoint, self.request).await;
                         self.stream = Some(again.context("the recording ends early, with the rights of its user")?);
-                        output::say(&format!(
-                            "logged in again at {}; requests of this moment may be missing",
-                            self.endpoint
-                        ));
+                        output::say(&format!("logged in again at {endpoint}; requests of this moment may be missing"));
                         continue;
                     }
-                    Ok(None) | Err(_) => {
-                        output::say(&format!("lost the connection to {}; reconnecting", self.endpoint))
-                    }
+                    Ok(None) | Err(_) => output::say(&format!("lost the connection to {endpoint}; reconnecting")),
                 }
             }
             sleep(RECONNECT_DELAY).await;
-            self.stream = open(self.members, self.endpoint, self.request).await.ok();
+            self.stream = open(self.members, endpoint, self.request).await.ok();
             if self.stream.is_some() {
-                output::say(&format!("{} is back", self.endpoint));
+                output::say(&format!("{endpoint} is back"));
             }
         }
     }
 }
 
 /// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
-async fn copy_keys(
-    members: &ClusterEndpoints,
-    record: &RecordArgs,
-    file: &mut RecordingWriter,
-) -> anyhow::Result<bool> {
+async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> Result<bool> {
     if record.kv_read.is_empty() {
         return Ok(true);
     }
@@ -189,7 +176,7 @@ async fn copy_keys(
 }
 
 fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has_capacity: bool) {
-    let (counts, path) = (&file.counts, record.out.display());
+    let (counts, left_out, path) = (&file.counts, file.counts.left_out, record.out.display());
     match output {
         OutputFormat::Json => output::json(&json!({
             "file": record.out,
@@ -205,10 +192,7 @@ fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has
     if !has_capacity {
         output::say(&format!("{path} has reached --max-bytes, and holds nothing that came later"));
     }
-    if counts.left_out > 0 {
-        output::say(&format!(
-            "{} requests are missing, because they came faster than they could be sent",
-            counts.left_out
-        ));
+    if left_out > 0 {
+        output::say(&format!("{left_out} requests are missing, because they came faster than they could be sent"));
     }
 }

@@ -8,8 +8,8 @@ use std::io::{BufReader, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
-use crc32c::{crc32c, crc32c_append};
+use anyhow::{Context as _, Result, bail};
+use crc32c::crc32c;
 use kuorum_plugin_host::MemoryKv;
 use kuorum_proto::kuorum::v1::PluginRecords;
 use kuorum_proto::kuorum::v1::plugin_record::What;
@@ -20,7 +20,6 @@ const VERSION: &str = "1\n";
 /// The frame header: the length, the CRC of the message, and the CRC of those two.
 const HEADER_BYTES: usize = 12;
 
-/// The contents of a recording, in numbers.
 #[derive(Default)]
 pub(super) struct RecordingCounts {
     pub(super) requests: u64,
@@ -43,7 +42,6 @@ impl RecordingCounts {
     }
 }
 
-/// Writes a recording.
 pub(super) struct RecordingWriter {
     path: PathBuf,
     file: File,
@@ -54,7 +52,7 @@ pub(super) struct RecordingWriter {
 
 impl RecordingWriter {
     /// Creates the file. Fails if it exists.
-    pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<Self> {
+    pub(super) fn create(path: &Path, bytes_max: u64) -> Result<Self> {
         // It holds requests with their values, so other users must not read it.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| path.display().to_string())?;
@@ -64,7 +62,7 @@ impl RecordingWriter {
     }
 
     /// Adds records. Returns false if they would exceed the size limit.
-    pub(super) fn add(&mut self, records: &PluginRecords) -> anyhow::Result<bool> {
+    pub(super) fn add(&mut self, records: &PluginRecords) -> Result<bool> {
         let frame = frame(records);
         if self.bytes + frame.len() as u64 > self.bytes_max {
             return Ok(false);
@@ -74,7 +72,7 @@ impl RecordingWriter {
         Ok(true)
     }
 
-    fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.file.write_all(bytes).with_context(|| self.path.display().to_string())?;
         self.bytes += bytes.len() as u64;
         Ok(())
@@ -95,7 +93,6 @@ fn frame(records: &PluginRecords) -> Vec<u8> {
     frame
 }
 
-/// Reads a recording.
 pub(super) struct RecordingReader {
     path: PathBuf,
     file: BufReader<File>,
@@ -106,7 +103,7 @@ pub(super) struct RecordingReader {
 }
 
 impl RecordingReader {
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(super) fn open(path: &Path) -> Result<Self> {
         let shown = path.display();
         let mut file = BufReader::new(File::open(path).with_context(|| shown.to_string())?);
         let mut begins = Vec::new();
@@ -122,7 +119,7 @@ impl RecordingReader {
     }
 
     /// The next records. `None` at the end, or where the file is truncated.
-    pub(super) fn next(&mut self) -> anyhow::Result<Option<PluginRecords>> {
+    pub(super) fn next(&mut self) -> Result<Option<PluginRecords>> {
         let header = self.read(HEADER_BYTES)?;
         let Some(numbers) = header.as_chunks::<4>().0.get(..3).filter(|_| header.len() == HEADER_BYTES) else {
             self.is_truncated = !header.is_empty();
@@ -139,7 +136,7 @@ impl RecordingReader {
             return Ok(None);
         }
         match PluginRecords::decode(&message[..]) {
-            Ok(records) if crc32c_append(0, &message) == crc => {
+            Ok(records) if crc32c(&message) == crc => {
                 self.offset += (HEADER_BYTES + length) as u64;
                 Ok(Some(records))
             }
@@ -148,14 +145,14 @@ impl RecordingReader {
     }
 
     /// Reads up to this many bytes.
-    fn read(&mut self, bytes: usize) -> anyhow::Result<Vec<u8>> {
+    fn read(&mut self, bytes: usize) -> Result<Vec<u8>> {
         let mut read = Vec::new();
         let file = self.file.by_ref().take(bytes as u64).read_to_end(&mut read);
         file.with_context(|| self.path.display().to_string())?;
         Ok(read)
     }
 
-    fn corrupt<T>(&self) -> anyhow::Result<T> {
+    fn corrupt<T>(&self) -> Result<T> {
         bail!("{} is corrupt at byte {}: checksum mismatch", self.path.display(), self.offset)
     }
 }
@@ -169,7 +166,7 @@ pub(super) struct RecordingSummary {
 }
 
 /// Reads a recording to the end, and checks it.
-pub(super) fn scan(path: &Path) -> anyhow::Result<RecordingSummary> {
+pub(super) fn scan(path: &Path) -> Result<RecordingSummary> {
     let mut reader = RecordingReader::open(path)?;
     let (mut counts, mut keys) = (RecordingCounts::default(), Vec::new());
     while let Some(records) = reader.next()? {

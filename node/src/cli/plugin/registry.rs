@@ -12,10 +12,11 @@ mod login;
 
 use std::fmt;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode, Uri};
 use kuorum_plugin_host::{Interfaces, Manifest};
 use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
@@ -84,12 +85,11 @@ impl Reference {
         };
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-/".contains(&byte);
         let is_name = name.bytes().all(is_allowed) && name.split('/').all(|part| !part.trim_matches('.').is_empty());
-        let is_host =
-            registry.parse::<hyper::http::uri::Authority>().is_ok_and(|address| !address.as_str().contains('@'));
+        let is_host = registry.parse::<Authority>().is_ok_and(|address| !address.as_str().contains('@'));
         (is_name && is_tag && is_host).then(|| Self { registry: registry.to_owned(), name: name.to_owned(), version })
     }
 
-    fn url(&self, what: &str) -> anyhow::Result<Uri> {
+    fn url(&self, what: &str) -> Result<Uri> {
         // Docker Hub's API host differs from its name.
         let host = if self.registry == "docker.io" { "registry-1.docker.io" } else { &self.registry };
         let scheme = if http::is_loopback(host) { "http" } else { "https" };
@@ -115,7 +115,7 @@ struct Layer {
 }
 
 /// Pulls a component. Returns it with a reference that names its digest.
-pub(super) async fn pull(reference: &Reference) -> anyhow::Result<(Bytes, Reference)> {
+pub(super) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
     let mut session = RegistrySession { reference, authorization: None };
     let (Version::Tag(version) | Version::Digest(version)) = &reference.version;
     let manifest = session.get(&format!("manifests/{version}")).await?;
@@ -150,7 +150,7 @@ pub(super) async fn push(
     component: Bytes,
     manifest: &Manifest,
     interfaces: &Interfaces,
-) -> anyhow::Result<Reference> {
+) -> Result<Reference> {
     let Version::Tag(tag) = &reference.version else { bail!("{reference} names a digest: push to a tag") };
     let digest = digest_of(&component);
     let config = json!({
@@ -198,11 +198,11 @@ struct RegistrySession<'a> {
 }
 
 impl RegistrySession<'_> {
-    async fn get(&mut self, what: &str) -> anyhow::Result<Bytes> {
+    async fn get(&mut self, what: &str) -> Result<Bytes> {
         Ok(self.call(Method::GET, self.reference.url(what)?, None).await?.body)
     }
 
-    async fn put_blob(&mut self, blob: Bytes) -> anyhow::Result<()> {
+    async fn put_blob(&mut self, blob: Bytes) -> Result<()> {
         let digest = digest_of(&blob);
         let there = self.reference.url(&format!("blobs/{digest}"))?;
         if self.call(Method::HEAD, there, None).await.is_ok() {
@@ -218,14 +218,9 @@ impl RegistrySession<'_> {
 
     /// Makes a call. Logs in if the registry requires it, and follows redirects. An upload follows only those that keep
     /// its method and body.
-    async fn call(
-        &mut self,
-        method: Method,
-        url: Uri,
-        content: Option<(&str, Bytes)>,
-    ) -> anyhow::Result<RegistryResponse> {
+    async fn call(&mut self, method: Method, mut url: Uri, content: Option<(&str, Bytes)>) -> Result<RegistryResponse> {
         let own = self.reference.url("")?;
-        let (mut url, mut has_logged_in) = (url, false);
+        let mut has_logged_in = false;
         for _ in 0..CALLS_MAX {
             let mut request =
                 Request::builder().method(&method).uri(&url).header(ACCEPT, format!("{MANIFEST}, {INDEX}, */*"));
@@ -269,7 +264,7 @@ impl RegistrySession<'_> {
 }
 
 /// Resolves the `Location` header, which may be relative to the request's URL.
-fn location(response: &RegistryResponse) -> anyhow::Result<Uri> {
+fn location(response: &RegistryResponse) -> Result<Uri> {
     let from = &response.url;
     let address = response.headers.get(hyper::header::LOCATION).and_then(|address| address.to_str().ok());
     let address = address.with_context(|| format!("{from}: the response has no Location header"))?;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use kuorum_maintenance::loaded_plugins::recorded;
 use kuorum_plugin_host::{
     AdmissionInput, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
@@ -34,14 +34,11 @@ const INSTANCES_MAX: usize = 16;
 /// The answer of a plugin. The error says why there is none.
 type CallResult<T> = Result<T, String>;
 
-pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> anyhow::Result<bool> {
+pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> {
     let survey = recording::scan(&replay.recording)?;
     if survey.is_truncated {
-        let path = replay.recording.display();
-        output::say(&format!(
-            "{path} is cut off. The {} requests before the cut are asked about",
-            survey.counts.requests
-        ));
+        let (path, requests) = (replay.recording.display(), survey.counts.requests);
+        output::say(&format!("{path} is cut off. The {requests} requests before the cut are asked about"));
     }
     if survey.counts.left_out > 0 {
         output::say(&format!("the recording lacks {} requests, which came too fast for it", survey.counts.left_out));
@@ -54,12 +51,8 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> anyhow::Resul
         output::say("the plugin reads keys, and the recording has none: record with --kv-read");
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
-    let mut comparison = Comparison {
-        output,
-        new: Instances::of(&new),
-        old: old.as_ref().map(Instances::of),
-        tally: ReplayCounts::default(),
-    };
+    let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));
+    let mut comparison = Comparison { output, new, old, tally: ReplayCounts::default() };
     let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
@@ -89,7 +82,7 @@ impl<'a> Instances<'a> {
     }
 
     /// Runs the admission check. A request that the plugin's rules do not match is allowed.
-    fn check(&mut self, question: &AdmissionInput<'_>) -> anyhow::Result<CallResult<Verdict>> {
+    fn check(&mut self, question: &AdmissionInput<'_>) -> Result<CallResult<Verdict>> {
         if !question.ops.iter().any(|op| self.prepared.matches(op)) {
             return Ok(Ok(Verdict::Allow));
         }
@@ -109,11 +102,10 @@ impl<'a> Instances<'a> {
     }
 }
 
-fn start(prepared: &PreparedPlugin) -> anyhow::Result<TestInstance<'_>> {
+fn start(prepared: &PreparedPlugin) -> Result<TestInstance<'_>> {
     prepared.test_instance().map_err(|failure| anyhow!("plugin {} does not start: {failure}", prepared.manifest().name))
 }
 
-/// Numbers for the summary.
 #[derive(Default)]
 struct ReplayCounts {
     /// Requests, and inputs of other kinds.
@@ -136,7 +128,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn request(&mut self, mut request: PluginRecordedRequest) -> anyhow::Result<Option<Difference>> {
+    fn request(&mut self, mut request: PluginRecordedRequest) -> Result<Option<Difference>> {
         let kept = recorded::pad_values(&mut request);
         recorded::with_input(&request, |question| {
             let mut new = self.new.check(question)?;
@@ -148,13 +140,11 @@ impl Comparison<'_> {
                         new = Ok(Verdict::Allow);
                         self.tally.passed_unjudged += 1;
                     }
-                    match recorded_verdict(
-                        &request.outcome.clone().unwrap_or_default(),
-                        &self.new.prepared.manifest().name,
-                    ) {
-                        Some(old) => (old, new.map(without_warning)),
-                        None => return Ok(None),
-                    }
+                    let outcome = request.outcome.clone().unwrap_or_default();
+                    let Some(old) = recorded_verdict(&outcome, &self.new.prepared.manifest().name) else {
+                        return Ok(None);
+                    };
+                    (old, new.map(without_warning))
                 }
             };
             let tally = &mut self.tally;
@@ -185,7 +175,7 @@ impl Comparison<'_> {
     }
 
     /// Compares the answers to an input of a kind other than admission.
-    fn question(&mut self, question: &PluginRecordedQuestion) -> anyhow::Result<Option<Difference>> {
+    fn question(&mut self, question: &PluginRecordedQuestion) -> Result<Option<Difference>> {
         let new = self.new.prepared;
         let Some((kind, new_answer)) = answer(new, question)? else { return Ok(None) };
         let old_answer = match &self.old {
@@ -295,7 +285,7 @@ fn are_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
 fn answer(
     prepared: &PreparedPlugin,
     question: &PluginRecordedQuestion,
-) -> anyhow::Result<Option<(PolicyKind, CallResult<Value>)>> {
+) -> Result<Option<(PolicyKind, CallResult<Value>)>> {
     let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == question.kind) else {
         return Ok(None);
     };
@@ -319,7 +309,7 @@ fn answer(
     Ok(Some((kind, answer.map(without_reason).map_err(|failure| failure.to_string()))))
 }
 
-fn read<Q: DeserializeOwned>(question: &PluginRecordedQuestion) -> anyhow::Result<Q> {
+fn read<Q: DeserializeOwned>(question: &PluginRecordedQuestion) -> Result<Q> {
     serde_json::from_str(&question.question).context("a question of the recording")
 }
 

@@ -1,6 +1,6 @@
 //! `list`, `inspect`: show the state of plugins.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginInspectRequest, PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember,
@@ -17,7 +17,7 @@ use super::quota::{decision_json, decision_text};
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
 
-pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> anyhow::Result<bool> {
+pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> Result<bool> {
     let request = PluginListRequest { serializable: false };
     let response = connection.call(async |client| client.list(request).await).await?;
     match output {
@@ -27,10 +27,8 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
             "decision": response.decision.as_ref().map(decision_json),
         })),
         OutputFormat::Table => {
-            let head =
-                ["NAME", "CURRENT", "CANDIDATE", "PREVIOUS", "HEALTH", "LAST CHANGE"].map(str::to_owned).to_vec();
             let rows = response.plugins.iter().map(|plugin| row(plugin, &response.standings));
-            output::table(std::iter::once(head).chain(rows).collect());
+            output::headed_table(&["NAME", "CURRENT", "CANDIDATE", "PREVIOUS", "HEALTH", "LAST CHANGE"], rows);
             output::line(&format!("policy epoch {}", response.policy_epoch));
             if let Some(decision) = response.decision.filter(|decision| decision.alarm() != QuotaAlarm::None) {
                 output::line(&decision_text(&decision));
@@ -62,11 +60,7 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
 
-pub(super) async fn inspect(
-    connection: &mut MemberConnection,
-    output: OutputFormat,
-    name: &str,
-) -> anyhow::Result<bool> {
+pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
     let request = PluginInspectRequest { name: name.to_owned(), serializable: false };
     let response = connection.call(async |client| client.inspect(request).await).await?;
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
@@ -95,13 +89,12 @@ pub(super) async fn inspect(
     }
     if !plugin.changes.is_empty() {
         output::line("changes, the last first");
-        output::table(plugin.changes.iter().rev().map(change).collect());
+        output::table(plugin.changes.iter().rev().map(change_row).collect());
     }
     Ok(true)
 }
 
-/// A row about a change.
-fn change(change: &PluginChange) -> Vec<String> {
+fn change_row(change: &PluginChange) -> Vec<String> {
     let revision = match change.revision {
         0 => "all revisions".to_owned(),
         revision => format!("revision {revision}"),

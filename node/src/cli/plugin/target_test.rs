@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
@@ -17,21 +17,13 @@ const BACKUP_BYTES: usize = 6_000_000;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Grants a temporary directory for each one that the manifest requests and the command line does not name.
-pub(super) fn grant_temp_dirs(
-    grants: &LocalGrants,
-    manifest: &Manifest,
-    scratch: &Path,
-) -> anyhow::Result<LocalGrants> {
-    let mut grants = grants.clone();
+pub(super) fn grant_temp_dirs(mut grants: LocalGrants, manifest: &Manifest, scratch: &Path) -> Result<LocalGrants> {
     for requested in &manifest.files {
         if !grants.granted.files.iter().any(|grant| grant.name == requested.name) {
             let path = scratch.join(format!("files-{}", requested.name));
             std::fs::create_dir(&path).with_context(|| path.display().to_string())?;
-            let directory = path.to_str().context("the path of the temporary directory is not UTF-8")?;
-            grants
-                .granted
-                .files
-                .push(PluginFilesGrant { name: requested.name.clone(), directory: directory.to_owned() });
+            let directory = path.to_str().context("the path of the temporary directory is not UTF-8")?.to_owned();
+            grants.granted.files.push(PluginFilesGrant { name: requested.name.clone(), directory });
         }
     }
     Ok(grants)
@@ -63,9 +55,8 @@ pub(super) fn check(prepared: &PreparedPlugin) -> Result<(), String> {
     if read_all(prepared, &id).map_err(describe)? != content {
         return Err("a backup comes back as something else".to_owned());
     }
-    prepared
-        .remove_backup(&id)
-        .map_err(|failure| format!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
+    let removed = prepared.remove_backup(&id);
+    removed.map_err(|failure| format!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
     if is_listed()? { Err("it lists a backup that was removed".to_owned()) } else { Ok(()) }
 }
 

@@ -10,17 +10,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_base::files::removal;
-use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_maintenance::backup::{RestorePoint, RestoreRequest};
+use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    AdmissionResult, CallCost, Compiler, FieldProblem, Manifest, Plan, PluginFailure, PluginHost, PluginSource,
-    PolicyKind, PrepareError, PreparedPlugin, RequestedLimits, TestInstance, Urgency, Verdict, backups,
-    describe_component,
+    CallCost, Compiler, FieldProblem, Manifest, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,
+    PrepareError, PreparedPlugin, RequestedLimits, TestInstance, Urgency, Verdict, backups, describe_component,
 };
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use serde_json::{Value, json};
@@ -28,7 +26,8 @@ use serde_json::{Value, json};
 use super::arguments::{OutputFormat, TestArgs};
 use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
 use super::load::read;
-use super::local_target::LocalTarget;
+use super::local_host::init_logging;
+use super::local_target::{LocalTarget, NEWEST_BACKUP};
 use super::output::{self, key_text};
 use super::target_test;
 
@@ -51,7 +50,7 @@ struct CaseResult {
     warm: CaseAnswer,
 }
 
-pub(super) fn test(output: OutputFormat, test: &TestArgs) -> anyhow::Result<bool> {
+pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     let (setup, grants) = (&test.setup, test.setup.local_grants()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
@@ -67,12 +66,12 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> anyhow::Result<bool
     let config = setup.config.text()?;
     let scratch = ScratchDir::new()?;
     // Hides the host's log lines about compiling.
-    logging::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
-    let grants = target_test::grant_temp_dirs(&grants, &manifest, &scratch.0)?;
+    init_logging(Level::Warn)?;
+    let grants = target_test::grant_temp_dirs(grants, &manifest, &scratch.0)?;
     let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_external(grants.outside()?);
-    let prepared = match host.prepare(&source(&manifest, component, config, (grants.granted, setup.limits.into()))) {
+    let prepared = match host.prepare(&source(&manifest, component, config, grants.granted, setup.limits.into())) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
@@ -84,9 +83,8 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> anyhow::Result<bool
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
-pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> anyhow::Result<bool> {
-    let ids = LocalTarget::open(&from.component, &from.setup)?
-        .fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, to)?;
+pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<bool> {
+    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(NEWEST_BACKUP, to)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),
@@ -99,7 +97,8 @@ pub(super) fn source(
     manifest: &Manifest,
     component: Bytes,
     config: String,
-    (external, limits): (PluginOutside, PluginLimits),
+    external: PluginOutside,
+    limits: PluginLimits,
 ) -> PluginSource {
     PluginSource {
         name: manifest.name.clone(),
@@ -126,11 +125,11 @@ fn refuse_config(problems: &[FieldProblem]) -> bool {
 pub(in crate::cli) struct ScratchDir(pub(in crate::cli) std::path::PathBuf);
 
 impl ScratchDir {
-    pub(super) fn new() -> anyhow::Result<Self> {
+    pub(super) fn new() -> Result<Self> {
         Self::within(&std::env::temp_dir())
     }
 
-    pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<Self> {
+    pub(in crate::cli) fn within(dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         // The name is random, because processes in different containers can have the same PID.
         let path = dir.join(format!("kuorum-{:016x}", rand::random::<u64>()));
@@ -157,71 +156,45 @@ enum Case<'a> {
 
 impl Case<'_> {
     fn call(&self, instance: &mut TestInstance<'_>) -> CaseAnswer {
+        match self.try_call(instance) {
+            Ok((text, spent)) => CaseAnswer { text, failed: false, spent },
+            Err(failure) => {
+                CaseAnswer { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
+            }
+        }
+    }
+
+    fn try_call(&self, instance: &mut TestInstance<'_>) -> Result<(String, CallCost), PluginFailure> {
         match self {
             Case::Admission(case) => case.with(|request| {
                 if !request.ops.iter().any(|op| instance.prepared().matches(op)) {
-                    return CaseAnswer::not_called();
+                    return Ok(("not asked: no rule of its manifest matches".to_owned(), CallCost::default()));
                 }
-                match instance.admission(request) {
-                    Ok(AdmissionResult { verdict, read_set: _, spent }) => {
-                        CaseAnswer { text: verdict_text(&verdict), failed: false, spent }
-                    }
-                    Err(failure) => CaseAnswer::failed(&failure),
-                }
+                instance.admission(request).map(|checked| (verdict_text(&checked.verdict), checked.spent))
             }),
-            Case::Compaction(case) => match case.with(|input| instance.compaction(input)) {
-                Ok(planned) => CaseAnswer { text: plan_text(&planned.plan), failed: false, spent: planned.spent },
-                Err(failure) => CaseAnswer::failed(&failure),
-            },
-            Case::BackupSchedule(case) => match case.with(|input| instance.backup_schedule(input)) {
-                Ok((plan, spent)) => CaseAnswer { text: backup_text(&plan), failed: false, spent },
-                Err(failure) => CaseAnswer::failed(&failure),
-            },
-            Case::Quota(case) => match case.with(|input| instance.quota(input)) {
-                Ok(decided) => {
-                    CaseAnswer { text: decision_text(&decided.decision), failed: false, spent: decided.spent }
-                }
-                Err(failure) => CaseAnswer::failed(&failure),
-            },
+            Case::Compaction(case) => {
+                let planned = case.with(|input| instance.compaction(input))?;
+                Ok((plan_text(&planned.plan), planned.spent))
+            }
+            Case::BackupSchedule(case) => {
+                let (plan, spent) = case.with(|input| instance.backup_schedule(input))?;
+                Ok((backup_text(&plan), spent))
+            }
+            Case::Quota(case) => {
+                let decided = case.with(|input| instance.quota(input))?;
+                Ok((decision_text(&decided.decision), decided.spent))
+            }
         }
     }
 
-    fn kind(&self) -> PolicyKind {
+    /// The kind, the title, and the expected prefix of the answer.
+    fn describe(&self) -> (PolicyKind, String, Option<String>) {
         match self {
-            Case::Admission(_) => PolicyKind::Admission,
-            Case::Compaction(_) => PolicyKind::Compaction,
-            Case::Quota(_) => PolicyKind::Quota,
-            Case::BackupSchedule(_) => PolicyKind::BackupSchedule,
+            Case::Admission(case) => (PolicyKind::Admission, case.title(), case.expect.clone()),
+            Case::Compaction(case) => (PolicyKind::Compaction, case.title(), case.expect.clone()),
+            Case::Quota(case) => (PolicyKind::Quota, case.title(), case.expect.clone()),
+            Case::BackupSchedule(case) => (PolicyKind::BackupSchedule, case.title(), case.expect.clone()),
         }
-    }
-
-    fn title(&self) -> String {
-        match self {
-            Case::Admission(case) => case.title(),
-            Case::Compaction(case) => case.title(),
-            Case::Quota(case) => case.title(),
-            Case::BackupSchedule(case) => case.title(),
-        }
-    }
-
-    fn expect(&self) -> Option<String> {
-        match self {
-            Case::Admission(case) => case.expect.clone(),
-            Case::Compaction(case) => case.expect.clone(),
-            Case::Quota(case) => case.expect.clone(),
-            Case::BackupSchedule(case) => case.expect.clone(),
-        }
-    }
-}
-
-impl CaseAnswer {
-    fn not_called() -> Self {
-        let text = "not asked: no rule of its manifest matches".to_owned();
-        Self { text, failed: false, spent: CallCost::default() }
-    }
-
-    fn failed(failure: &PluginFailure) -> Self {
-        Self { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
     }
 }
 
@@ -232,12 +205,8 @@ fn run_cases(prepared: &PreparedPlugin, questions: &TestCases) -> Result<Vec<Cas
     let quotas = questions.quota.iter().map(Case::Quota);
     let backups = questions.backup_schedule.iter().map(Case::BackupSchedule);
     let cases: Vec<Case<'_>> = admission.chain(plans).chain(quotas).chain(backups).collect();
-    let fresh = || {
-        cases
-            .iter()
-            .map(|case| Ok(case.call(&mut prepared.test_instance()?)))
-            .collect::<Result<Vec<_>, PluginFailure>>()
-    };
+    let call_fresh = |case: &Case<'_>| Ok(case.call(&mut prepared.test_instance()?));
+    let fresh = || cases.iter().map(call_fresh).collect::<Result<Vec<_>, PluginFailure>>();
     // The plugin's own log lines are shown only the first time.
     logging::set_level(Level::Debug);
     let first = fresh()?;
@@ -258,7 +227,7 @@ fn run_cases(prepared: &PreparedPlugin, questions: &TestCases) -> Result<Vec<Cas
     let mut results = Vec::with_capacity(cases.len());
     for ((case, first), second) in cases.iter().zip(first).zip(second) {
         let answer = call_warm(case)?;
-        let (kind, title, expect) = (case.kind(), case.title(), case.expect());
+        let (kind, title, expect) = case.describe();
         results.push(CaseResult { kind, title, expect, fresh: [first, second], warm: answer });
     }
     Ok(results)
@@ -351,13 +320,8 @@ impl CaseResult {
             verdict.push('…');
         }
         let microseconds = |answer: &CaseAnswer| format!("{:.1}", micros(answer.spent.elapsed));
-        vec![
-            self.title.clone(),
-            verdict,
-            microseconds(&self.fresh[1]),
-            microseconds(&self.warm),
-            self.warm.spent.fuel.to_string(),
-        ]
+        let (fresh_us, warm_us) = (microseconds(&self.fresh[1]), microseconds(&self.warm));
+        vec![self.title.clone(), verdict, fresh_us, warm_us, self.warm.spent.fuel.to_string()]
     }
 }
 
@@ -374,8 +338,7 @@ fn report(
     results: &[CaseResult],
     target_result: Option<Result<(), String>>,
 ) -> bool {
-    let problems =
-        results.iter().filter_map(|results| results.problem().map(|problem| format!("{}: {problem}", results.title)));
+    let problems = results.iter().filter_map(|result| Some(format!("{}: {}", result.title, result.problem()?)));
     let problems: Vec<String> = problems.chain(target_result.and_then(Result::err)).collect();
     let passed = problems.is_empty();
     match output {
@@ -405,8 +368,7 @@ fn show(manifest: &Manifest, kinds: &[PolicyKind], results: &[CaseResult], passe
     if results.is_empty() {
         return;
     }
-    let head = ["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"].map(str::to_owned).to_vec();
-    output::table(std::iter::once(head).chain(results.iter().map(CaseResult::row)).collect());
+    output::headed_table(&["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"], results.iter().map(CaseResult::row));
     if passed {
         output::line("new instances and one that was asked before answer alike");
     }

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -24,7 +24,6 @@ const LIBRARIES: &str = "lib/rustlib/wasm32-unknown-unknown/lib";
 const NAME_HASH_BYTES: usize = 8;
 /// The version of the library's build recipe. Changing it forces a rebuild.
 const LIBRARY_BUILD: &str = "2";
-/// The separator of the compiler's flags.
 const FLAG_SEPARATOR: &str = "\x1f";
 
 /// Variables that would change cargo's compiler flags, wrapper or target.
@@ -60,7 +59,7 @@ pub(super) fn cargo(directory: &Path) -> Command {
 
 impl Toolchain {
     /// Finds a toolchain for the project. May build the standard library for it.
-    pub(super) fn find(project: &Path) -> anyhow::Result<Self> {
+    pub(super) fn find(project: &Path) -> Result<Self> {
         if has_target(project) {
             return Ok(Self::Own);
         }
@@ -76,14 +75,11 @@ impl Toolchain {
     /// Configures a `cargo` command to compile the project with this toolchain.
     pub(super) fn set(&self, cargo: &mut Command, project: &Path) {
         let mut flags = RustcFlags::default();
-        match self {
-            Self::Own => {}
-            Self::Debian { sysroot } => {
-                flags.push("-Cpanic=abort");
-                flags.push("--sysroot");
-                flags.push(sysroot);
-                cargo.env("RUSTC", DEBIAN_RUSTC).env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", DEBIAN_LINKER);
-            }
+        if let Self::Debian { sysroot } = self {
+            flags.push("-Cpanic=abort");
+            flags.push("--sysroot");
+            flags.push(sysroot);
+            cargo.env("RUSTC", DEBIAN_RUSTC).env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", DEBIAN_LINKER);
         }
         flags.remap_paths(project);
         flags.set(cargo);
@@ -114,14 +110,14 @@ impl RustcFlags {
 
     /// Remaps the author's directories. The last match for a path wins.
     fn remap_paths(&mut self, project: &Path) {
-        if let Some(home) = cargo_home() {
+        // Cargo keeps the sources that it downloads there.
+        if let Some(home) = path_variable("CARGO_HOME").or_else(|| Some(path_variable("HOME")?.join(".cargo"))) {
             self.remap(&home, "cargo");
         }
-        let mut metadata = cargo(project);
-        metadata.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]).stderr(Stdio::null());
+        let arguments = ["metadata", "--no-deps", "--offline", "--format-version", "1"];
         // If this fails, the build reports why.
-        let metadata =
-            output_of(metadata).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
+        let metadata = output_of(cargo(project).args(arguments).stderr(Stdio::null()));
+        let metadata = metadata.and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
         if let Some(root) = metadata["workspace_root"].as_str() {
             self.remap(Path::new(root), ".");
         }
@@ -144,12 +140,7 @@ impl RustcFlags {
     }
 }
 
-/// The directory in which cargo keeps the sources that it downloads.
-fn cargo_home() -> Option<PathBuf> {
-    variable("CARGO_HOME").or_else(|| Some(variable("HOME")?.join(".cargo")))
-}
-
-fn variable(name: &str) -> Option<PathBuf> {
+pub(super) fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
@@ -157,33 +148,30 @@ fn variable(name: &str) -> Option<PathBuf> {
 fn has_target(project: &Path) -> bool {
     let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc")));
     rustc.current_dir(project).args(["--print", "target-libdir", "--target", TARGET]);
-    let Some(libraries) = output_of(rustc) else { return false };
+    let Some(libraries) = output_of(&mut rustc) else { return false };
     let Ok(entries) = fs::read_dir(libraries.trim_end()) else { return false };
     entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("libstd-"))
 }
 
 /// Runs a command. Returns its output if it succeeded.
-fn output_of(mut command: Command) -> Option<String> {
+fn output_of(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;
     String::from_utf8(output.stdout).ok()
 }
 
 /// Whether Debian's compiler, the source of its standard library, and the linker are there.
 fn has_debian() -> bool {
-    let mut rustc = Command::new(DEBIAN_RUSTC);
-    rustc.args(["--print", "sysroot"]);
-    let Some(sysroot) = output_of(rustc) else { return false };
+    let Some(sysroot) = output_of(Command::new(DEBIAN_RUSTC).args(["--print", "sysroot"])) else { return false };
     let library = Path::new(sysroot.trim_end()).join("lib/rustlib/src/rust/library");
     library.join("std").is_dir() && Path::new(DEBIAN_LINKER).is_file()
 }
 
 /// The sysroot with the standard library for Debian's compiler. It is built if it is missing. Its name holds hashes of
 /// the compiler's version and of the library, so cargo notices a new build.
-fn find_or_build_sysroot() -> anyhow::Result<PathBuf> {
+fn find_or_build_sysroot() -> Result<PathBuf> {
     let cache = cache_dir()?;
-    let mut rustc = Command::new(DEBIAN_RUSTC);
-    rustc.arg("-vV");
-    let version = output_of(rustc).with_context(|| format!("{DEBIAN_RUSTC} does not tell its version"))?;
+    let version = output_of(Command::new(DEBIAN_RUSTC).arg("-vV"));
+    let version = version.with_context(|| format!("{DEBIAN_RUSTC} does not tell its version"))?;
     let compiler = short_hash(&Sha256::new().chain_update(version).chain_update(LIBRARY_BUILD).finalize());
     fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     for entry in fs::read_dir(&cache).with_context(|| cache.display().to_string())? {
@@ -207,14 +195,14 @@ fn find_or_build_sysroot() -> anyhow::Result<PathBuf> {
     built.context("Rust's standard library for wasm32-unknown-unknown")
 }
 
-fn cache_dir() -> anyhow::Result<PathBuf> {
-    let caches = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+fn cache_dir() -> Result<PathBuf> {
+    let caches = path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     let caches = caches.context("there is nowhere to keep the standard library: set HOME or XDG_CACHE_HOME")?;
     Ok(caches.join("kuorum").join("wasm-std"))
 }
 
 /// Builds the standard library through an empty crate. Returns a sysroot with the result.
-fn build_library(directory: &Path) -> anyhow::Result<PathBuf> {
+fn build_library(directory: &Path) -> Result<PathBuf> {
     output::say(&format!("building Rust's standard library for {TARGET}, once: about a minute"));
     let source = directory.join("src");
     fs::create_dir_all(&source).with_context(|| source.display().to_string())?;
@@ -253,7 +241,7 @@ fn build_library(directory: &Path) -> anyhow::Result<PathBuf> {
     Ok(directory.join("sysroot"))
 }
 
-fn library_hash(sysroot: &Path) -> anyhow::Result<String> {
+fn library_hash(sysroot: &Path) -> Result<String> {
     let mut files = fs::read_dir(sysroot.join(LIBRARIES))?.collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(fs::DirEntry::file_name);
     let mut hash = Sha256::new();

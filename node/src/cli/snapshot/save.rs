@@ -4,25 +4,19 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_base::progress::Progress;
-use kuorum_net::channel::Endpoint;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 
 use crate::cli::access::ClientTls;
-use crate::cli::login;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a silent member is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
 const HASH_BYTES: usize = 32;
 
 /// Saves a snapshot. Returns etcdctl's message. The file appears only when it is complete.
-pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> anyhow::Result<String> {
+pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> Result<String> {
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
@@ -47,14 +41,12 @@ pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> anyhow::R
 }
 
 /// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.
-async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> anyhow::Result<String> {
-    let settings = |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
-    let channel = access.connect(endpoint, settings).await?;
-    let login = login::from_environment(&channel).await?;
+async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> Result<String> {
+    let (channel, login) = access.log_in(endpoint).await?;
     let mut client = MaintenanceClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
     let refused = |status: tonic::Status| {
         let hint = std::error::Error::source(&status).map_or("", |_| crate::cli::access::certificate_hint(endpoint));
-        anyhow::anyhow!("{endpoint}: {}{hint}", status.message())
+        anyhow!("{endpoint}: {}{hint}", status.message())
     };
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
@@ -62,9 +54,8 @@ async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> anyhow::R
     while let Some(message) = messages.message().await.map_err(refused)? {
         out.write_all(&message.blob).context("the file can't be written")?;
         let bytes = message.blob.len() as u64;
-        progress
-            .get_or_insert_with(|| Progress::new("saving", message.remaining_bytes.saturating_add(bytes)))
-            .add(bytes);
+        let total = message.remaining_bytes.saturating_add(bytes);
+        progress.get_or_insert_with(|| Progress::new("saving", total)).add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
             ended = hash.finalize_reset()[..] == message.blob[..];

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -44,13 +44,13 @@ fn bare(host: &str) -> &str {
 }
 
 /// Sends a request and reads the response. The error names the host.
-pub(super) async fn send(request: Request<Full<Bytes>>) -> anyhow::Result<RegistryResponse> {
+pub(super) async fn send(request: Request<Full<Bytes>>) -> Result<RegistryResponse> {
     let host = request.uri().authority().context("a URL without a host")?.to_string();
     let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(request)).await;
     response.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))).context(host)
 }
 
-async fn exchange(mut request: Request<Full<Bytes>>) -> anyhow::Result<RegistryResponse> {
+async fn exchange(mut request: Request<Full<Bytes>>) -> Result<RegistryResponse> {
     let url = request.uri().clone();
     let (scheme, authority) = url.scheme_str().zip(url.authority()).context("a URL without a host")?;
     let is_secure = scheme == "https";
@@ -77,7 +77,7 @@ async fn exchange_on(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
     url: Uri,
-) -> anyhow::Result<RegistryResponse> {
+) -> Result<RegistryResponse> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
     // The task ends with the response, which reports its errors.
     tokio::spawn(connection);

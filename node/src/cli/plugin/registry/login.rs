@@ -2,10 +2,9 @@
 
 use std::collections::HashMap;
 use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use kuorum_base::files;
 use serde::Deserialize;
 
 use super::http;
+use crate::cli::plugin::toolchain::path_variable;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker Hub in `config.json`.
@@ -35,7 +35,7 @@ struct DockerConfig {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct AuthEntry {
-    /// `MAGIC:PASSWORD` in base64. Empty if a credential helper stores it.
+    /// `NAME:PASSWORD` in base64. Empty if a credential helper stores it.
     auth: String,
     /// Some tools write these two instead of `auth`.
     username: String,
@@ -44,7 +44,6 @@ struct AuthEntry {
     identitytoken: String,
 }
 
-/// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct HelperOutput {
@@ -53,7 +52,7 @@ struct HelperOutput {
 }
 
 /// Answers a registry's authentication challenge. Returns the `Authorization` header for the next calls.
-pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> anyhow::Result<HeaderValue> {
+pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> Result<HeaderValue> {
     let login = find(registry)?.map(|login| format!("Basic {}", STANDARD.encode(login)));
     for challenge in refused.get_all(WWW_AUTHENTICATE).iter().filter_map(|challenge| challenge.to_str().ok()) {
         let (scheme, fields) = challenge.split_once(' ').unwrap_or((challenge, ""));
@@ -70,7 +69,7 @@ pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> anyhow::Resul
 }
 
 /// Fetches a bearer token from the realm that the challenge names.
-async fn token(fields: &str, login: Option<&str>) -> anyhow::Result<String> {
+async fn token(fields: &str, login: Option<&str>) -> Result<String> {
     let field = |name: &str| {
         let (_, rest) = fields.split_once(&format!("{name}=\""))?;
         rest.split_once('"').map(|(value, _)| value)
@@ -95,7 +94,6 @@ async fn token(fields: &str, login: Option<&str>) -> anyhow::Result<String> {
     token.map(str::to_owned).with_context(|| format!("{url} gives no token"))
 }
 
-/// Percent-encodes a query value.
 fn percent_encode(value: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
@@ -104,10 +102,9 @@ fn percent_encode(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
-/// The credentials for a registry, as `MAGIC:PASSWORD`. `None` if there are none.
-fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
-    let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let directory = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
+/// The credentials for a registry, as `NAME:PASSWORD`. `None` if there are none.
+fn find(registry: &str) -> Result<Option<Vec<u8>>> {
+    let directory = path_variable("DOCKER_CONFIG").or_else(|| Some(path_variable("HOME")?.join(".docker")));
     let Some(file) = directory.map(|directory| directory.join("config.json")) else { return Ok(None) };
     let text = match files::named::read_text(&file) {
         Ok(text) if text.trim().is_empty() => return Ok(None),
@@ -120,7 +117,7 @@ fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
 }
 
 impl DockerConfig {
-    fn of(&self, registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
+    fn of(&self, registry: &str) -> Result<Option<Vec<u8>>> {
         let key = if registry == "docker.io" { DOCKER_HUB } else { registry };
         let helper = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
         // An empty helper name means that this file has the credentials.
@@ -151,7 +148,7 @@ impl AuthEntry {
 }
 
 /// Gets credentials from a credential helper. The helper exits with an error if it has none.
-fn run_helper(program: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
+fn run_helper(program: &str, key: &str) -> Result<Option<Vec<u8>>> {
     let program = format!("docker-credential-{program}");
     let mut command = Command::new(&program);
     command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());

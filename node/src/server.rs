@@ -75,16 +75,16 @@ pub fn run(config: Config) -> Result<()> {
     let signals = signals::watch(audit.clone())?;
     log_startup(config);
     progress::show(Some(Lines::Log));
-    let (place, data) = corruption::open(config)?;
+    let (location, data) = corruption::open(config)?;
     progress::show(None);
-    let config = &place.config;
+    let config = &location.config;
     security.start_reloading().map_err(anyhow::Error::msg)?;
-    let data_dir = data.id;
+    let data_dir_id = data.id;
     start_metrics(config, &data);
     let handles = SharedHandles::new(config, &data, (peer_credentials, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let member = RunningMember::start(config, &handles, data, plugins)?;
-    let front = api::start(config, &handles, &member.node, listeners, audit, data_dir)?;
+    let api_server = api::start(config, &handles, &member.node, listeners, audit, data_dir_id)?;
     corruption::start_scrub(config, &member.node)?;
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
@@ -92,7 +92,7 @@ pub fn run(config: Config) -> Result<()> {
     } else {
         raft::wait_until_not_leader(&member.node, 2 * config.raft.election_timeout);
     }
-    front.stop();
+    api_server.stop();
     member.stop()?;
     info!("stopped");
     kuorum_base::logging::flush();
@@ -134,10 +134,10 @@ fn log_startup(config: &Config) {
 /// Aborts the process on any panic, since the thread's invariants no longer hold.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let what = panic.payload_as_str().unwrap_or("no message");
         corruption::exit_if_opening(what);
-        error!("the server panicked; the process aborts", what = what, place = place);
+        error!("the server panicked; the process aborts", what = what, place = location);
         kuorum_base::logging::flush();
         std::process::abort();
     }));
@@ -159,9 +159,14 @@ struct RunningMember {
 }
 
 impl RunningMember {
-    fn start(config: &Config, handles: &SharedHandles, data: DataDir, rules: plugins::PluginSettings) -> Result<Self> {
+    fn start(
+        config: &Config,
+        handles: &SharedHandles,
+        data: DataDir,
+        plugin_settings: plugins::PluginSettings,
+    ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
-        let (durability, durability_wanted) = crossbeam_channel::bounded(1);
+        let (durability, sync_requested) = crossbeam_channel::bounded(1);
         let (members_changed, removed) = raft::members_changed(handles);
         let plugin_changes = plugins::PluginChanges::new();
         let parts = store::StoreStartParts {
@@ -170,7 +175,7 @@ impl RunningMember {
             applied: data.applied,
             members_changed,
             plugins_changed: plugin_changes.changed(),
-            durability: durability_wanted,
+            durability: sync_requested,
             stop: stopped.clone(),
         };
         let store = store::start(config, handles, parts)?;
@@ -182,10 +187,16 @@ impl RunningMember {
             durability,
         };
         let raft = raft::start(config, handles, parts)?;
-        let node = Arc::new(api::node(config, handles, &store, rules.trusted_keys.clone(), plugin_changes.listen())?);
+        let node = Arc::new(api::node(
+            config,
+            handles,
+            &store,
+            plugin_settings.trusted_keys.clone(),
+            plugin_changes.listen(),
+        )?);
         let background = background::start(config, handles, &node, &stopped)?;
         let backups = backups::start(config, handles, &stopped)?;
-        plugins::start(handles, plugin_changes, rules, stopped)?;
+        plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
         Ok(Self { node, store, raft, backups, background, removed, stop, _lock: data.lock })
     }
 

@@ -83,18 +83,18 @@ pub(super) fn start(
     data_dir_id: u64,
 ) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, audit);
-    let (serving, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
+    let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
     publish_attributes(config, data_dir_id, node, opener);
-    Ok(serving)
+    Ok(server)
 }
 
 /// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then are
 /// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled.
-fn publish_attributes(config: &Config, data_dir: u64, node: &Arc<Node>, opener: ClientOpener) {
+fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opener: ClientOpener) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {
         member_id: node.facts.member_id.0,
-        member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir }),
+        member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir: data_dir_id }),
     };
     let alone = matches!(&node.members.list()[..], [only] if only.id == node.facts.member_id);
     let publish = {

@@ -145,8 +145,8 @@ impl DataDir {
         };
         let (store, mut writer, mut applied) = open_store(config, &store_dir, checkpoint)?;
         let members = match store.sys_get(cluster::IDENTITY_KEY)? {
-            Some(row) => {
-                check_identity(&row, wal_identity, &store_dir)?;
+            Some(record) => {
+                check_identity(&record, wal_identity, &store_dir)?;
                 recovery::members(&store)?
             }
             None => {
@@ -181,10 +181,10 @@ fn check_is_not_overlaid(member_dir: &Path) -> Result<()> {
     if !path.is_file() || !fs::read(&path).is_ok_and(|content| content == NEVER_STARTED) {
         return Ok(());
     }
-    let is_of_start = |name: &str| name == backups::DIR || (current::is_known(name) && name != current::FIRST);
+    let is_made_at_start = |name: &str| name == backups::DIR || (current::is_known(name) && name != current::FIRST);
     for entry in fs::read_dir(member_dir).with_context(|| member_dir.display().to_string())? {
         let entry = entry.with_context(|| member_dir.display().to_string())?;
-        if entry.file_name().to_str().is_some_and(is_of_start) {
+        if entry.file_name().to_str().is_some_and(is_made_at_start) {
             bail!(
                 "{}: left from the data that a restored directory was copied over: remove {}, and put the restored one in its place",
                 entry.path().display(),
@@ -219,29 +219,37 @@ pub(super) fn members_from_flags(config: &Config) -> Vec<Member> {
 /// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries. Otherwise
 /// no member is known until the WAL is applied.
 fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
-    let own = members_from_flags(config);
+    let founders = members_from_flags(config);
     let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
-    let index = Index::new(own.len() as u64);
-    if recovered.hard_state.commit >= index && begins(&own) {
-        return (own, LastApplied { index, term: BOOTSTRAP_TERM });
+    let index = Index::new(founders.len() as u64);
+    if recovered.hard_state.commit >= index && begins(&founders) {
+        return (founders, LastApplied { index, term: BOOTSTRAP_TERM });
     }
     (Vec::new(), LastApplied::default())
 }
 
 /// Makes this member the only one of its cluster (--force-new-cluster). Its whole Raft log counts as committed from now on:
 /// any entry may have been committed, and no other member is left to ask.
-fn force_new_cluster(own: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> Result<()> {
-    if members.get(own).is_none() {
+fn force_new_cluster(
+    member_id: MemberId,
+    members: &Members,
+    writer: &mut StoreWriter,
+    applied: LastApplied,
+) -> Result<()> {
+    if members.get(member_id).is_none() {
         bail!(
-            "--force-new-cluster: the store does not know member {own} as one of its cluster; give it a member's directory"
+            "--force-new-cluster: the store does not know member {member_id} as one of its cluster; give it a member's directory"
         );
     }
-    if members.keep_only(own) {
-        for (name, row) in members.to_records() {
-            writer.sys_put(name, row);
+    if members.keep_only(member_id) {
+        for (name, record) in members.to_records() {
+            writer.sys_put(name, record);
         }
         writer.commit(applied)?;
-        warn!("forgot all other members; this one is a cluster of its own now", "local-member-id" = own.to_string());
+        warn!(
+            "forgot all other members; this one is a cluster of its own now",
+            "local-member-id" = member_id.to_string()
+        );
     }
     Ok(())
 }
@@ -279,9 +287,9 @@ fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir
     Err(corruption::CorruptionError(found).into())
 }
 
-fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> Result<()> {
+fn check_identity(record: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> Result<()> {
     let stored: MemberIdentity =
-        serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
+        serde_json::from_slice(record).context("the store's identity can't be read; restore it")?;
     if stored != wal_identity {
         bail!(
             "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}: \
@@ -333,8 +341,8 @@ fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) 
 /// Refuses to bootstrap with flags that describe no valid cluster.
 pub(super) fn check_can_bootstrap(config: &Config) -> Result<()> {
     let cluster = &config.cluster;
-    let is_there = || join::resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
-    let elsewhere = cluster.elsewhere.as_ref().filter(|_| !is_there());
+    let resolves_alike = || join::resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
+    let elsewhere = cluster.elsewhere.as_ref().filter(|_| !resolves_alike());
     elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow!("{unfit}")))
 }
 

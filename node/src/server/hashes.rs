@@ -30,15 +30,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Requests hashes from the other members of this one's cluster.
 pub(super) struct PeerHashClient {
     members: Members,
-    own: MemberId,
+    member_id: MemberId,
     cluster: ClusterId,
     timeout: Duration,
     credentials: TlsCredentials,
 }
 
 impl PeerHashClient {
-    pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> Self {
-        Self { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
+    pub(super) fn new(members: Members, member_id: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> Self {
+        Self { members, member_id, cluster, timeout: HASH_TIMEOUT, credentials }
     }
 
     /// Tries each of a member's peer URLs until one answers.
@@ -56,10 +56,10 @@ impl PeerHashClient {
 
 impl PeerHashes for PeerHashClient {
     async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, HashReply)> {
-        let others = self.members.list().into_iter().filter(|member| member.id != self.own);
-        let ask = async |member: Member| {
-            let answer = tokio::time::timeout(self.timeout, self.request_from(&member, revision)).await;
-            let reply = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
+        let others = self.members.list().into_iter().filter(|member| member.id != self.member_id);
+        let request = async |member: Member| {
+            let response = tokio::time::timeout(self.timeout, self.request_from(&member, revision)).await;
+            let reply = response.context("no answer in time").and_then(|response| response).unwrap_or_else(|error| {
                 warn!(
                     "failed hash kv request",
                     "remote-peer-id" = member.id.to_string(),
@@ -70,7 +70,7 @@ impl PeerHashes for PeerHashClient {
             });
             (member.id, reply)
         };
-        futures::future::join_all(others.map(ask)).await
+        futures::future::join_all(others.map(request)).await
     }
 }
 
@@ -89,12 +89,12 @@ async fn request_at(
     cluster: ClusterId,
     revision: Revision,
 ) -> Result<HashReply> {
-    let probe = join::page(url, credentials, Request::get("/version").body(Body::empty())?);
+    let probe = join::send_request(url, credentials, Request::get("/version").body(Body::empty())?);
     tokio::time::timeout(PROBE_TIMEOUT, probe).await.context("it does not serve")??;
     for _ in 0..BEHIND_RETRIES_MAX {
         let body = format!(r#"{{"revision":{}}}"#, revision.0);
         let request = Request::get(HASH_KV).header(CLUSTER_ID, cluster.to_string()).body(Body::from(body))?;
-        let response = join::page(url, credentials, request).await?;
+        let response = join::send_request(url, credentials, request).await?;
         let text = String::from_utf8_lossy(response.body());
         match response.status() {
             StatusCode::OK => {
@@ -114,25 +114,25 @@ async fn request_at(
 /// # Errors
 /// If the hash differs from another member's, and no quorum shares it.
 pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration) -> Result<()> {
-    let (own, revision) = (data.identity.member_id, data.store.revision());
+    let (member_id, revision) = (data.identity.member_id, data.store.revision());
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
         return Ok(());
     }
-    info!("starting initial corruption check", "local-member-id" = own.to_string(), timeout = timeout);
+    info!("starting initial corruption check", "local-member-id" = member_id.to_string(), timeout = timeout);
     let reply = match data.store.hash(0) {
         Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
         Err(error) => reply_of_error(&error),
     };
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
-    let others = PeerHashClient::new(data.members.clone(), own, data.identity.cluster_id, credentials);
+    let others = PeerHashClient::new(data.members.clone(), member_id, data.identity.cluster_id, credentials);
     let others = PeerHashClient { timeout, ..others };
     let runtime = new_runtime()?;
     let mut all = runtime.block_on(others.request_hashes(revision));
-    all.push((own, reply));
+    all.push((member_id, reply));
     // etcd's wording.
-    let found = || format!("{:016x} found data inconsistency with peers", own.0);
+    let found = || format!("{:016x} found data inconsistency with peers", member_id.0);
     match compare_hashes(&all) {
-        HashComparison::Wrong(members) if members.contains(&own) => {
+        HashComparison::Wrong(members) if members.contains(&member_id) => {
             return Err(corruption::CorruptionError(found()).into());
         }
         // This member's data may be the right one.
@@ -146,6 +146,6 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
         ),
         HashComparison::Agree { .. } | HashComparison::Wrong(_) => {}
     }
-    info!("initial corruption checking passed; no corruption", "local-member-id" = own.to_string());
+    info!("initial corruption checking passed; no corruption", "local-member-id" = member_id.to_string());
     Ok(())
 }

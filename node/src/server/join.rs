@@ -63,13 +63,13 @@ struct RemoteMember {
 pub(super) fn fetch_identity(config: &Config) -> Result<MemberIdentity> {
     // A lagging member may answer first, and not know this member yet.
     let mismatch = RefCell::new(None);
-    let answer = query_any(config, JOIN_TIMEOUT, &|others| {
+    let response = query_any(config, JOIN_TIMEOUT, &|others| {
         identity_among(config, &others).inspect_err(|error| *mismatch.borrow_mut() = Some(error.to_string()))
     });
-    if let (Err(_), Some(mismatch)) = (&answer, mismatch.take()) {
+    if let (Err(_), Some(mismatch)) = (&response, mismatch.take()) {
         bail!("{mismatch}");
     }
-    answer.context(
+    response.context(
         "--initial-cluster-state is \"existing\", but no member of --initial-cluster says who the members are: correct the \
          peer URLs, or start the others first",
     )
@@ -87,7 +87,7 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
             named.len()
         );
     }
-    let mut own = None;
+    let mut local = None;
     for (name, urls) in named {
         let Some(found) = find(others, urls) else {
             bail!(
@@ -98,28 +98,28 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
             );
         };
         if *name == config.member.name {
-            own = Some(found);
+            local = Some(found);
         }
     }
-    let own = own.expect("--initial-cluster names this member");
-    if !own.client_urls.is_empty() {
-        return Err(already_bootstrapped(config, MemberId(own.id)));
+    let local = local.expect("--initial-cluster names this member");
+    if !local.client_urls.is_empty() {
+        return Err(already_bootstrapped(config, MemberId(local.id)));
     }
-    Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(own.id) })
+    Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(local.id) })
 }
 
 /// Refuses to bootstrap a cluster that is running and has seen this member start. The member's data is gone, and an empty
 /// start could lose acknowledged writes. Returns the id of the cluster if it is still waiting for this member.
-pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> Result<Option<ClusterId>> {
+pub(super) fn check_not_bootstrapped(config: &Config, member_id: MemberId) -> Result<Option<ClusterId>> {
     if config.cluster.initial.len() < 2 {
         return Ok(None);
     }
     // If no member answers, the cluster does not exist, or is starting too.
     let Ok(others) = query_any(config, BOOTSTRAP_TIMEOUT, &Ok) else { return Ok(None) };
-    let Some(known) = others.members.iter().find(|other| MemberId(other.id) == own) else {
+    let Some(known) = others.members.iter().find(|other| MemberId(other.id) == member_id) else {
         if others.cluster_id == identity_from_flags(config).cluster_id {
             bail!(
-                "the cluster {} runs already, and member {own} is none of it: add it anew (member add), then start it with \
+                "the cluster {} runs already, and member {member_id} is none of it: add it anew (member add), then start it with \
                  --initial-cluster-state=existing",
                 others.cluster_id
             );
@@ -127,36 +127,36 @@ pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> Result<O
         return Ok(None);
     };
     if !known.client_urls.is_empty() {
-        return Err(already_bootstrapped(config, own));
+        return Err(already_bootstrapped(config, member_id));
     }
     Ok(Some(others.cluster_id))
 }
 
 /// The error for a member that has voted or acknowledged entries before, and so must not start empty.
-fn already_bootstrapped(config: &Config, own: MemberId) -> anyhow::Error {
+fn already_bootstrapped(config: &Config, member_id: MemberId) -> anyhow::Error {
     anyhow!(
-        "member {own} has already been bootstrapped, and its data directory {} is gone or empty: put the directory back, or \
-         remove the member from the cluster and add it anew (member remove {own}, member add), then start it with \
+        "member {member_id} has already been bootstrapped, and its data directory {} is gone or empty: put the directory back, or \
+         remove the member from the cluster and add it anew (member remove {member_id}, member add), then start it with \
          --initial-cluster-state=existing",
         config.member.data_dir.display()
     )
 }
 
 /// Whether any other member lists this id under this process's peer URLs.
-pub(super) fn is_known_here(config: &Config, own: MemberId) -> bool {
+pub(super) fn is_known_here(config: &Config, member_id: MemberId) -> bool {
     let is_known = |others| match find(&others, &config.cluster.advertise_peer_urls) {
-        Some(found) if found.id == own.0 => Ok(()),
+        Some(found) if found.id == member_id.0 => Ok(()),
         _ => bail!("another member is there"),
     };
     query_any(config, BOOTSTRAP_TIMEOUT, &is_known).is_ok()
 }
 
-/// Refuses to bootstrap from other data than the members that are waiting for this one. Their cluster id tells.
-pub(super) fn check_same_cluster_id(others: Option<ClusterId>, own: ClusterId) -> Result<()> {
+/// Refuses to bootstrap from other data than the members that are waiting for this one.  The cluster ids then differ.
+pub(super) fn check_same_cluster_id(others: Option<ClusterId>, local: ClusterId) -> Result<()> {
     match others {
-        Some(others) if others != own => bail!(
+        Some(others) if others != local => bail!(
             "the other members of --initial-cluster began with other data, as cluster {others}, and this one would be of cluster \
-             {own}: start all members of a new cluster with the same --restore-from, or all without it"
+             {local}: start all members of a new cluster with the same --restore-from, or all without it"
         ),
         Some(_) | None => Ok(()),
     }
@@ -228,14 +228,14 @@ fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster)
     let runtime = new_runtime()?;
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let urls = other_peer_urls(config);
-    let answer = runtime.block_on(first_answer(&urls, timeout, &credentials, read));
+    let response = runtime.block_on(first_response(&urls, timeout, &credentials, read));
     // Do not wait for pending DNS lookups.
     runtime.shutdown_background();
-    answer
+    response
 }
 
 /// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential loop.
-async fn first_answer<T>(
+async fn first_response<T>(
     urls: &[&Url],
     timeout: Duration,
     credentials: &TlsCredentials,
@@ -244,17 +244,17 @@ async fn first_answer<T>(
     if urls.is_empty() {
         bail!("it names no other member");
     }
-    let asked = urls.iter().map(|url| {
+    let queries = urls.iter().map(|url| {
         Box::pin(async move {
-            let answer = within(timeout, fetch_members(url, credentials)).await;
-            read(answer.with_context(|| url.text().to_owned())?)
+            let response = within(timeout, fetch_members(url, credentials)).await;
+            read(response.with_context(|| url.text().to_owned())?)
         })
     });
-    Ok(select_ok(asked).await?.0)
+    Ok(select_ok(queries).await?.0)
 }
 
 async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<RemoteCluster> {
-    let response = page(url, credentials, Request::get("/members").body(Body::empty())?).await?;
+    let response = send_request(url, credentials, Request::get("/members").body(Body::empty())?).await?;
     let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
     let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
     let members: Vec<RemoteMember> =
@@ -266,7 +266,11 @@ async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<Remote
 }
 
 /// Sends an HTTP request to a member's peer URL.
-pub(super) async fn page(url: &Url, credentials: &TlsCredentials, request: Request<Body>) -> Result<Response<Bytes>> {
+pub(super) async fn send_request(
+    url: &Url,
+    credentials: &TlsCredentials,
+    request: Request<Body>,
+) -> Result<Response<Bytes>> {
     let connection = match url.scheme() {
         Scheme::Http | Scheme::Https => connect(url, credentials.local_address()).await?,
         // TCP and Unix sockets use the same system calls to read and write.
@@ -331,7 +335,7 @@ pub(super) fn request_replacement(
         for url in &urls {
             match runtime.block_on(within(JOIN_TIMEOUT, replace(url, &credentials, (name, &peer_urls), attempt_marker)))
             {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => last = error.context(url.text().to_owned()),
             }
         }
@@ -348,10 +352,10 @@ async fn replace(
     let cluster_id = fetch_members(url, credentials).await?.cluster_id;
     // Recorded first, since the request may succeed although its response is lost.
     let is_again = attempt_marker.record()?;
-    let asked = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
-    let asked = serde_json::to_vec(&asked)?;
-    let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(asked))?;
-    let response = page(url, credentials, request).await?;
+    let body = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
+    let body = serde_json::to_vec(&body)?;
+    let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(body))?;
+    let response = send_request(url, credentials, request).await?;
     let text = String::from_utf8_lossy(response.body());
     match response.status() {
         StatusCode::OK => {}
@@ -425,14 +429,14 @@ mod tests {
         let answering = std::thread::spawn(move || {
             let (mut connection, _) = answers.accept().unwrap();
             assert!(connection.read(&mut [0; 1024]).unwrap() > 0);
-            let page = format!("HTTP/1.1 200 OK\r\n{CLUSTER_ID}: a\r\ncontent-length: 10\r\n\r\n[{{\"id\":7}}]");
-            connection.write_all(page.as_bytes()).unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\n{CLUSTER_ID}: a\r\ncontent-length: 10\r\n\r\n[{{\"id\":7}}]");
+            connection.write_all(response.as_bytes()).unwrap();
         });
         let credentials = TlsCredentials::load(&SecurityConfig::default()).unwrap();
         let runtime = new_runtime().unwrap();
         let urls = urls.each_ref();
         let found = runtime.block_on(async {
-            let found = first_answer(&urls, 4 * JOIN_TIMEOUT, &credentials, &Ok);
+            let found = first_response(&urls, 4 * JOIN_TIMEOUT, &credentials, &Ok);
             tokio::time::timeout(JOIN_TIMEOUT, found).await.expect("the second is asked beside the first").unwrap()
         });
         assert_eq!((found.cluster_id, found.members[0].id), (ClusterId(0xa), 7));

@@ -79,7 +79,7 @@ impl DirMove {
     }
 
     pub(super) fn is_started(&self) -> bool {
-        [MOVING, MOVING_WAL].iter().any(|mark| self.from.join(mark).exists())
+        [MOVING, MOVING_WAL].iter().any(|marker| self.from.join(marker).exists())
     }
 
     /// Clears the destination and writes the marker. `member` must have no store.
@@ -127,12 +127,12 @@ impl DirMove {
             rename(&from, &to).with_context(|| from.display().to_string())?;
             return Ok(true);
         }
-        let mark = self.from.join(MOVING_WAL);
-        if !mark.exists() {
+        let marker = self.from.join(MOVING_WAL);
+        if !marker.exists() {
             return Ok(false);
         }
-        fs::remove_file(&mark)?;
-        sync_parent(&mark)?;
+        fs::remove_file(&marker)?;
+        sync_parent(&marker)?;
         Ok(true)
     }
 

@@ -59,13 +59,13 @@ impl RaftLinks {
             Arc::clone(&inbox),
         );
         let peer_rpcs = PeerRpcs::new();
-        let (members, own) = (data.members.clone(), data.identity.member_id);
-        let is_removed = Box::new(move || members.was_removed(own));
-        let inlet =
+        let (members, member_id) = (data.members.clone(), data.identity.member_id);
+        let is_removed = Box::new(move || members.was_removed(member_id));
+        let peer_handler =
             RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
         let urls = url_texts(&config.cluster.advertise_peer_urls);
-        let own = LocalMember { data_dir: data.id, urls, credentials };
-        let peers = Peers::new(data.identity, own, data.members.clone(), Arc::new(inlet));
+        let local = LocalMember { data_dir: data.id, urls, credentials };
+        let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
         peers.sync_members()?;
         Ok(Self {
             handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
@@ -154,7 +154,7 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
 /// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
 /// this member is removed.
 pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
-    let (members, own) = (handles.state.members.clone(), handles.facts.member_id);
+    let (members, member_id) = (handles.state.members.clone(), handles.facts.member_id);
     let peers = handles.links.peers.clone();
     let removed = Arc::new(Notify::new());
     let notify_removed = Arc::clone(&removed);
@@ -162,8 +162,11 @@ pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>,
         if let Err(error) = peers.sync_members() {
             fatal!("a thread can't be started", error = error.to_string());
         }
-        if members.was_removed(own) {
-            warn!("the member has been permanently removed from the cluster", "local-member-id" = own.to_string());
+        if members.was_removed(member_id) {
+            warn!(
+                "the member has been permanently removed from the cluster",
+                "local-member-id" = member_id.to_string()
+            );
             notify_removed.notify_one();
         }
     };

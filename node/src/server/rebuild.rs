@@ -48,8 +48,8 @@ pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
     if !corruption::has_others(config) {
         bail!(corruption::RESTORE_ADVICE);
     }
-    let place = takeover::find(config)?;
-    let config = &place.config;
+    let location = takeover::find(config)?;
+    let config = &location.config;
     let member_dir = config.member.data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
     let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
@@ -57,9 +57,9 @@ pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
     let identity = match read_progress(&member_dir)? {
         Some(RebuildProgress::Added(identity)) => identity,
         begun => {
-            let mut begun = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
-            let Some(identity) = join::request_replacement(config, &mut begun)? else {
-                begun.forget()?;
+            let mut marker = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
+            let Some(identity) = join::request_replacement(config, &mut marker)? else {
+                marker.forget()?;
                 bail!(
                     "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl member list` \
                      shows where its members are"
@@ -133,8 +133,8 @@ fn read_progress(member_dir: &Path) -> Result<Option<RebuildProgress>> {
     }
 }
 
-fn write_progress(member_dir: &Path, plan: &RebuildProgress) -> Result<()> {
-    let text = match plan {
+fn write_progress(member_dir: &Path, progress: &RebuildProgress) -> Result<()> {
+    let text = match progress {
         RebuildProgress::Requested => b"{}".to_vec(),
         RebuildProgress::Added(identity) => serde_json::to_vec(identity)?,
     };
@@ -145,16 +145,16 @@ fn write_progress(member_dir: &Path, plan: &RebuildProgress) -> Result<()> {
 fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> Result<()> {
     let wal_dir = config.member.wal_dir();
     data_dir::make_dir(&wal_dir)?;
-    let place = || wal_dir.display().to_string();
+    let context = || wal_dir.display().to_string();
     // This takes the WAL's lock. The directory may be another member's by mistake.
-    let disk = Arc::new(FileDisk::open(&wal_dir).with_context(place)?);
+    let disk = Arc::new(FileDisk::open(&wal_dir).with_context(context)?);
     let empty = || {
         restore::remove_stores(member_dir, &[CORRUPTION_MARKER, restore::MARKER])?;
         data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;
     let options = LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() };
-    drop(Log::create(disk, data_dir::new_wal_metadata(identity), options).with_context(place)?);
+    drop(Log::create(disk, data_dir::new_wal_metadata(identity), options).with_context(context)?);
     chown_to_owner(config, member_dir);
     let done = || {
         fs::remove_file(member_dir.join(PROGRESS_FILE))?;

@@ -45,8 +45,8 @@ pub(crate) fn bootstrap_store(
     applied: LastApplied,
 ) -> Result<Members, StorageError> {
     let members = Members::new(founders);
-    for (name, row) in members.to_records() {
-        writer.sys_put(name, row);
+    for (name, record) in members.to_records() {
+        writer.sys_put(name, record);
     }
     writer.sys_put(cluster::IDENTITY_KEY, identity.to_record());
     writer.commit(applied)?;
@@ -55,10 +55,10 @@ pub(crate) fn bootstrap_store(
 }
 
 pub(crate) fn members(store: &Store) -> Result<Members> {
-    let row = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
+    let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
-    let members =
-        Members::from_records(&row, removed.as_deref()).context("the store's member list can't be read; restore it")?;
+    let members = Members::from_records(&record, removed.as_deref())
+        .context("the store's member list can't be read; restore it")?;
     let versions = store.sys_get(cluster::VERSIONS_KEY)?;
     members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
     Ok(members)

@@ -125,7 +125,7 @@ pub(crate) fn make_new_dir<'a>(
     check_is_new(config)?;
     let source = open()?;
     let data_dir = &config.member.data_dir;
-    let was_there = data_dir.exists();
+    let existed = data_dir.exists();
     let member_dir = data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
     let lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
@@ -141,7 +141,7 @@ pub(crate) fn make_new_dir<'a>(
     if restored.is_err() {
         // Best effort: leftovers are marked, and refused at startup. The WAL may have its own directory.
         clear(&member_dir, &config.member.wal_dir()).ok();
-        fs::remove_dir_all(if was_there { &member_dir } else { data_dir }).ok();
+        fs::remove_dir_all(if existed { &member_dir } else { data_dir }).ok();
     }
     // Best effort: this only detects a later mistake.
     (&lock).write_all(data_dir::NEVER_STARTED).ok();
@@ -153,15 +153,15 @@ pub(crate) fn make_new_dir<'a>(
 /// Applies --restore-from at a member's first start, with the directory locked. A member that has data keeps it, so that it
 /// can always be started with the same flags.
 pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
-    let mark = member_dir.join(MARKER);
+    let marker = member_dir.join(MARKER);
     let Some(from) = &config.restore else {
-        if mark.exists() {
+        if marker.exists() {
             bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
         }
         return Ok(());
     };
     let wal_dir = config.member.wal_dir();
-    if mark.exists() {
+    if marker.exists() {
         clear(member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
     }
     let has_store = storage::has_entries(&member_dir.join(current::find(member_dir)?.store))?;
@@ -232,17 +232,17 @@ pub(super) fn make(
 ) -> Result<RestoreSummary> {
     let wal_dir = config.member.wal_dir();
     let context = || member_dir.display().to_string();
-    let number = rand::random::<u64>().max(1);
-    mark(member_dir, number).with_context(context)?;
+    let data_dir_id = rand::random::<u64>().max(1);
+    write_marker(member_dir, data_dir_id).with_context(context)?;
     // Leftovers of a store that was removed by hand would be attributed to the new one.
     remove_stores(member_dir, &[]).with_context(context)?;
     let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = initial;
     let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
     let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
-    let owner = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
+    let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
     let temporary = member_dir.join(STORE_TEMPORARY);
     let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
-    let restored = source.incoming.restore(&owner, source.bump_revision, (member_dir, &temporary), options);
+    let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
     let restored = restored.with_context(|| source.name.display().to_string())?;
     join::check_same_cluster_id(initial.others, restored.cluster_id)?;
     fs::rename(&temporary, member_dir.join(current::FIRST)).with_context(context)?;
@@ -250,7 +250,7 @@ pub(super) fn make(
     let wal_context = || wal_dir.display().to_string();
     data_dir::make_dir(&wal_dir)?;
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(wal_context)?);
-    let metadata = Metadata { node_id: identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: number };
+    let metadata = Metadata { node_id: identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
     let log = Log::create(disk, metadata, LogOptions::default()).with_context(wal_context)?;
     init_wal(log, &initial).with_context(wal_context)?;
     File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(context)?;
@@ -271,8 +271,8 @@ fn init_wal(mut log: Log, initial: &InitialRaftState) -> Result<(), LogError> {
 }
 
 /// Writes the marker of a running restore, with the id that identifies its WAL.
-fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
-    write_synced(&member_dir.join(MARKER), number.to_string().as_bytes())?;
+fn write_marker(member_dir: &Path, data_dir_id: u64) -> std::io::Result<()> {
+    write_synced(&member_dir.join(MARKER), data_dir_id.to_string().as_bytes())?;
     File::open(member_dir)?.sync_all()
 }
 
@@ -296,8 +296,8 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
 
 /// Removes a restore's files, the marker last. Keeps the WAL of another member, which may have started there meanwhile.
 pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> Result<()> {
-    let mark = member_dir.join(MARKER);
-    let marked = fs::read(&mark)?;
+    let marker = member_dir.join(MARKER);
+    let marked = fs::read(&marker)?;
     remove_stores(member_dir, &[])?;
     if wal_dir.exists() {
         let disk = FileDisk::open(wal_dir)?;
@@ -311,7 +311,7 @@ pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> Result<()> {
             fs::remove_dir(wal_dir).ok();
         }
     }
-    Ok(fs::remove_file(mark)?)
+    Ok(fs::remove_file(marker)?)
 }
 
 #[cfg(test)]
@@ -330,8 +330,8 @@ mod tests {
         for file in ["0.tmp", "of-others.tmp"] {
             fs::write(wal_dir.join(file), "").unwrap();
         }
-        let clear_after = |number| {
-            mark(&member_dir, number).unwrap();
+        let clear_after = |data_dir_id| {
+            write_marker(&member_dir, data_dir_id).unwrap();
             clear(&member_dir, &wal_dir).unwrap();
         };
         let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();

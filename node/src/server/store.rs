@@ -152,10 +152,10 @@ fn install(
     snapshots: snapshot_transfer::SnapshotReceiver,
 ) -> Box<dyn FnMut(Index) -> apply_thread::InstalledStore + Send> {
     Box::new(move |index| {
-        let Some(arrival) = snapshots.take(index) else {
+        let Some(received) = snapshots.take(index) else {
             fatal!("the received Raft snapshot is missing; a restart requests it again");
         };
-        let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = arrival;
+        let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = received;
         if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
             fatal!(
                 "member/current can't be written; a restart requests the Raft snapshot again",
@@ -163,8 +163,8 @@ fn install(
             );
         }
         let old_name = std::mem::replace(&mut name, new_name);
-        let (current, member_dir, shown) = (current.clone(), member_dir.clone(), store.clone());
-        let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(shown)));
+        let (current, member_dir, new_store) = (current.clone(), member_dir.clone(), store.clone());
+        let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(new_store)));
         apply_thread::InstalledStore { store, writer, applied, switch_readers }
     })
 }
@@ -180,8 +180,8 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
         }
         drop(store);
         // Anything that can't be removed here is removed at the next start.
-        let dump = member_dir.join(snapshot_transfer::checkpoint_name(&name));
-        if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(dump)).is_err() {
+        let checkpoint = member_dir.join(snapshot_transfer::checkpoint_name(&name));
+        if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(checkpoint)).is_err() {
             info!("the rest of the replaced store is removed at the next start", store = name);
         }
     };

@@ -61,37 +61,37 @@ pub(super) fn is_known(name: &str) -> bool {
 
 /// Brings the member's data into `member`. Takes over etcd's data if the directory holds that.
 pub(super) fn settle_data_dir(config: &Config) -> Result<DataLocation> {
-    let place = find(config)?;
-    let own = &place.config;
-    let Some(etcd) = &own.predecessor else { return Ok(place) };
-    if !own.cluster.force_new {
-        rebuild::finish(own)?;
+    let location = find(config)?;
+    let relocated = &location.config;
+    let Some(etcd) = &relocated.predecessor else { return Ok(location) };
+    if !relocated.cluster.force_new {
+        rebuild::finish(relocated)?;
     }
-    let member_dir = own.member.data_dir.join("member");
-    if has_data(own)? {
-        check_unchanged(own, etcd)?;
-        check_is_not_wiped(own, etcd)?;
+    let member_dir = relocated.member.data_dir.join("member");
+    if has_data(relocated)? {
+        check_unchanged(relocated, etcd)?;
+        check_is_not_wiped(relocated, etcd)?;
     }
     data_dir::make_dir(&member_dir)?;
     let _lock = data_dir::lock(&member_dir.join("lock"), data_dir::LOCK_TIMEOUT)?;
-    let moving = DirMove::new(own, config);
+    let moving = DirMove::new(relocated, config);
     if member_dir.join(restore::MARKER).exists() {
-        restore::clear(&member_dir, &own.member.wal_dir()).with_context(|| member_dir.display().to_string())?;
+        restore::clear(&member_dir, &relocated.member.wal_dir()).with_context(|| member_dir.display().to_string())?;
     }
-    if !has_data(own)? {
+    if !has_data(relocated)? {
         if !etcd.snap_dir.join(DATABASE_FILE).exists() {
             moving.remove_source();
             return Ok(DataLocation::of_flags(config));
         }
-        take_over(own, etcd, &member_dir).inspect_err(|_| {
+        take_over(relocated, etcd, &member_dir).inspect_err(|_| {
             // Best effort: the next start finds the marker.
-            restore::clear(&member_dir, &own.member.wal_dir()).ok();
+            restore::clear(&member_dir, &relocated.member.wal_dir()).ok();
             moving.remove_source();
         })?;
     }
-    if !data_dir::has_wal(&own.member.wal_dir())? {
+    if !data_dir::has_wal(&relocated.member.wal_dir())? {
         // The start will be refused, and the operator must find the files where they were.
-        return Ok(place);
+        return Ok(location);
     }
     if !moving.is_possible() {
         warn!(
@@ -103,7 +103,7 @@ pub(super) fn settle_data_dir(config: &Config) -> Result<DataLocation> {
             // Best effort: the database may be missing or corrupt, or the disk full.
             record_fingerprint(&member_dir, &etcd.snap_dir.join(DATABASE_FILE)).ok();
         }
-        return Ok(place);
+        return Ok(location);
     }
     moving.begin()?;
     moving.finish()?;
@@ -120,7 +120,7 @@ pub(super) fn find(config: &Config) -> Result<DataLocation> {
     let database = snap_dir.join(DATABASE_FILE);
     let etcd = Predecessor { snap_dir, wal_dir: config.member.wal_dir() };
     let (legacy, staged) = (legacy(config, &etcd), staged(config, &etcd));
-    let exists = |own: &Config| own.member.data_dir.join("member").exists();
+    let exists = |relocated: &Config| relocated.member.data_dir.join("member").exists();
     // The order of the checks matters, since another process may be moving files.
     if !database.exists() && !exists(&legacy) && !staged.member.data_dir.exists() {
         check_no_wal_is_left(&legacy, &member_dir)?;
@@ -130,9 +130,9 @@ pub(super) fn find(config: &Config) -> Result<DataLocation> {
     if database.exists() {
         locks.push(lock_path(&database, File::try_lock_shared, "an etcd runs on")?);
     }
-    for own in [&legacy, &staged].into_iter().filter(|own| DirMove::new(own, config).is_started()) {
-        check_unchanged(own, &etcd)?;
-        DirMove::new(own, config).finish()?;
+    for relocated in [&legacy, &staged].into_iter().filter(|relocated| DirMove::new(relocated, config).is_started()) {
+        check_unchanged(relocated, &etcd)?;
+        DirMove::new(relocated, config).finish()?;
     }
     if exists(&legacy) || !exists(&staged) {
         // Nothing was ever served from the staging directory.
@@ -143,20 +143,24 @@ pub(super) fn find(config: &Config) -> Result<DataLocation> {
     if !exists(&legacy) {
         check_no_wal_is_left(&legacy, &member_dir)?;
     }
-    let own = if exists(&legacy) { legacy } else { staged };
+    let relocated = if exists(&legacy) { legacy } else { staged };
     if !current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
-        let is_apart = database.exists() || exists(&own);
-        return Ok(if is_apart { DataLocation { config: own, _locks: locks } } else { DataLocation::of_flags(config) });
+        let is_apart = database.exists() || exists(&relocated);
+        return Ok(if is_apart {
+            DataLocation { config: relocated, _locks: locks }
+        } else {
+            DataLocation::of_flags(config)
+        });
     }
-    if has_data(&own)? || database.exists() {
+    if has_data(&relocated)? || database.exists() {
         bail!(
             "{}: a store of Kuorum was put here, and there is other data in {}: remove the one that is not to be served. A \
              restored directory `member` must replace the old one as a whole",
             member_dir.join(current::FIRST).display(),
-            if has_data(&own)? { own.member.data_dir } else { etcd.snap_dir }.display()
+            if has_data(&relocated)? { relocated.member.data_dir } else { etcd.snap_dir }.display()
         );
     }
-    DirMove::new(&own, config).remove_source();
+    DirMove::new(&relocated, config).remove_source();
     Ok(DataLocation::of_flags(config))
 }
 
@@ -174,14 +178,15 @@ fn staged(config: &Config, etcd: &Predecessor) -> Config {
 }
 
 fn with_dirs(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Config {
-    let mut own = config.clone();
-    (own.member.data_dir, own.member.wal_dir, own.predecessor) = (data_dir, wal_dir, Some(etcd.clone()));
-    own
+    let mut relocated = config.clone();
+    (relocated.member.data_dir, relocated.member.wal_dir, relocated.predecessor) =
+        (data_dir, wal_dir, Some(etcd.clone()));
+    relocated
 }
 
 /// Whether a member has a store or a WAL that is not left from an interrupted takeover.
-fn has_data(own: &Config) -> Result<bool> {
-    let (member_dir, wal_dir) = (own.member.data_dir.join("member"), own.member.wal_dir());
+fn has_data(relocated: &Config) -> Result<bool> {
+    let (member_dir, wal_dir) = (relocated.member.data_dir.join("member"), relocated.member.wal_dir());
     let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
     let has_log = data_dir::has_wal(&wal_dir).with_context(|| wal_dir.display().to_string())?;
     Ok((has_stores || has_log) && !member_dir.join(restore::MARKER).exists())
@@ -209,10 +214,10 @@ pub(super) fn check_source(source: &Path) -> Result<()> {
     let of_database = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/snap/db"));
     let data_dir = of_database.unwrap_or(source);
     let has_taken_over = |dir: &PathBuf| {
-        let its_dir = dir.join("member");
+        let member_dir = dir.join("member");
         // An interrupted takeover does not count.
-        (its_dir.join("wal").exists() || current::has_stores(&its_dir).unwrap_or(true))
-            && !its_dir.join(restore::MARKER).exists()
+        (member_dir.join("wal").exists() || current::has_stores(&member_dir).unwrap_or(true))
+            && !member_dir.join(restore::MARKER).exists()
     };
     if let Some(successor) =
         [data_dir.join(LEGACY_DIR), data_dir.join("member").join(STAGING)].into_iter().find(has_taken_over)
@@ -258,10 +263,10 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
         path = database,
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
     );
-    let place = || database.display().to_string();
+    let context = || database.display().to_string();
     let (incoming, initial) = read(from).map_err(|error| match error.is_corruption() {
-        true => anyhow::Error::new(CorruptionError(format!("{}: {error}", place()))),
-        false => anyhow::Error::new(error).context(place()),
+        true => anyhow::Error::new(CorruptionError(format!("{}: {error}", context()))),
+        false => anyhow::Error::new(error).context(context()),
     })?;
     record_fingerprint(member_dir, &database)?;
     let (identity, applied) = (initial.identity, initial.applied);
@@ -269,7 +274,7 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
     let RestoreSummary { revision, compacted, keys, hash, .. } = restore::make(config, source, initial, member_dir)?;
     info!(
         "took over the data of etcd",
-        path = place(),
+        path = context(),
         "local-member-id" = identity.member_id.to_string(),
         "cluster-id" = identity.cluster_id.to_string(),
         "applied-index" = applied.index.get(),
@@ -326,8 +331,8 @@ fn is_same(recorded: &str, found: &str) -> bool {
 }
 
 /// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot there.
-fn check_unchanged(own: &Config, from: &Predecessor) -> Result<()> {
-    let member_dir = own.member.data_dir.join("member");
+fn check_unchanged(relocated: &Config, from: &Predecessor) -> Result<()> {
+    let member_dir = relocated.member.data_dir.join("member");
     let (path, database) = (member_dir.join(FINGERPRINT_FILE), from.snap_dir.join(DATABASE_FILE));
     let recorded = match fs::read_to_string(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -346,24 +351,24 @@ fn check_unchanged(own: &Config, from: &Predecessor) -> Result<()> {
     } else {
         return Ok(());
     };
-    let own_dirs =
-        own.member.wal_dir.iter().fold(own.member.data_dir.display().to_string(), |dirs, wal_dir| {
+    let dirs_text =
+        relocated.member.wal_dir.iter().fold(relocated.member.data_dir.display().to_string(), |dirs, wal_dir| {
             format!("{dirs} and {}", wal_dir.display())
         });
     bail!(
-        "{}: {found}: remove {own_dirs} to take over etcd's data as it is now, or remove {} to go on without it",
+        "{}: {found}: remove {dirs_text} to take over etcd's data as it is now, or remove {} to go on without it",
         database.display(),
         path.display()
     )
 }
 
 /// Warns that data in `kuorum` has outlived `member`, which may have been deleted to free space or to wipe the member.
-fn check_is_not_wiped(own: &Config, from: &Predecessor) -> Result<()> {
+fn check_is_not_wiped(relocated: &Config, from: &Predecessor) -> Result<()> {
     if from.snap_dir.join(DATABASE_FILE).exists() {
         return Ok(());
     }
-    let path = own.member.data_dir.display().to_string();
-    if own.restore.is_some() {
+    let path = relocated.member.data_dir.display().to_string();
+    if relocated.restore.is_some() {
         bail!(
             "{path}: this member has data here, and --restore-from names other data: leave that flag out, or remove this directory"
         );

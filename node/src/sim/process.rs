@@ -70,7 +70,7 @@ pub(super) struct Process {
     id: u64,
     round: RaftRound<SimEnvironment>,
     inbox: Arc<Inbox<RaftEvent>>,
-    inlet: RaftPeerHandler,
+    peer_handler: RaftPeerHandler,
     handle: RaftHandle,
     shared: Arc<SharedStatus>,
     queue: apply_thread::ApplyQueue,
@@ -189,7 +189,7 @@ impl Process {
         Self {
             id,
             round,
-            inlet: peer_handler(id, &inbox, &shared),
+            peer_handler: peer_handler(id, &inbox, &shared),
             handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
             inbox,
             shared,
@@ -294,27 +294,27 @@ impl Process {
     /// # Errors
     /// If the frame is malformed.
     pub(super) fn frame(&self, from: u64, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
-        self.inlet.frame(MemberId(from), kind, payload)
+        self.peer_handler.frame(MemberId(from), kind, payload)
     }
 
     /// Reports that a frame was never sent.
     pub(super) fn unsent(&self, to: u64, kind: FrameKind, payload: &[u8]) {
-        self.inlet.unsent(MemberId(to), kind, payload);
+        self.peer_handler.unsent(MemberId(to), kind, payload);
     }
 
     /// Reports that a connection to this member is established.
     pub(super) fn reached(&self, member: u64) {
-        self.inlet.connected(MemberId(member));
+        self.peer_handler.connected(MemberId(member));
     }
 
     /// Reports that the connection to this member is lost.
     pub(super) fn lost(&self, member: u64) {
-        self.inlet.unreachable(MemberId(member));
+        self.peer_handler.unreachable(MemberId(member));
     }
 
     /// Reports that this member's address refuses connections.
     pub(super) fn gone(&self, member: u64) {
-        self.inlet.exited(MemberId(member));
+        self.peer_handler.exited(MemberId(member));
     }
 
     // ---- snapshot transfer

@@ -40,8 +40,8 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> Resul
             tokio::select! {
                 taken = &mut taken => break taken.map_err(|status| status_error(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                    if let Ok(seen) = list_at(connection.clone()).await {
-                        progress.set(seen.under_way_bytes);
+                    if let Ok(listed) = list_at(connection.clone()).await {
+                        progress.set(listed.under_way_bytes);
                     }
                 }
             }

@@ -76,8 +76,8 @@ pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupList
     let mut reports = MemberReports::default();
     reports.add(&own, "");
     let mut shown = own.backups;
-    for (name, answer) in others {
-        let Ok(listed) = answer.inspect_err(|error| output::say(&format!("Member {name} was not asked: {error:#}")))
+    for (name, response) in others {
+        let Ok(listed) = response.inspect_err(|error| output::say(&format!("Member {name} was not asked: {error:#}")))
         else {
             continue;
         };

@@ -40,16 +40,16 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<bool> {
     if inputs.is_empty() {
         bail!("there are no inputs to call {} with", bench.tried.component.display());
     }
-    let mut all = Vec::new();
+    let mut series = Vec::new();
     for (kind, is_warm) in
         [(PolicyKind::Admission, false), (PolicyKind::Admission, true), (PolicyKind::Compaction, false)]
     {
         let of_kind: Vec<&BenchInput> = inputs.iter().filter(|input| input.kind() == kind).collect();
         if !of_kind.is_empty() {
-            all.push(Series { kind, is_warm, costs: measure(&prepared, &of_kind, is_warm)? });
+            series.push(Series { kind, is_warm, costs: measure(&prepared, &of_kind, is_warm)? });
         }
     }
-    report(output, &prepared, &all);
+    report(output, &prepared, &series);
     Ok(true)
 }
 
@@ -70,9 +70,9 @@ impl BenchInput {
 
     fn call(&self, instance: &mut TestInstance<'_>) -> Result<CallCost, PluginFailure> {
         match self {
-            Self::Suggested(case) => case.with(|question| instance.admission(question)).map(|checked| checked.spent),
+            Self::Suggested(case) => case.with(|input| instance.admission(input)).map(|checked| checked.spent),
             Self::Recorded(request) => {
-                recorded::with_input(request, |question| instance.admission(question)).map(|checked| checked.spent)
+                recorded::with_input(request, |input| instance.admission(input)).map(|checked| checked.spent)
             }
             Self::Compaction(case) => case.with(|input| instance.compaction(input)).map(|planned| planned.spent),
         }
@@ -172,17 +172,17 @@ impl Series {
     }
 }
 
-fn report(output: OutputFormat, prepared: &PreparedPlugin, all: &[Series]) {
+fn report(output: OutputFormat, prepared: &PreparedPlugin, series: &[Series]) {
     let manifest = prepared.manifest();
     match output {
         OutputFormat::Json => output::json(&json!({
             "name": manifest.name,
             "version": manifest.version,
-            "costs": all.iter().map(Series::json).collect::<Vec<_>>(),
+            "costs": series.iter().map(Series::json).collect::<Vec<_>>(),
         })),
         OutputFormat::Table => {
             let head = ["KIND", "INSTANCE", "CALLS", "US", "US P99", "FUEL", "FUEL P99", "KIB", "KIB P99"];
-            output::headed_table(&head, all.iter().map(Series::row));
+            output::headed_table(&head, series.iter().map(Series::row));
         }
     }
 }

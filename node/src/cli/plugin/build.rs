@@ -42,7 +42,10 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
         Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
     super::wildcard::check_manifest(&manifest);
 
-    let module = build.module.clone().map_or_else(|| compile(project, &manifest.name), Ok)?;
+    let module = match &build.module {
+        Some(module) => module.clone(),
+        None => compile(project, &manifest.name)?,
+    };
     let bytes = read(&module)?;
     let component = make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
     let (_, kinds) = describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;

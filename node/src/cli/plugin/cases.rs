@@ -474,7 +474,7 @@ impl TestCases {
     /// Generates a few cases for each kind that the plugin implements.
     pub(super) fn suggested(manifest: &Manifest, kinds: &[PolicyKind]) -> Self {
         let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
-        let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_of(*op, rule.prefix.as_ref())));
+        let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_ops(*op, rule.prefix.as_ref())));
         let has = |kind| kinds.contains(&kind);
         let compaction = if has(PolicyKind::Compaction) { CompactionCase::suggested().into() } else { Vec::new() };
         let quota = if has(PolicyKind::Quota) { QuotaCase::suggested(manifest).into() } else { Vec::new() };
@@ -485,7 +485,7 @@ impl TestCases {
 }
 
 /// Generates operations of a kind on a key under the prefix.
-fn suggested_of(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
+fn suggested_ops(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
     let prefix = prefix.map_or(&[][..], |prefix| &prefix.0);
     let key = || ManifestKey([prefix, b"example"].concat());
     let put = |bytes| {
@@ -560,15 +560,15 @@ mod tests {
                         { "lease_grant": { "ttl_s": 60 } }] }],
             "compaction": [{ "ctx": { "revision": 500 }, "timeline": [{ "revision": 1, "at_ms": 0 }] }],
             "quota": [{ "prefixes": [{ "prefix": "/a/", "keys": 3, "bytes": 900 }], "raised": "warn" }] }"#;
-        let questions: TestCases = serde_json::from_str(text).unwrap();
+        let cases: TestCases = serde_json::from_str(text).unwrap();
         let title = "put /a, 5000 bytes; delete /a up to /b; grant a lease of 60 s";
-        assert_eq!(questions.admission[0].title(), title);
-        questions.admission[0].with(|question| {
-            assert_eq!((question.user, question.ops.len(), question.ctx.member), (Some("alice"), 3, 1));
+        assert_eq!(cases.admission[0].title(), title);
+        cases.admission[0].with(|input| {
+            assert_eq!((input.user, input.ops.len(), input.ctx.member), (Some("alice"), 3, 1));
         });
-        questions.compaction[0].with(|input| assert_eq!((input.ctx.revision, input.timeline.len()), (500, 1)));
-        questions.quota[0].with(|input| assert_eq!((input.prefixes[0].bytes, input.members.len()), (900, 0)));
-        let keys = questions.stored();
+        cases.compaction[0].with(|input| assert_eq!((input.ctx.revision, input.timeline.len()), (500, 1)));
+        cases.quota[0].with(|input| assert_eq!((input.prefixes[0].bytes, input.members.len()), (900, 0)));
+        let keys = cases.stored();
         assert_eq!(keys.get(b"/limits/a", 7).unwrap().unwrap().value, "12");
         assert_eq!(keys.scan(b"/limits/", Some(b"/limits/a"), 9, false, 7).unwrap(), []);
         assert!(serde_json::from_str::<TestCases>(r#"{"admision":[]}"#).is_err());
@@ -603,8 +603,8 @@ mod tests {
         let toml = "name = \"a\"\nversion = \"1\"\n[admission]\n\
             match = [{ ops = [\"put\", \"delete\"], prefix = \"/a/\" }, { ops = [\"lease-grant\"] }]\n";
         let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(toml).unwrap();
-        let questions = TestCases::suggested(&manifest, &[PolicyKind::Admission]);
-        let titles: Vec<String> = questions.admission.iter().map(AdmissionCase::title).collect();
+        let cases = TestCases::suggested(&manifest, &[PolicyKind::Admission]);
+        let titles: Vec<String> = cases.admission.iter().map(AdmissionCase::title).collect();
         let expected = [
             "put /a/example, 16 bytes",
             "put /a/example, 65536 bytes",
@@ -612,6 +612,6 @@ mod tests {
             "grant a lease of 60 s",
         ];
         assert_eq!(titles, expected);
-        assert!(questions.compaction.is_empty());
+        assert!(cases.compaction.is_empty());
     }
 }

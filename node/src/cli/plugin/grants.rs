@@ -50,7 +50,7 @@ pub(super) struct LocalGrants {
 
 impl LocalGrants {
     /// Opens the credentials and directories that the grants name.
-    pub(super) fn outside(&self) -> anyhow::Result<ExternalConfig> {
+    pub(super) fn open(&self) -> anyhow::Result<ExternalConfig> {
         let directory = |grant: &PluginFilesGrant| (grant.directory.clone(), PathBuf::from(&grant.directory));
         let directories = self.granted.files.iter().map(directory).collect();
         ExternalConfig::open(self.credentials.as_deref(), directories).map_err(anyhow::Error::msg)
@@ -58,22 +58,22 @@ impl LocalGrants {
 }
 
 /// The grants on one line.
-pub(super) fn text(outside: &PluginOutside) -> String {
+pub(super) fn text(granted: &PluginOutside) -> String {
     let server = |PluginHttpGrant { name, url, credentials }: &PluginHttpGrant| match credentials.as_str() {
         "" => format!("{name}={url}"),
         entry => format!("{name}={url} with credentials {entry}"),
     };
     let directory = |PluginFilesGrant { name, directory }: &PluginFilesGrant| format!("{name}=directory {directory}");
-    let grants: Vec<String> = outside.http.iter().map(server).chain(outside.files.iter().map(directory)).collect();
+    let grants: Vec<String> = granted.http.iter().map(server).chain(granted.files.iter().map(directory)).collect();
     if grants.is_empty() { "nothing".to_owned() } else { grants.join(", ") }
 }
 
-pub(super) fn json(outside: &PluginOutside) -> Value {
+pub(super) fn json(granted: &PluginOutside) -> Value {
     let server = |PluginHttpGrant { name, url, credentials }: &PluginHttpGrant| json!({ "name": name, "url": url, "credentials": credentials });
     let directory =
         |PluginFilesGrant { name, directory }: &PluginFilesGrant| json!({ "name": name, "directory": directory });
     json!({
-        "http": outside.http.iter().map(server).collect::<Vec<_>>(),
-        "files": outside.files.iter().map(directory).collect::<Vec<_>>(),
+        "http": granted.http.iter().map(server).collect::<Vec<_>>(),
+        "files": granted.files.iter().map(directory).collect::<Vec<_>>(),
     })
 }

@@ -40,12 +40,12 @@ pub(super) async fn load(
         let prefixes = output::prefixes_text(&not_granted);
         output::say(&format!("{} asks to read what it is not granted (--kv-read): {prefixes}", manifest.name));
     }
-    let lacking = manifest.external_not_granted(&granted);
-    if output == OutputFormat::Table && !lacking.is_empty() {
-        let names = lacking.join(" ");
+    let missing = manifest.external_not_granted(&granted);
+    if output == OutputFormat::Table && !missing.is_empty() {
+        let names = missing.join(" ");
         output::say(&format!("{} asks for servers or directories that it is not granted: {names}", manifest.name));
     }
-    let outside_not_granted: Vec<String> = lacking.into_iter().map(str::to_owned).collect();
+    let external_not_granted: Vec<String> = missing.into_iter().map(str::to_owned).collect();
     let config = load.config.text()?;
     let signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
     let sha256 = Bytes::copy_from_slice(&Sha256::digest(&component));
@@ -73,7 +73,7 @@ pub(super) async fn load(
             "identity": hex(&last.identity),
             "uploaded": uploaded,
             "kv_read_not_granted": output::keys(&not_granted),
-            "outside_not_granted": outside_not_granted,
+            "outside_not_granted": external_not_granted,
             "policy_epoch": last.policy_epoch,
             "ready": ready,
             "members": last.members.iter().map(member).collect::<Vec<_>>(),
@@ -85,10 +85,10 @@ pub(super) async fn load(
     }
     if !ready {
         let members = last.members.iter().filter(|member| !is_ready(member));
-        let lacking: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
-        let (revision, name, lacking) = (last.revision, &last.name, lacking.join("; "));
+        let missing: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
+        let (revision, name, missing) = (last.revision, &last.name, missing.join("; "));
         output::say(&format!(
-            "kuorum plugin load: revision {revision} of {name} is not ready on every member: {lacking}"
+            "kuorum plugin load: revision {revision} of {name} is not ready on every member: {missing}"
         ));
     }
     Ok(ready)
@@ -130,10 +130,10 @@ async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
 pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> {
     let PushArgs { component: path, to } = push;
-    let told = |problem: String| anyhow!("{}: {problem}", path.display());
+    let in_component = |problem: String| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
-    let (manifest, _) = describe_component(&component).map_err(told)?;
-    let interfaces = read_interfaces(&component).map_err(told)?;
+    let (manifest, _) = describe_component(&component).map_err(in_component)?;
+    let interfaces = read_interfaces(&component).map_err(in_component)?;
     let pinned = registry::push(to, component, &manifest, &interfaces).await?;
     let value = json!({ "reference": to.to_string(), "pinned": pinned.to_string() });
     output::json_or_line(output, &value, &format!("{to} is {pinned}"));
@@ -158,15 +158,15 @@ fn read_signature(path: &Path) -> Result<Bytes> {
 }
 
 /// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
-fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> Result<(Manifest, Vec<Bytes>)> {
+fn check(component: &[u8], load: &LoadArgs, granted: &PluginOutside) -> Result<(Manifest, Vec<Bytes>)> {
     let LoadArgs { component: location, name, kv_read, limits, .. } = load;
     let limits = PluginLimits::from(*limits);
-    let told = |problem: String| anyhow!("{location}: {problem}");
-    let manifest = Manifest::of_file(component).map_err(told)?;
+    let in_component = |problem: String| anyhow!("{location}: {problem}");
+    let manifest = Manifest::of_file(component).map_err(in_component)?;
     let name = name.as_ref().unwrap_or(&manifest.name);
     let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-    manifest.allow(name, kv_read, &limits).map_err(told)?;
-    manifest.allow_external(outside).map_err(told)?;
+    manifest.allow(name, kv_read, &limits).map_err(in_component)?;
+    manifest.allow_external(granted).map_err(in_component)?;
     let not_granted = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
     Ok((manifest, not_granted))
 }
@@ -180,12 +180,12 @@ async fn upload(
 ) -> Result<bool> {
     let part = |part| PluginUploadRequest { part: Some(part) };
     let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
-    let all = component.len();
+    let total_bytes = component.len();
     let shows_progress = output == OutputFormat::Table && io::stderr().is_terminal();
-    let chunks = (0..all).step_by(MESSAGE_BYTES).map(move |from| {
-        let to = all.min(from + MESSAGE_BYTES);
+    let chunks = (0..total_bytes).step_by(MESSAGE_BYTES).map(move |from| {
+        let to = total_bytes.min(from + MESSAGE_BYTES);
         if shows_progress {
-            write!(io::stderr(), "\ruploading {} of {} KiB", to >> 10, all >> 10).ok();
+            write!(io::stderr(), "\ruploading {} of {} KiB", to >> 10, total_bytes >> 10).ok();
         }
         part(plugin_upload_request::Part::Chunk(component.slice(from..to)))
     });
@@ -198,7 +198,7 @@ async fn upload(
     let response = response.map_err(|status| connection.error_of(&status))?.into_inner();
     if output == OutputFormat::Table {
         #[expect(clippy::cast_precision_loss, reason = "shown with one digit")]
-        let mib = all as f64 / MIB as f64;
+        let mib = total_bytes as f64 / MIB as f64;
         match response.was_there {
             true => output::say(&format!("the cluster has the component already ({mib:.1} MiB)")),
             false => output::say(&format!("uploaded {mib:.1} MiB")),
@@ -231,8 +231,8 @@ fn show_progress(before: Option<&PluginLoadProgress>, now: &PluginLoadProgress) 
         output::say(&format!("revision {} of {}{was_there}", now.revision, now.name));
     }
     for member in now.members.iter().filter(|member| member.acknowledged) {
-        let told = before.is_some_and(|before| before.members.contains(member));
-        if !told {
+        let is_shown = before.is_some_and(|before| before.members.contains(member));
+        if !is_shown {
             output::say(&format!("  {} {}", label(member), state(member)));
         }
     }

@@ -38,5 +38,5 @@ impl LocalHost {
 
 /// Sends log lines of this level and above to standard error.
 pub(super) fn init_logging(level: Level) -> Result<()> {
-    Ok(logging::init(&LogConfig { level, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?)
+    logging::init(&LogConfig { level, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })
 }

@@ -51,7 +51,7 @@ impl LocalTarget {
         init_logging(Level::Warn)?;
         let mut host =
             PluginHost::start(&scratch.0, Compiler::own(), Arc::new(MemoryKv::default())).map_err(in_file)?;
-        host.set_external(grants.outside()?);
+        host.set_external(grants.open()?);
         let source = source(&manifest, component, setup.config.text()?, grants.granted, setup.limits.into());
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })

@@ -93,9 +93,9 @@ fn show(output: OutputFormat, response: PluginChangeResponse) -> Result<bool> {
 
 fn summary(plugin: &Plugin) -> String {
     let slots = [("", &plugin.current), ("candidate ", &plugin.candidate)];
-    let parts = slots.into_iter().filter_map(|(what, revision)| {
+    let parts = slots.into_iter().filter_map(|(label, revision)| {
         let revision = revision.as_ref()?;
-        Some(format!("{what}revision {} {}", revision.number, mode_text(revision.mode())))
+        Some(format!("{label}revision {} {}", revision.number, mode_text(revision.mode())))
     });
     format!("{}: {}", plugin.name, parts.collect::<Vec<_>>().join(", "))
 }

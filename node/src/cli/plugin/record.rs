@@ -182,7 +182,7 @@ fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has
             "file": record.out,
             "bytes": file.bytes,
             "requests": counts.requests,
-            "questions": counts.questions,
+            "questions": counts.inputs,
             "keys": counts.keys,
             "left_out": counts.left_out,
             "is_full": !has_capacity,

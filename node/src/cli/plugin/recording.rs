@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 12;
 #[derive(Default)]
 pub(super) struct RecordingCounts {
     pub(super) requests: u64,
-    pub(super) questions: u64,
+    pub(super) inputs: u64,
     pub(super) keys: u64,
     pub(super) left_out: u64,
 }
@@ -34,7 +34,7 @@ impl RecordingCounts {
         for record in &records.records {
             match record.what {
                 Some(What::Request(_)) => self.requests += 1,
-                Some(What::Question(_)) => self.questions += 1,
+                Some(What::Question(_)) => self.inputs += 1,
                 Some(What::Key(_)) => self.keys += 1,
                 None => {}
             }
@@ -106,10 +106,10 @@ impl RecordingReader {
     pub(super) fn open(path: &Path) -> Result<Self> {
         let shown = path.display();
         let mut file = BufReader::new(File::open(path).with_context(|| shown.to_string())?);
-        let mut begins = Vec::new();
+        let mut prefix = Vec::new();
         let bytes = (MAGIC.len() + VERSION.len()) as u64;
-        file.by_ref().take(bytes).read_to_end(&mut begins).with_context(|| shown.to_string())?;
-        match begins.strip_prefix(MAGIC.as_bytes()) {
+        file.by_ref().take(bytes).read_to_end(&mut prefix).with_context(|| shown.to_string())?;
+        match prefix.strip_prefix(MAGIC.as_bytes()) {
             None => bail!("{shown} is no recording: kuorum plugin record makes one"),
             Some(version) if version != VERSION.as_bytes() => {
                 bail!("{shown} is a recording of another release, which this one can't read")

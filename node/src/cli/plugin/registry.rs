@@ -204,8 +204,8 @@ impl RegistrySession<'_> {
 
     async fn put_blob(&mut self, blob: Bytes) -> Result<()> {
         let digest = digest_of(&blob);
-        let there = self.reference.url(&format!("blobs/{digest}"))?;
-        if self.call(Method::HEAD, there, None).await.is_ok() {
+        let blob_url = self.reference.url(&format!("blobs/{digest}"))?;
+        if self.call(Method::HEAD, blob_url, None).await.is_ok() {
             return Ok(());
         }
         let uploads = self.reference.url("blobs/uploads/")?;
@@ -219,13 +219,15 @@ impl RegistrySession<'_> {
     /// Makes a call. Logs in if the registry requires it, and follows redirects. An upload follows only those that keep
     /// its method and body.
     async fn call(&mut self, method: Method, mut url: Uri, content: Option<(&str, Bytes)>) -> Result<RegistryResponse> {
-        let own = self.reference.url("")?;
+        let registry_url = self.reference.url("")?;
         let mut has_logged_in = false;
         for _ in 0..CALLS_MAX {
             let mut request =
                 Request::builder().method(&method).uri(&url).header(ACCEPT, format!("{MANIFEST}, {INDEX}, */*"));
             // The credentials go to the registry alone, never to the host of a redirect.
-            if let Some(authorization) = self.authorization.as_ref().filter(|_| url.authority() == own.authority()) {
+            if let Some(authorization) =
+                self.authorization.as_ref().filter(|_| url.authority() == registry_url.authority())
+            {
                 request = request.header(AUTHORIZATION, authorization);
             }
             let body = match &content {
@@ -239,7 +241,7 @@ impl RegistrySession<'_> {
             let response = http::send(request.body(Full::new(body))?).await?;
             match response.status {
                 status if status.is_success() => return Ok(response),
-                StatusCode::UNAUTHORIZED if !has_logged_in && url.authority() == own.authority() => {
+                StatusCode::UNAUTHORIZED if !has_logged_in && url.authority() == registry_url.authority() => {
                     self.authorization = Some(login::log_in(&self.reference.registry, &response.headers).await?);
                     has_logged_in = true;
                 }

@@ -35,16 +35,16 @@ const INSTANCES_MAX: usize = 16;
 type CallResult<T> = Result<T, String>;
 
 pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> {
-    let survey = recording::scan(&replay.recording)?;
-    if survey.is_truncated {
-        let (path, requests) = (replay.recording.display(), survey.counts.requests);
+    let summary = recording::scan(&replay.recording)?;
+    if summary.is_truncated {
+        let (path, requests) = (replay.recording.display(), summary.counts.requests);
         output::say(&format!("{path} is cut off. The {requests} requests before the cut are asked about"));
     }
-    if survey.counts.left_out > 0 {
-        output::say(&format!("the recording lacks {} requests, which came too fast for it", survey.counts.left_out));
+    if summary.counts.left_out > 0 {
+        output::say(&format!("the recording lacks {} requests, which came too fast for it", summary.counts.left_out));
     }
-    let has_keys = survey.counts.keys > 0;
-    let host = LocalHost::start(survey.keys)?;
+    let has_keys = summary.counts.keys > 0;
+    let host = LocalHost::start(summary.keys)?;
     let (new, old) = replay.plugins();
     let new = host.prepare_file(&new)?;
     if !has_keys && !new.manifest().kv_read.is_empty() {
@@ -52,13 +52,13 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));
-    let mut comparison = Comparison { output, new, old, tally: ReplayCounts::default() };
+    let mut comparison = Comparison { output, new, old, counts: ReplayCounts::default() };
     let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
             let difference = match record.what {
                 Some(What::Request(request)) => comparison.request(request)?,
-                Some(What::Question(question)) => comparison.question(&question)?,
+                Some(What::Question(input)) => comparison.input(&input)?,
                 Some(What::Key(_)) | None => None,
             };
             let is_read = difference.is_none_or(|difference| difference.show(output));
@@ -82,11 +82,11 @@ impl<'a> Instances<'a> {
     }
 
     /// Runs the admission check. A request that the plugin's rules do not match is allowed.
-    fn check(&mut self, question: &AdmissionInput<'_>) -> Result<CallResult<Verdict>> {
-        if !question.ops.iter().any(|op| self.prepared.matches(op)) {
+    fn check(&mut self, input: &AdmissionInput<'_>) -> Result<CallResult<Verdict>> {
+        if !input.ops.iter().any(|op| self.prepared.matches(op)) {
             return Ok(Ok(Verdict::Allow));
         }
-        let member = question.ctx.member;
+        let member = input.ctx.member;
         if self.by_member.len() >= INSTANCES_MAX && !self.by_member.contains_key(&member) {
             self.by_member.pop_first();
         }
@@ -94,7 +94,7 @@ impl<'a> Instances<'a> {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(start(self.prepared)?),
         };
-        Ok(instance.admission(question).map(|checked| checked.verdict).map_err(|failure| {
+        Ok(instance.admission(input).map(|checked| checked.verdict).map_err(|failure| {
             // An instance's state is undefined after a trap.
             self.by_member.remove(&member);
             failure.to_string()
@@ -116,7 +116,7 @@ struct ReplayCounts {
     /// Requests whose recorded values are shorter than what a plugin can see.
     truncated: u64,
     /// Requests on which the new plugin failed, and which its manifest then allows (fail open).
-    passed_unjudged: u64,
+    failed_open: u64,
 }
 
 struct Comparison<'a> {
@@ -124,21 +124,21 @@ struct Comparison<'a> {
     new: Instances<'a>,
     /// `None` compares with the recorded outcomes.
     old: Option<Instances<'a>>,
-    tally: ReplayCounts,
+    counts: ReplayCounts,
 }
 
 impl Comparison<'_> {
     fn request(&mut self, mut request: PluginRecordedRequest) -> Result<Option<Difference>> {
-        let kept = recorded::pad_values(&mut request);
-        recorded::with_input(&request, |question| {
-            let mut new = self.new.check(question)?;
+        let recorded_bytes = recorded::pad_values(&mut request);
+        recorded::with_input(&request, |input| {
+            let mut new = self.new.check(input)?;
             let (old, new) = match &mut self.old {
-                Some(old) => (old.check(question)?, new),
+                Some(old) => (old.check(input)?, new),
                 None => {
                     if new.is_err() && fails_open(self.new.prepared.manifest()) {
                         // A member would allow such a request.
                         new = Ok(Verdict::Allow);
-                        self.tally.passed_unjudged += 1;
+                        self.counts.failed_open += 1;
                     }
                     let outcome = request.outcome.clone().unwrap_or_default();
                     let Some(old) = recorded_verdict(&outcome, &self.new.prepared.manifest().name) else {
@@ -147,27 +147,28 @@ impl Comparison<'_> {
                     (old, new.map(without_warning))
                 }
             };
-            let tally = &mut self.tally;
-            tally.compared += 1;
-            let plugins = std::iter::once(self.new.prepared).chain(self.old.as_ref().map(|old| old.prepared));
-            tally.truncated +=
-                u64::from(kept.is_some_and(|kept| plugins.into_iter().any(|p| p.sees_more_of_values_than(kept))));
-            if are_alike(&old, &new) {
+            let counts = &mut self.counts;
+            counts.compared += 1;
+            let mut plugins = std::iter::once(self.new.prepared).chain(self.old.as_ref().map(|old| old.prepared));
+            counts.truncated += u64::from(
+                recorded_bytes.is_some_and(|bytes| plugins.any(|plugin| plugin.sees_more_of_values_than(bytes))),
+            );
+            if decide_alike(&old, &new) {
                 return Ok(None);
             }
-            tally.differ += 1;
-            tally.refused_by_new_alone += u64::from(passes(&old) && !passes(&new));
-            tally.refused_by_old_alone += u64::from(passes(&new) && !passes(&old));
+            counts.differ += 1;
+            counts.refused_by_new_alone += u64::from(passes(&old) && !passes(&new));
+            counts.refused_by_old_alone += u64::from(passes(&new) && !passes(&old));
             let text = |answer: &CallResult<Verdict>| match answer {
                 Ok(verdict) => verdict_text(verdict),
                 Err(failure) => no_answer(failure),
             };
             Ok(Some(Difference {
                 kind: PolicyKind::Admission,
-                unix_ms: question.ctx.now_ms,
-                member: question.ctx.member,
-                user: question.user.unwrap_or_default().to_owned(),
-                question: question.ops.iter().map(op_text).collect::<Vec<_>>().join("; "),
+                unix_ms: input.ctx.now_ms,
+                member: input.ctx.member,
+                user: input.user.unwrap_or_default().to_owned(),
+                input: input.ops.iter().map(op_text).collect::<Vec<_>>().join("; "),
                 old: text(&old),
                 new: text(&new),
             }))
@@ -175,21 +176,21 @@ impl Comparison<'_> {
     }
 
     /// Compares the answers to an input of a kind other than admission.
-    fn question(&mut self, question: &PluginRecordedQuestion) -> Result<Option<Difference>> {
+    fn input(&mut self, input: &PluginRecordedQuestion) -> Result<Option<Difference>> {
         let new = self.new.prepared;
-        let Some((kind, new_answer)) = answer(new, question)? else { return Ok(None) };
+        let Some((kind, new_answer)) = call_fresh(new, input)? else { return Ok(None) };
         let old_answer = match &self.old {
-            Some(old) => answer(old.prepared, question)?.map(|(_, answer)| answer),
-            None => (question.plugin == new.manifest().name).then(|| recorded_answer(question)),
+            Some(old) => call_fresh(old.prepared, input)?.map(|(_, answer)| answer),
+            None => (input.plugin == new.manifest().name).then(|| recorded_answer(input)),
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
-        self.tally.compared += 1;
+        self.counts.compared += 1;
         // Two failures are equal, whatever their messages.
         if old_answer == new_answer || (old_answer.is_err() && new_answer.is_err()) {
             return Ok(None);
         }
-        self.tally.differ += 1;
-        let ctx: Value = serde_json::from_str(&question.question)?;
+        self.counts.differ += 1;
+        let ctx: Value = serde_json::from_str(&input.question)?;
         let number = |name: &str| ctx["ctx"][name].as_u64().unwrap_or_default();
         let text =
             |answer: CallResult<Value>| answer.map_or_else(|failure| no_answer(&failure), |answer| answer.to_string());
@@ -198,7 +199,7 @@ impl Comparison<'_> {
             unix_ms: number("now_ms"),
             member: number("member"),
             user: String::new(),
-            question: format!("{} at revision {}", question.kind, number("revision")),
+            input: format!("{} at revision {}", input.kind, number("revision")),
             old: text(old_answer),
             new: text(new_answer),
         }))
@@ -206,11 +207,11 @@ impl Comparison<'_> {
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
     fn report(&self) -> bool {
-        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, passed_unjudged } =
-            self.tally;
-        if passed_unjudged > 0 {
+        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, failed_open } =
+            self.counts;
+        if failed_open > 0 {
             output::say(&format!(
-                "the new plugin had no answer to {passed_unjudged} requests, and its manifest lets them pass then"
+                "the new plugin had no answer to {failed_open} requests, and its manifest lets them pass then"
             ));
         }
         if truncated > 0 {
@@ -225,7 +226,7 @@ impl Comparison<'_> {
                 "refused_by_new_alone": refused_by_new_alone,
                 "refused_by_old_alone": refused_by_old_alone,
                 "lacking_values": truncated,
-                "passed_unjudged": passed_unjudged,
+                "passed_unjudged": failed_open,
             })),
             OutputFormat::Table if differ == 0 => output::line(&format!("{compared} requests, and no answer differs")),
             OutputFormat::Table => output::say(&format!(
@@ -233,7 +234,7 @@ impl Comparison<'_> {
                  {refused_by_new_alone} requests, and only the old one {refused_by_old_alone}"
             )),
         }
-        differ == 0 && passed_unjudged == 0
+        differ == 0 && failed_open == 0
     }
 }
 
@@ -272,7 +273,7 @@ fn passes(answer: &CallResult<Verdict>) -> bool {
 }
 
 /// Whether two answers decide alike. Their messages may differ.
-fn are_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
+fn decide_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
     match (old, new) {
         (Ok(Verdict::Deny { code: old, .. }), Ok(Verdict::Deny { code: new, .. })) => old == new,
         (Ok(old), Ok(new)) => std::mem::discriminant(old) == std::mem::discriminant(new),
@@ -282,25 +283,25 @@ fn are_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
 }
 
 /// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
-fn answer(
+fn call_fresh(
     prepared: &PreparedPlugin,
-    question: &PluginRecordedQuestion,
+    input: &PluginRecordedQuestion,
 ) -> Result<Option<(PolicyKind, CallResult<Value>)>> {
-    let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == question.kind) else {
+    let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == input.kind) else {
         return Ok(None);
     };
     let mut instance = start(prepared)?;
     let answer = match kind {
         PolicyKind::Compaction => {
-            let planned = read::<CompactionCase>(question)?.with(|input| instance.compaction(input));
+            let planned = read::<CompactionCase>(input)?.with(|input| instance.compaction(input));
             planned.map(|planned| json!(planned.plan))
         }
         PolicyKind::Quota => {
-            let decided = read::<QuotaCase>(question)?.with(|input| instance.quota(input));
+            let decided = read::<QuotaCase>(input)?.with(|input| instance.quota(input));
             decided.map(|decided| json!(decided.decision))
         }
         PolicyKind::BackupSchedule => {
-            let planned = read::<BackupCase>(question)?.with(|input| instance.backup_schedule(input));
+            let planned = read::<BackupCase>(input)?.with(|input| instance.backup_schedule(input));
             planned.map(|(plan, _)| json!(plan))
         }
         // Requests have records of their own, and backup targets have no answers to compare.
@@ -309,16 +310,16 @@ fn answer(
     Ok(Some((kind, answer.map(without_reason).map_err(|failure| failure.to_string()))))
 }
 
-fn read<Q: DeserializeOwned>(question: &PluginRecordedQuestion) -> Result<Q> {
-    serde_json::from_str(&question.question).context("a question of the recording")
+fn read<Q: DeserializeOwned>(input: &PluginRecordedQuestion) -> Result<Q> {
+    serde_json::from_str(&input.question).context("a question of the recording")
 }
 
 /// The answer that the plugin gave during the recording.
-fn recorded_answer(question: &PluginRecordedQuestion) -> CallResult<Value> {
-    if question.failure.is_empty() {
-        serde_json::from_str(&question.answer).map(without_reason).map_err(|error| error.to_string())
+fn recorded_answer(input: &PluginRecordedQuestion) -> CallResult<Value> {
+    if input.failure.is_empty() {
+        serde_json::from_str(&input.answer).map(without_reason).map_err(|error| error.to_string())
     } else {
-        Err(question.failure.clone())
+        Err(input.failure.clone())
     }
 }
 
@@ -337,7 +338,7 @@ struct Difference {
     member: u64,
     /// Empty for a request without a user.
     user: String,
-    question: String,
+    input: String,
     old: String,
     new: String,
 }
@@ -345,17 +346,17 @@ struct Difference {
 impl Difference {
     /// Prints the difference. Returns false if standard output is closed.
     fn show(&self, output: OutputFormat) -> bool {
-        let Self { kind, unix_ms, member, user, question, old, new } = self;
+        let Self { kind, unix_ms, member, user, input, old, new } = self;
         if output == OutputFormat::Json {
             let shown = json!({
                 "kind": kind.as_str(), "unix_ms": unix_ms, "member": format!("{member:x}"), "user": user,
-                "question": question, "old": old, "new": new,
+                "question": input, "old": old, "new": new,
             });
             return output::try_line(&shown.to_string());
         }
         let time = time_of_day(i64::try_from(*unix_ms).unwrap_or(i64::MAX));
         let by = if user.is_empty() { String::new() } else { format!(" by {user}") };
-        let lines = [format!("{time} {question}{by}"), format!("  old: {old}"), format!("  new: {new}")];
+        let lines = [format!("{time} {input}{by}"), format!("  old: {old}"), format!("  new: {new}")];
         lines.iter().all(|line| output::try_line(&output::sanitize(line)))
     }
 }
@@ -372,11 +373,11 @@ mod tests {
     fn messages_alone_are_no_difference() {
         let (allow, warn, failed) = (Ok(Verdict::Allow), Ok(Verdict::Warn("a".to_owned())), Err("trap".to_owned()));
         let denied = deny(Code::InvalidArgument, "16 bytes at most");
-        assert!(are_alike(&denied, &deny(Code::InvalidArgument, "32 bytes at most")));
+        assert!(decide_alike(&denied, &deny(Code::InvalidArgument, "32 bytes at most")));
         let all = [&allow, &warn, &failed, &denied, &deny(Code::PermissionDenied, "16 bytes at most")];
         for (index, old) in all.iter().enumerate() {
             for (other, new) in all.iter().enumerate() {
-                assert_eq!(are_alike(old, new), index == other, "{old:?} {new:?}");
+                assert_eq!(decide_alike(old, new), index == other, "{old:?} {new:?}");
             }
         }
     }

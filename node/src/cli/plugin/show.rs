@@ -78,10 +78,10 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
     }
     output::line(&format!("{} (policy epoch {policy_epoch})", plugin.name));
     let slots = [("current", &plugin.current), ("candidate", &plugin.candidate), ("previous", &plugin.previous)];
-    for (what, revision) in slots {
+    for (label, revision) in slots {
         if let Some(revision) = revision {
             let status = output::status_of(&statuses, &plugin.name, revision.number);
-            describe(what, revision, &members, status);
+            describe(label, revision, &members, status);
         }
     }
     if let Some(decision) = decision {
@@ -106,10 +106,10 @@ fn change_row(change: &PluginChange) -> Vec<String> {
     vec![format!("  {}", date::text(change.at_ms)), format!("{} {revision}", change.change), by]
 }
 
-fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], status: Option<&PluginStanding>) {
+fn describe(label: &str, revision: &PluginRevision, members: &[PluginMember], status: Option<&PluginStanding>) {
     let short = |hash: &[u8]| hex(hash).chars().take(HASH_SHOWN_DIGITS).collect::<String>();
-    let mut rows = vec![(format!("{what} revision {}", revision.number), mode_text(revision.mode()).to_owned())];
-    let mut row = |what: &str, text: String| rows.push((format!("  {what}"), text));
+    let mut rows = vec![(format!("{label} revision {}", revision.number), mode_text(revision.mode()).to_owned())];
+    let mut row = |label: &str, text: String| rows.push((format!("  {label}"), text));
     if let Some(status) = status.filter(|status| !status.kinds.is_empty()) {
         row("version", status.version.clone());
         row("description", status.description.clone());
@@ -147,7 +147,7 @@ fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], sta
         };
         row(&member_label(member.id, &member.name, member.is_learner), state);
     }
-    output::table(rows.into_iter().map(|(what, text)| vec![what, text]).collect());
+    output::table(rows.into_iter().map(|(label, text)| vec![label, text]).collect());
 }
 
 /// The effective limits. If the member does not know them, those that the operator set.

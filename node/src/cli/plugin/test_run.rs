@@ -56,7 +56,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     super::wildcard::check_manifest(&manifest);
-    let questions = match &test.questions {
+    let cases = match &test.questions {
         None => TestCases::suggested(&manifest, &kinds),
         Some(path) => {
             let text = files::text::read(path).with_context(|| path.display().to_string())?;
@@ -68,16 +68,15 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     // Hides the host's log lines about compiling.
     init_logging(Level::Warn)?;
     let grants = target_test::grant_temp_dirs(grants, &manifest, &scratch.0)?;
-    let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
+    let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
-    host.set_external(grants.outside()?);
+    host.set_external(grants.open()?);
     let prepared = match host.prepare(&source(&manifest, component, config, grants.granted, setup.limits.into())) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    let results =
-        run_cases(&prepared, &questions).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
+    let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
     let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared));
     Ok(report(output, &manifest, &kinds, &results, target_result))
 }
@@ -199,11 +198,11 @@ impl Case<'_> {
 }
 
 /// Runs all cases. The error means that an instance could not be created.
-fn run_cases(prepared: &PreparedPlugin, questions: &TestCases) -> Result<Vec<CaseResult>, PluginFailure> {
-    let admission = questions.admission.iter().map(Case::Admission);
-    let plans = questions.compaction.iter().map(Case::Compaction);
-    let quotas = questions.quota.iter().map(Case::Quota);
-    let backups = questions.backup_schedule.iter().map(Case::BackupSchedule);
+fn run_cases(prepared: &PreparedPlugin, cases: &TestCases) -> Result<Vec<CaseResult>, PluginFailure> {
+    let admission = cases.admission.iter().map(Case::Admission);
+    let plans = cases.compaction.iter().map(Case::Compaction);
+    let quotas = cases.quota.iter().map(Case::Quota);
+    let backups = cases.backup_schedule.iter().map(Case::BackupSchedule);
     let cases: Vec<Case<'_>> = admission.chain(plans).chain(quotas).chain(backups).collect();
     let call_fresh = |case: &Case<'_>| Ok(case.call(&mut prepared.test_instance()?));
     let fresh = || cases.iter().map(call_fresh).collect::<Result<Vec<_>, PluginFailure>>();

@@ -41,20 +41,20 @@ impl From<anyhow::Error> for RegistryError {
 ///
 /// # Errors
 /// If the operator has not prepared the token, or another cluster has used it.
-pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str) -> Result<String> {
-    let mut pause = BACKOFF_MIN;
+pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own_entry: &str) -> Result<String> {
+    let mut backoff = BACKOFF_MIN;
     loop {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &registry.endpoints {
-            match join_at(registry, endpoint, member, own).await {
+            match join_at(registry, endpoint, member, own_entry).await {
                 Ok(members) => return Ok(members),
-                Err(RegistryError::Refused(words)) => return Err(anyhow!("discovery at {endpoint}: {words}")),
+                Err(RegistryError::Refused(reason)) => return Err(anyhow!("discovery at {endpoint}: {reason}")),
                 Err(RegistryError::Transient(error)) => last = error.context(endpoint.clone()),
             }
         }
-        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = pause);
-        sleep(pause).await;
-        pause = (pause * 2).min(BACKOFF_MAX);
+        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = backoff);
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -62,7 +62,7 @@ async fn join_at(
     registry: &RegistryConfig,
     endpoint: &str,
     member: MemberId,
-    own: &str,
+    own_entry: &str,
 ) -> Result<String, RegistryError> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
     let mut client = RegistryClient::connect(registry, endpoint).await?;
@@ -80,8 +80,8 @@ async fn join_at(
     if !is_in(&client.get(&members_key, true).await?.kvs) {
         return Err(full());
     }
-    client.put(&own_key, own).await?;
-    info!("register member itself successfully", "member-key" = own_key, "member-info" = own);
+    client.put(&own_key, own_entry).await?;
+    info!("register member itself successfully", "member-key" = own_key, "member-info" = own_entry);
     let mut known = 0;
     loop {
         let members = client.get(&members_key, true).await?.kvs;
@@ -159,15 +159,15 @@ impl RegistryClient {
             sort_target: SortTarget::Create.into(),
             ..RangeRequest::default()
         };
-        let answer = timeout(self.timeout, self.kv.range(request)).await.context("no answer in time")?;
-        answer.map(|answer| answer.into_inner()).map_err(|status| anyhow!("{}", status.message()))
+        let response = timeout(self.timeout, self.kv.range(request)).await.context("no answer in time")?;
+        response.map(|response| response.into_inner()).map_err(|status| anyhow!("{}", status.message()))
     }
 
     async fn put(&mut self, key: &str, value: &str) -> Result<()> {
         let request =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
-        let answer = timeout(self.timeout, self.kv.put(request)).await.context("no answer in time")?;
-        answer.map(drop).map_err(|status| anyhow!("{}", status.message()))
+        let response = timeout(self.timeout, self.kv.put(request)).await.context("no answer in time")?;
+        response.map(drop).map_err(|status| anyhow!("{}", status.message()))
     }
 }
 

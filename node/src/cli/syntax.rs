@@ -15,7 +15,6 @@ use super::{Cli, UsageError};
 
 const HELP_TEMPLATE: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n{all-args}";
 
-/// The tree of all commands.
 pub(super) fn tree() -> Command {
     configure(Cli::command(), "")
 }

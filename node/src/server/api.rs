@@ -21,7 +21,6 @@ use super::{signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay before a member retries to publish its attributes.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a request waits for other members, in addition to two election timeouts (etcd: ReqTimeout).
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -36,7 +36,6 @@ const CLIENT_BUFFER_BYTES_MIN: u64 = 64 << 20;
 pub(super) struct SharedHandles {
     /// The origin of monotonic time in this process.
     pub(super) started: Instant,
-    /// The directory of this member's files.
     pub(super) member_dir: PathBuf,
     pub(super) facts: Arc<HeaderFields>,
     pub(super) state: ReplicatedState,
@@ -54,7 +53,6 @@ pub(super) struct SharedHandles {
     pub(super) budget: Budget,
 }
 
-/// The replicated state.
 pub(super) struct ReplicatedState {
     pub(super) store: CurrentStore,
     pub(super) leases: Leases,

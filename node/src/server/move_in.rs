@@ -26,7 +26,6 @@ use rustix::fs::{Access, access};
 
 use super::{current, data_dir, rebuild, restore, takeover};
 
-/// The name of the directories that keep etcd's files.
 pub(super) const ETCD_FILES_DIR: &str = "before-takeover";
 const SNAP: &str = "snap";
 const WAL: &str = "wal";

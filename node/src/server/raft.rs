@@ -79,7 +79,6 @@ impl RaftLinks {
     }
 }
 
-/// The parts that only these threads need.
 pub(super) struct RaftStartParts {
     pub(super) log: Log,
     pub(super) recovered: Recovered,

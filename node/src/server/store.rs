@@ -50,9 +50,7 @@ pub(super) struct StoreStartParts {
 }
 
 pub(super) struct RunningStore {
-    /// Opens watch streams.
     pub(super) hub: WatchHub,
-    /// Submits work to the disk thread.
     pub(super) disk_handle: DiskHandle,
     pub(super) apply_queue: apply_thread::ApplyQueue,
     apply: JoinHandle<()>,

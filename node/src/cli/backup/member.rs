@@ -15,7 +15,6 @@ use tonic::Status;
 use crate::cli::access::MemberEndpoint;
 use crate::cli::block_on;
 
-/// How often the progress of a backup is polled.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for calls to the other members.

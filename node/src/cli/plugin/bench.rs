@@ -19,7 +19,6 @@ use super::output;
 use super::recording::{self, RecordingReader};
 use super::test_run::micros;
 
-/// The most calls of one series.
 const CALLS_MAX: usize = 20_000;
 /// Seconds that the calls of one series may take together.
 const SECONDS_MAX: f64 = 2.0;

@@ -14,7 +14,6 @@ use super::build::MANIFEST;
 use super::output;
 
 const SDK: &str = "kuorum-plugin-sdk";
-/// The name of the SDK's directory in Kuorum's source.
 const SDK_DIRECTORY: &str = "plugin-sdk";
 /// Names that cargo or the project itself reserves.
 const RESERVED_NAMES: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];

@@ -25,7 +25,6 @@ use super::recording::RecordingWriter;
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;
-/// Keys that are read at a time.
 const PAGE_KEYS: i64 = 256;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long records may be in flight from a responsive member, which batches them briefly.
@@ -105,7 +104,6 @@ async fn open(
     Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token_alive()))
 }
 
-/// The records of one member.
 struct MemberStream<'a> {
     members: &'a ClusterEndpoints,
     endpoint: &'a str,

@@ -37,7 +37,6 @@ const OCTET_STREAM: &str = "application/octet-stream";
 /// The most HTTP calls for one request: a login, and some redirects.
 const CALLS_MAX: usize = 10;
 
-/// The location of a component in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
     /// Host, and port if there is one.

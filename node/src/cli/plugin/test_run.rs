@@ -145,7 +145,6 @@ impl Drop for ScratchDir {
     }
 }
 
-/// A test case of any kind.
 enum Case<'a> {
     Admission(&'a AdmissionCase),
     Compaction(&'a CompactionCase),

@@ -11,7 +11,6 @@ use kuorum_net::dns;
 /// The SRV service names, each with the URL scheme that it implies.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
 
-/// A member named by an SRV record.
 struct SrvMember {
     scheme: &'static str,
     host_port: String,

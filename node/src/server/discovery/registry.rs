@@ -114,7 +114,6 @@ fn duplicate_name(members: &[String]) -> Option<&str> {
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
 }
 
-/// Parses the cluster size that the operator has written.
 fn size(kv: Option<&KeyValue>, key: &str) -> Result<usize, RegistryError> {
     let missing = || format!("size key not found: put the number of members at {key} before the first starts");
     let kv = kv.ok_or_else(|| RegistryError::Refused(missing()))?;

@@ -166,7 +166,7 @@ pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<
         transfer_leadership(&node);
         fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = error.to_string())
     };
-    scrub::start(scrub::ScrubParts { store, on_corruption: Box::new(found) })
+    scrub::start(store, found)
 }
 
 /// Writes the corruption marker for the next start. Best effort: if the write fails, the corruption is found again.

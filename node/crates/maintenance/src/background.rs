@@ -39,13 +39,6 @@ pub enum DiskJob {
 /// Counts a queued or running defragmentation, even after its client has disconnected.
 pub struct DefragGuard(Arc<AtomicUsize>);
 
-impl DefragGuard {
-    fn begin(count: &Arc<AtomicUsize>) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(count))
-    }
-}
-
 impl Drop for DefragGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
@@ -76,7 +69,8 @@ impl DiskHandle {
     /// `TooManyRequests` if [`JOBS_MAX`] jobs are queued, `Stopped` during shutdown, and storage errors.
     pub async fn defragment(&self) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
-        let job = DiskJob::Defragment(done, DefragGuard::begin(&self.defragmenting));
+        self.defragmenting.fetch_add(1, Ordering::Relaxed);
+        let job = DiskJob::Defragment(done, DefragGuard(Arc::clone(&self.defragmenting)));
         self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests)?;
         answer.await.map_err(|_| Refusal::Stopped)?
     }
@@ -94,9 +88,6 @@ impl DiskHandle {
     /// Resolves once the store is physically compacted to this revision or a later one.
     pub async fn wait_for_compaction(&self, revision: Revision) -> Result<(), Refusal> {
         let mut compacted = self.compacted.clone();
-        match compacted.wait_for(|done| *done >= revision.0).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(Refusal::Stopped),
-        }
+        compacted.wait_for(|done| *done >= revision.0).await.map(drop).map_err(|_| Refusal::Stopped)
     }
 }

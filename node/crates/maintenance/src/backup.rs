@@ -120,3 +120,8 @@ impl BackupThreads {
         self.0.sync().ok();
     }
 }
+
+/// Treats the removal of a missing file as a success.
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

@@ -52,12 +52,15 @@ pub fn call_context(store: &Store, raft: &RaftStatus, member: MemberId, registry
     }
 }
 
+/// A prepared plugin, or why the preparation failed.
+type PrepareResult = Result<PreparedPlugin, String>;
+
 /// How far this member has prepared a revision.
 #[derive(Clone, Default)]
 struct RevisionState {
     /// The requests that the plugin matches. `None` until its manifest is read; until then every request counts as matching.
     scope: Option<Arc<PluginScope>>,
-    outcome: Option<Result<PreparedPlugin, String>>,
+    outcome: Option<PrepareResult>,
     /// Why there is no outcome yet, if the cause is local to this member, such as a lack of memory.
     local_failure: Option<Arc<str>>,
     /// Started when a request first finds the revision not ready.
@@ -90,7 +93,18 @@ pub struct ActivePlugin {
     state: RevisionState,
 }
 
+/// A plugin's name, its revision, and whether it is enforced. A change of any of them makes the plugin due at once.
+pub(crate) type ScheduleKey = (String, u64, bool);
+
 impl ActivePlugin {
+    pub(crate) fn is_enforced(&self) -> bool {
+        self.enforcement == Enforcement::Enforced
+    }
+
+    pub(crate) fn schedule_key(&self) -> ScheduleKey {
+        (self.name.clone(), self.revision, self.is_enforced())
+    }
+
     pub fn readiness(&self) -> Readiness<'_> {
         match &self.state.outcome {
             Some(Ok(prepared)) => Readiness::Ready(prepared),
@@ -145,7 +159,11 @@ impl PluginTable {
 
     /// The enforced plugin that alone decides for its kind: the first by name.
     pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&Arc<ActivePlugin>> {
-        self.of(kind).first().filter(|plugin| plugin.enforcement == Enforcement::Enforced)
+        self.of(kind).first().filter(|plugin| plugin.is_enforced())
+    }
+
+    pub(crate) fn in_mode(&self, kind: PolicyKind, mode: Enforcement) -> impl Iterator<Item = &Arc<ActivePlugin>> {
+        self.of(kind).iter().filter(move |plugin| plugin.enforcement == mode)
     }
 
     /// Every plugin, once for each kind that it implements.
@@ -198,7 +216,6 @@ impl LoadedPlugins {
         &self.0.broadcaster
     }
 
-    /// The recorders of plugin calls.
     pub fn recorders(&self) -> &Recorders {
         &self.0.recorders
     }
@@ -212,12 +229,7 @@ impl LoadedPlugins {
     }
 
     /// Records that a revision is ready, or why it failed.
-    pub(crate) fn set_outcome(
-        &self,
-        registry: &PluginRegistry,
-        identity: &Bytes,
-        outcome: Result<PreparedPlugin, String>,
-    ) {
+    pub(crate) fn set_outcome(&self, registry: &PluginRegistry, identity: &Bytes, outcome: PrepareResult) {
         let mut state = self.0.state.lock();
         let entry = state.entry(identity.clone()).or_default();
         (entry.outcome, entry.local_failure) = (Some(outcome), None);
@@ -237,18 +249,8 @@ impl LoadedPlugins {
 
     /// Forgets all revisions but those for which `is_saved` returns true.
     pub(crate) fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
-        let mut removed = Vec::new();
-        {
-            let mut state = self.0.state.lock();
-            state.retain(|identity, state| {
-                let stays = is_kept(identity);
-                if !stays {
-                    removed.push(std::mem::take(state));
-                }
-                stays
-            });
-        }
-        for prepared in removed.iter().filter_map(|state| state.outcome.as_ref()?.as_ref().ok()) {
+        let removed: Vec<_> = self.0.state.lock().extract_if(.., |identity, _| !is_kept(identity)).collect();
+        for prepared in removed.iter().filter_map(|(_, state)| state.outcome.as_ref()?.as_ref().ok()) {
             // Another revision of the plugin may share this gauge. It is set again whenever the metrics are read.
             prepared.counts().quarantined.set(0.0);
         }
@@ -259,11 +261,10 @@ impl LoadedPlugins {
     /// Frees the spare instances of plugins that are off.
     pub(crate) fn free_spares<'a>(&self, off: impl Iterator<Item = &'a Bytes>) {
         for identity in off {
-            let prepared = match self.0.state.lock().get(identity).and_then(|state| state.outcome.clone()) {
-                Some(Ok(prepared)) => prepared,
-                Some(Err(_)) | None => continue,
-            };
-            prepared.free_instances();
+            let outcome = self.0.state.lock().get(identity).and_then(|state| state.outcome.clone());
+            if let Some(Ok(prepared)) = outcome {
+                prepared.free_instances();
+            }
         }
     }
 

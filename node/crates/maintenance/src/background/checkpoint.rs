@@ -27,7 +27,6 @@ const INDEX_TIME_DIVISOR: u32 = 5;
 /// The free space that the storage engine needs to flush. Without it the sync is postponed.
 const FLUSH_BYTES: u64 = 1 << 20;
 
-/// Everything the thread works with.
 pub(super) struct CheckpointParts {
     pub(super) store: CurrentStore,
     pub(super) consensus: RaftHandle,

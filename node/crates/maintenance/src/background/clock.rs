@@ -62,7 +62,6 @@ const RATE_SAMPLE_MS: u64 = 1_000;
 #[expect(clippy::cast_possible_truncation, reason = "ten seconds")]
 const SLICE_MS: u64 = metrics::SLICE.as_millis() as u64;
 
-/// Everything the clock thread works with.
 pub struct ClockParts {
     pub store: CurrentStore,
     pub consensus: RaftHandle,
@@ -94,17 +93,8 @@ pub fn start(parts: ClockParts) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name("clock".into()).spawn(move || {
         let (commit, marker, rates) = (CommitWatchdog::default(), MarkScheduler::default(), RateSampler::new());
         let (disk_responds, last_tick_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
-        ClockThread {
-            parts,
-            commit,
-            disk_responds,
-            marker,
-            rates,
-            compacting: None,
-            last_tick_ms,
-            apply_lag: ApplyLag { since_ms: last_tick_ms, ..ApplyLag::default() },
-        }
-        .run();
+        let apply_lag = ApplyLag { since_ms: last_tick_ms, ..ApplyLag::default() };
+        ClockThread { parts, commit, disk_responds, marker, rates, compacting: None, last_tick_ms, apply_lag }.run();
     })
 }
 
@@ -117,7 +107,6 @@ struct ClockThread {
     rates: RateSampler,
     /// The revision of the last proposed compaction, and its deadline.
     compacting: Option<(Revision, u64)>,
-    /// The time of the last tick.
     last_tick_ms: u64,
     apply_lag: ApplyLag,
 }
@@ -151,7 +140,6 @@ struct CommitWatchdog {
     reported: bool,
 }
 
-/// The progress of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CommitProgress {
     Good,
@@ -175,13 +163,8 @@ impl ClockThread {
             self.compact(now_ms);
             self.update_cluster_version(now_ms);
             let current = self.parts.store.get().revision();
-            mark_timeline(
-                &self.parts.consensus,
-                self.parts.registry.timeline(),
-                &mut self.marker,
-                current,
-                (now_ms, unix_ms),
-            );
+            let timeline = self.parts.registry.timeline();
+            mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, (now_ms, unix_ms));
             self.rates.sample(now_ms, &self.parts.store.get());
             self.parts.check_free_space();
             self.check_commit(now_ms);
@@ -229,13 +212,8 @@ impl ClockThread {
             return;
         }
         let status = self.parts.consensus.status();
-        if !status.is_leader {
-            self.parts.schedule.postpone();
-            return;
-        }
-        if self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some()
-            && !self.parts.fallback.is_active(status.term)
-        {
+        let has_plugin = || self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some();
+        if !status.is_leader || (has_plugin() && !self.parts.fallback.is_active(status.term)) {
             self.parts.schedule.postpone();
             return;
         }

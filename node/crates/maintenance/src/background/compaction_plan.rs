@@ -24,7 +24,7 @@ use kuorum_wal::Term;
 
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
-use crate::loaded_plugins::{ActivePlugin, Enforcement};
+use crate::loaded_plugins::ActivePlugin;
 
 /// A member is defragmented only if at least 1/N of its store is free.
 const FREE_DIVISOR: u64 = 20;
@@ -135,7 +135,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
         let within = rails.clamp(plan.compact_to.map(Revision));
         let plans = metrics::get().plans(&active.name);
-        let is_enforced = active.enforcement == Enforcement::Enforced;
+        let is_enforced = active.is_enforced();
         if is_enforced && !self.is_enforced_now(active) {
             // The plugin was switched off or replaced during the call.
             return plan.next_call_in_ms;
@@ -163,7 +163,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 
     fn count_failed(active: &ActivePlugin) {
         let plans = metrics::get().plans(&active.name);
-        let outcomes = if active.enforcement == Enforcement::Enforced { plans.enforced } else { plans.shadow };
+        let outcomes = if active.is_enforced() { plans.enforced } else { plans.shadow };
         outcomes.failed.increment(1);
     }
 }
@@ -171,7 +171,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 impl<R: MemberRpcs> CompactionJob<R> {
     /// Logs a plan. A plan that changes nothing is logged only if it differs from the last one.
     fn log_plan(&mut self, active: &ActivePlugin, prepared: &PreparedPlugin, plan: &Plan, within: ClampedCompaction) {
-        let is_enforced = active.enforcement == Enforcement::Enforced;
+        let is_enforced = active.is_enforced();
         if plan.compact_to.is_none() && plan.defragment.is_empty() {
             return;
         }
@@ -197,16 +197,9 @@ impl<R: MemberRpcs> CompactionJob<R> {
     }
 
     fn space_of(&self, member: MemberId, space: Option<&SpaceResponse>) -> MemberSpace {
-        let healthy = space.is_some();
+        let (leader, healthy) = (member == self.context.member, space.is_some());
         let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
-        MemberSpace {
-            member: member.0,
-            leader: member == self.context.member,
-            healthy,
-            db_bytes,
-            in_use_bytes,
-            disk_free_bytes,
-        }
+        MemberSpace { member: member.0, leader, healthy, db_bytes, in_use_bytes, disk_free_bytes }
     }
 
     fn is_enforced_now(&self, active: &ActivePlugin) -> bool {
@@ -221,12 +214,8 @@ impl<R: MemberRpcs> CompactionJob<R> {
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
-        self.last = Some(LastCompaction {
-            run,
-            started_ms: self.context.now_ms(),
-            freed_before: store.freed_bytes(),
-            is_done: false,
-        });
+        let (started_ms, freed_before) = (self.context.now_ms(), store.freed_bytes());
+        self.last = Some(LastCompaction { run, started_ms, freed_before, is_done: false });
     }
 
     /// Records the duration of the last compaction and the bytes that it freed here, once it has finished.

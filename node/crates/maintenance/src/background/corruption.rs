@@ -36,7 +36,6 @@ pub enum HashReply {
     Nothing,
 }
 
-/// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HashComparison {
     /// All hashes are equal. `all` says whether every member could be compared.

@@ -28,7 +28,6 @@ const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 /// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
 const SUPERFLUOUS_DIVISOR: u64 = 16;
 
-/// Everything the disk thread works with.
 pub struct DiskParts {
     pub store: CurrentStore,
     pub sizes: DiskUsage,
@@ -176,12 +175,8 @@ fn defragment(parts: &DiskParts) -> Result<(), Refusal> {
             let after = parts.store.get().sizes().allocated_bytes;
             // The quota check sees the freed space before the operator gets the response.
             parts.sizes.set_allocated_bytes(after);
-            info!(
-                "finished defragmenting",
-                "bytes-before" = before,
-                "bytes-after" = after,
-                took = format!("{seconds:.3}s")
-            );
+            let took = format!("{seconds:.3}s");
+            info!("finished defragmenting", "bytes-before" = before, "bytes-after" = after, took = took);
             Ok(())
         }
         Err(error) => {

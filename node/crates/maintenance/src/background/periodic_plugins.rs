@@ -23,7 +23,7 @@ use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
 use super::scheduler::{JobContext, blocking};
-use crate::loaded_plugins::{self, ActivePlugin, Enforcement, Readiness};
+use crate::loaded_plugins::{ActivePlugin, Enforcement, Readiness, ScheduleKey, call_context};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,7 +54,6 @@ pub(super) trait PeriodicPolicy: 'static {
     fn count_failed(active: &ActivePlugin);
 }
 
-/// One call to a plugin.
 pub(super) struct PeriodicCall<S> {
     pub(super) active: Arc<ActivePlugin>,
     pub(super) prepared: PreparedPlugin,
@@ -86,9 +85,6 @@ struct PluginPoller<S> {
     logged: LogDeduplicator,
 }
 
-/// A plugin's name, its revision, and whether it is enforced.
-type ScheduleKey = (String, u64, bool);
-
 impl<S: PeriodicPolicy> PluginPoller<S> {
     async fn poll(&mut self) {
         let status = self.context.consensus.status();
@@ -108,8 +104,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         }
         self.policy.begin(is_new_term);
         let table = self.context.loaded_plugins.table();
-        let with_enforcement = |weight| table.of(S::KIND).iter().filter(move |active| active.enforcement == weight);
-        let mut enforced = with_enforcement(Enforcement::Enforced);
+        let mut enforced = table.in_mode(S::KIND, Enforcement::Enforced);
         let decider = enforced.next();
         if decider.is_none() {
             self.fallback.end();
@@ -119,8 +114,8 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             self.log_reason(&other.name, &reason);
         }
         // Executing an answer may take minutes, so plugins in shadow mode are called first.
-        let candidates: Vec<&Arc<ActivePlugin>> = with_enforcement(Enforcement::Shadow).chain(decider).collect();
-        self.due_ms.retain(|key, _| candidates.iter().any(|active| schedule_key(active) == *key));
+        let candidates: Vec<&Arc<ActivePlugin>> = table.in_mode(S::KIND, Enforcement::Shadow).chain(decider).collect();
+        self.due_ms.retain(|key, _| candidates.iter().any(|active| active.schedule_key() == *key));
         let mut stats = None;
         for active in candidates {
             self.call_if_due(active, &status, &mut stats).await;
@@ -128,12 +123,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
     }
 
     /// Calls a plugin if it is due, and handles its answer.
-    async fn call_if_due(
-        &mut self,
-        active: &Arc<ActivePlugin>,
-        status: &RaftStatus,
-        stats: &mut Option<Arc<S::Stats>>,
-    ) {
+    async fn call_if_due(&mut self, active: &Arc<ActivePlugin>, raft: &RaftStatus, stats: &mut Option<Arc<S::Stats>>) {
         let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared.clone(),
             Readiness::Failed(failure) | Readiness::Retrying(failure) => {
@@ -144,24 +134,18 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             }
             // The plugin will soon be ready or fail. Until then nothing is decided, and the fallback is off.
             Readiness::Preparing => {
-                if active.enforcement == Enforcement::Enforced {
+                if active.is_enforced() {
                     self.fallback.end();
                 }
                 return;
             }
         };
-        let key = schedule_key(active);
+        let key = active.schedule_key();
         if self.due_ms.get(&key).is_some_and(|due_ms| self.context.now_ms() < *due_ms) {
             return;
         }
         let context = Arc::clone(&self.context);
-        let ctx = loaded_plugins::call_context(
-            &context.store.get(),
-            status,
-            context.member,
-            &context.registry,
-            rand::random(),
-        );
+        let ctx = call_context(&context.store.get(), raft, context.member, &context.registry, rand::random());
         let stats = match stats {
             Some(stats) => stats,
             none => none.insert(Arc::new(self.policy.collect_stats().await)),
@@ -171,7 +155,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         let next_ms = match outcome {
             Ok(answer) => {
                 self.logged.forget(&active.name);
-                if active.enforcement == Enforcement::Enforced {
+                if active.is_enforced() {
                     self.fallback.end();
                 }
                 plan::next_call_ms(self.policy.execute(&call, answer).await)
@@ -194,7 +178,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
 
     /// Records that a plugin gave no answer. If it is enforced, the native default applies. Returns whether the reason is new.
     fn fall_back(&mut self, active: &ActivePlugin, reason: &str) -> bool {
-        if active.enforcement == Enforcement::Enforced {
+        if active.is_enforced() {
             self.fallback.begin(self.term);
         }
         self.log_reason(&active.name, reason)
@@ -208,10 +192,6 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         }
         is_new
     }
-}
-
-fn schedule_key(active: &ActivePlugin) -> ScheduleKey {
-    (active.name.clone(), active.revision, active.enforcement == Enforcement::Enforced)
 }
 
 /// The last message logged about each plugin, so that it is not repeated at every poll. Cleared in each new term.

@@ -76,7 +76,6 @@ struct Preparer {
 }
 
 /// The result of preparing a revision in this process.
-#[derive(Clone)]
 struct PrepareOutcome {
     /// Why the revision is not ready. Empty if it is.
     failure: String,
@@ -167,7 +166,7 @@ impl Preparer {
             let outcome = &self.outcomes[&revision.identity];
             let known = revision.acks.iter().find(|ack| ack.member_id == self.parts.member.0);
             if known.is_none_or(|ack| ack.failure != outcome.failure || !ack.unusable.is_empty()) {
-                is_acknowledged &= self.acknowledge(name, revision, outcome.clone());
+                is_acknowledged &= self.acknowledge(name, revision, outcome.failure.clone());
             }
             if is_new && !self.parts.changed.is_empty() {
                 // Another revision may have become active, and takes priority.
@@ -283,8 +282,7 @@ impl Preparer {
     }
 
     /// Proposes the acknowledgement of a revision. Returns whether nothing is left to do.
-    fn acknowledge(&self, name: &str, revision: &PluginRevision, outcome: PrepareOutcome) -> bool {
-        let PrepareOutcome { failure, is_transient: _ } = outcome;
+    fn acknowledge(&self, name: &str, revision: &PluginRevision, failure: String) -> bool {
         let acknowledge = PluginAcknowledge {
             name: name.to_owned(),
             revision: revision.number,

@@ -19,19 +19,15 @@ use kuorum_wal::Term;
 use super::compaction_plan::MemberRpcs;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
-use crate::loaded_plugins::{ActivePlugin, Enforcement};
+use crate::loaded_plugins::ActivePlugin;
 
 /// The shortest time for which an alarm stays raised. Without it, the alarm would flap near a plugin's threshold.
 const ALARM_MS_MIN: u32 = 5_000;
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>) {
-    let job = QuotaJob {
-        context: Arc::clone(&context),
-        rpcs,
-        hold: AlarmHold::default(),
-        logged: LogDeduplicator::default(),
-    };
+    let (hold, logged) = (AlarmHold::default(), LogDeduplicator::default());
+    let job = QuotaJob { context: Arc::clone(&context), rpcs, hold, logged };
     periodic_plugins::run(context, ScheduleFallback::default(), job).await;
 }
 
@@ -74,10 +70,8 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         let PeriodicCall { active, prepared, ctx, stats: members } = call;
         if members.is_empty() {
             // A plugin would take that for an empty store.
-            return Err(PluginFailure::Transient {
-                text: "no member has reported its size in time".to_owned(),
-                retry_ms: 0,
-            });
+            let text = "no member has reported its size in time".to_owned();
+            return Err(PluginFailure::Transient { text, retry_ms: 0 });
         }
         let store = context.store.get();
         let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
@@ -104,7 +98,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         let text = decision_text(decision);
         metrics::get().count_quota_decision(&active.name, mode_label(active), alarm_text(decision.alarm));
         self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&text, *spent)));
-        if active.enforcement == Enforcement::Enforced {
+        if active.is_enforced() {
             return self.propose_if_changed(active, decision, Term::new(ctx.raft_term));
         }
         let summary = format!("{:?} {}", decision.alarm, decision.limits.len());
@@ -188,7 +182,7 @@ impl AlarmHold {
 }
 
 fn mode_label(active: &ActivePlugin) -> &'static str {
-    if active.enforcement == Enforcement::Enforced { "enforce" } else { "shadow" }
+    if active.is_enforced() { "enforce" } else { "shadow" }
 }
 
 fn alarm_text(alarm: Alarm) -> &'static str {

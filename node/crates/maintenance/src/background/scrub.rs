@@ -17,32 +17,28 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The read rate. A store of 2 GiB takes half a minute, and leaves disk bandwidth for requests.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 
-pub struct ScrubParts {
-    pub store: CurrentStore,
-    pub on_corruption: Box<OnCorruption>,
+/// Starts the thread, which runs for as long as the process does. It calls `on_corruption` for a corrupt table, which may
+/// end the process.
+pub fn start(
+    store: CurrentStore,
+    on_corruption: impl Fn(&StorageError, &Store) + Send + 'static,
+) -> std::io::Result<()> {
+    std::thread::Builder::new().name("scrub".into()).spawn(move || run(&store, &on_corruption)).map(|_| ())
 }
 
-/// Called when a table is corrupt. May end the process.
-type OnCorruption = dyn Fn(&StorageError, &Store) + Send;
-
-/// Starts the thread, which runs for as long as the process does.
-pub fn start(parts: ScrubParts) -> std::io::Result<()> {
-    std::thread::Builder::new().name("scrub".into()).spawn(move || run(&parts)).map(|_| ())
-}
-
-fn run(parts: &ScrubParts) -> ! {
+fn run(current: &CurrentStore, on_corruption: impl Fn(&StorageError, &Store)) -> ! {
     throttle::lower_priority(throttle::NICENESS);
     let polls_per_scrub = INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
     let mut polls = 0;
     loop {
-        let store = parts.store.get();
+        let store = current.get();
         if polls == 0 || store.take_corruption_flag() {
             let mut throttle = |bytes: usize| {
                 std::thread::sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
             };
             match store.check_tables(&mut throttle) {
                 Ok(()) => info!("all tables of the store are intact"),
-                Err(error) if error.is_corruption() => (parts.on_corruption)(&error, &store),
+                Err(error) if error.is_corruption() => on_corruption(&error, &store),
                 Err(error) => warn!("the store's tables can't all be read", error = error.to_string()),
             }
         }

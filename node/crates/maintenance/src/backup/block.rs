@@ -80,12 +80,8 @@ impl Block {
             return Err(corrupt());
         }
         rest.advance(FRAME_BYTES);
-        let (after, through, revision, at_ms) = (
-            Index::new(rest.get_u64_le()),
-            Index::new(rest.get_u64_le()),
-            Revision(rest.get_i64_le()),
-            rest.get_u64_le(),
-        );
+        let (after, through) = (Index::new(rest.get_u64_le()), Index::new(rest.get_u64_le()));
+        let (revision, at_ms) = (Revision(rest.get_i64_le()), rest.get_u64_le());
         let (mut entries, mut last) = (Vec::new(), after);
         while let Some(length) = rest.first_chunk::<4>().map(|length| u32::from_le_bytes(*length) as usize) {
             if length < 8 || rest.len() < FRAME_BYTES + length {

@@ -20,6 +20,7 @@ use kuorum_base::files::{self, disk_reserve, removal};
 use serde::{Deserialize, Serialize};
 
 use super::id::BackupId;
+use super::ignore_not_found;
 use super::target::{
     Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
 };
@@ -115,15 +116,7 @@ impl DirectoryTarget {
             Err(error) if is_missing(&error) => 0,
             Err(error) => return Err(io_error(&dir)(error)),
         };
-        let unknown = || ObjectMeta {
-            id: id.to_owned(),
-            base: None,
-            revision: 0,
-            raft_index: 0,
-            cluster: 0,
-            size_hint_bytes: bytes,
-            format: String::new(),
-        };
+        let unknown = || ObjectMeta { id: id.to_owned(), size_hint_bytes: bytes, ..ObjectMeta::default() };
         if !is_complete {
             return Ok(Some(ListedObject { meta: unknown(), bytes, is_complete }));
         }
@@ -164,15 +157,8 @@ impl Target for DirectoryTarget {
             fs::remove_dir(&part).ok();
             io_error(&data)(error)
         })?;
-        Ok(Box::new(DirectoryUpload {
-            directory: self,
-            final_path,
-            part,
-            file,
-            unsynced: UnsyncedBytes::default(),
-            bytes: 0,
-            meta: meta.clone(),
-        }))
+        let (unsynced, meta) = (UnsyncedBytes::default(), meta.clone());
+        Ok(Box::new(DirectoryUpload { directory: self, final_path, part, file, unsynced, bytes: 0, meta }))
     }
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
@@ -203,11 +189,10 @@ impl Target for DirectoryTarget {
             self.sync()?;
         }
         // Unlink the files without truncating them, so that a copy in progress still reads the whole backup.
-        ignore_not_found(&part, fs::remove_dir_all(&part))
+        ignore_not_found(fs::remove_dir_all(&part)).map_err(io_error(&part))
     }
 }
 
-/// A backup that is being written.
 struct DirectoryUpload<'a> {
     directory: &'a DirectoryTarget,
     final_path: PathBuf,
@@ -283,14 +268,7 @@ fn part_path(final_path: &Path) -> PathBuf {
 
 /// Removes an unfinished backup.
 fn remove_all(part: &Path) -> Result<(), TargetError> {
-    ignore_not_found(part, removal::remove_dir_all(part))
-}
-
-fn ignore_not_found(part: &Path, outcome: io::Result<()>) -> Result<(), TargetError> {
-    match outcome {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(part)(error)),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    ignore_not_found(removal::remove_dir_all(part)).map_err(io_error(part))
 }
 
 /// Adds the path to an I/O error. All are transient: the disk may get free space, or be mounted again.

@@ -31,7 +31,6 @@ const MAGIC: &[u8; 8] = b"KUORUMI1";
 /// The size of the header, without its length and checksum.
 const HEADER_BYTES: usize = 28;
 
-/// The file's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct IncrementHeader {
     pub(super) cluster: u64,
@@ -63,7 +62,6 @@ pub(super) fn write_trailer(out: &mut UploadWriter<'_>) -> io::Result<()> {
     out.write_all(&hash)
 }
 
-/// An increment that is being read.
 pub(super) struct IncrementReader<'a> {
     source: DownloadReader<'a>,
     pub(super) header: IncrementHeader,

@@ -91,10 +91,9 @@ impl Inventory {
             let id = object.meta.id.as_str();
             !object.is_complete && (was_completed(id) || bases.contains(id)) && is_wanted(cluster_of(id))
         });
-        items.extend(
-            corrupt
-                .filter_map(|object| InventoryItem::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
-        );
+        let lost =
+            |object: &ListedObject| InventoryItem::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object));
+        items.extend(corrupt.filter_map(lost));
         // A verification marker may be all that is left of the newest backup.
         let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
@@ -136,10 +135,8 @@ impl Inventory {
         let known = self.items.iter().filter_map(|item| item.history.zip(item.cluster));
         let clusters: BTreeMap<u64, u64> = known.collect();
         let is_shared = |cluster: u64| clusters.values().filter(|other| **other == cluster).count() > 1;
-        clusters
-            .iter()
-            .map(|(history, cluster)| (*history, if is_shared(*cluster) { *history } else { *cluster }))
-            .collect()
+        let name = |history: u64, cluster: u64| if is_shared(cluster) { history } else { cluster };
+        clusters.iter().map(|(&history, &cluster)| (history, name(history, cluster))).collect()
     }
 
     /// The revisions between backups that can't be restored.
@@ -182,11 +179,8 @@ impl Inventory {
             }
         };
         route.ok_or_else(|| {
-            let before = self
-                .restorable
-                .iter()
-                .filter(|backup| position(backup) <= wanted)
-                .max_by_key(|backup| position(backup));
+            let earlier = self.restorable.iter().filter(|backup| position(backup) <= wanted);
+            let before = earlier.max_by_key(|backup| position(backup));
             let after =
                 self.fulls().into_iter().filter(|full| position(full) > wanted).min_by_key(|full| position(full));
             let nearest: Vec<String> = before.into_iter().chain(after).map(gap::describe_end).collect();
@@ -195,11 +189,8 @@ impl Inventory {
             }
             let reaching = self.items.iter().find(|item| position(&item.backup) >= wanted);
             let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
-            format!(
-                "no backup reaches that moment{}: the nearest that can be restored is {}",
-                reason.unwrap_or_default(),
-                nearest.join(", or ")
-            )
+            let (reason, nearest) = (reason.unwrap_or_default(), nearest.join(", or "));
+            format!("no backup reaches that moment{reason}: the nearest that can be restored is {nearest}")
         })
     }
 
@@ -236,8 +227,8 @@ impl Inventory {
         let history = dated().next_back()?.history;
         let reached =
             dated().filter(|backup| backup.history == history).map(|backup| (backup.revision, backup.index)).max()?;
-        let fulls = self.fulls().into_iter().filter(|full| full.history == history && full.taken_ms <= at_ms);
-        fulls.into_iter().find_map(|full| {
+        let mut fulls = self.fulls().into_iter().filter(|full| full.history == history && full.taken_ms <= at_ms);
+        fulls.find_map(|full| {
             let mut chain = chain_from(&self.restorable, full);
             let last = chain.iter().position(|backup| backup.taken_ms >= at_ms)?;
             chain.truncate(last + 1);
@@ -254,17 +245,10 @@ impl Inventory {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
         let counts = |item: &&InventoryItem| {
-            let InventoryItem {
-                backup: ExistingBackup { base: Some(base), revision, .. },
-                fault: Some(_),
-                history,
-                ..
-            } = item
-            else {
-                return true;
-            };
+            let InventoryItem { backup, fault, history, .. } = item;
+            let (Some(base), Some(_)) = (&backup.base, fault) else { return true };
             let is_same = |full: &ExistingBackup| history.is_none_or(|history| history == full.history);
-            !fulls.iter().any(|full| is_same(full) && *base < full.id && *revision <= full.revision)
+            !fulls.iter().any(|full| is_same(full) && *base < full.id && backup.revision <= full.revision)
         };
         // Skip a backup that is dated in the future if another one covers it.
         let now_ms = unix_ms();
@@ -325,10 +309,8 @@ impl Inventory {
             self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
         let Some(one) = reaching.next() else { return Ok(()) };
         let Some(other) = reaching.find(|other| *other != one) else { return Ok(()) };
-        Err(format!(
-            "there are backups of several clusters that had a revision {revision}: {}",
-            self.choice_hint(one, other)
-        ))
+        let choice = self.choice_hint(one, other);
+        Err(format!("there are backups of several clusters that had a revision {revision}: {choice}"))
     }
 
     /// Refuses the newest backup if a cluster with the same id once had a higher revision. A cluster that lost all its data and

@@ -33,7 +33,6 @@ pub(super) struct BackupOrigin {
 }
 
 impl BackupOrigin {
-    /// Reads the origin of a backup, if it has one.
     pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
         let format = meta.format.strip_suffix(encrypted::SUFFIX).unwrap_or(&meta.format);
         let values = |prefix: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix));
@@ -76,7 +75,6 @@ pub(super) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
     backups.iter_mut().zip(chain_of).for_each(|(backup, chain)| backup.history = histories[chain]);
 }
 
-/// The history of each chain.
 fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
     // Each history, and whether a backup names it. Each chain points to one of them.
     let (mut found, mut of_chain) = (Vec::<(u64, bool)>::new(), Vec::<usize>::new());

@@ -19,7 +19,7 @@ use kuorum_state::policy::plan;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 
-use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness};
+use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey};
 
 pub(super) struct BackupPlanner {
     pub(super) schedule: BuiltinBackupSchedule,
@@ -28,8 +28,7 @@ pub(super) struct BackupPlanner {
     pub(super) member: MemberId,
     pub(super) consensus: consensus::RaftHandle,
     pub(super) store: CurrentStore,
-    /// The answers of plugins, by name, revision and whether the plugin is enforced.
-    pub(super) plans: BTreeMap<(String, u64, bool), CachedPlan>,
+    pub(super) plans: BTreeMap<ScheduleKey, CachedPlan>,
 }
 
 /// A plugin's last answer.
@@ -53,18 +52,16 @@ pub(super) struct PlanInput<'a> {
 }
 
 impl BackupPlanner {
-    /// The current plan.
     pub(super) fn plan(&mut self, state: PlanInput<'_>) -> BackupPlan {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule);
-        let shadow =
-            table.of(PolicyKind::BackupSchedule).iter().filter(|loaded| loaded.enforcement == Enforcement::Shadow);
+        let shadow = table.in_mode(PolicyKind::BackupSchedule, Enforcement::Shadow);
         let loaded: Vec<&Arc<ActivePlugin>> = shadow.chain(decider).collect();
-        self.plans.retain(|key, _| loaded.iter().any(|loaded| key_of(loaded) == *key));
+        self.plans.retain(|key, _| loaded.iter().any(|loaded| loaded.schedule_key() == *key));
         for loaded in &loaded {
             self.call_if_due(loaded, state);
         }
-        let decided = decider.and_then(|decider| self.plans.get(&key_of(decider))?.plan.clone());
+        let decided = decider.and_then(|decider| self.plans.get(&decider.schedule_key())?.plan.clone());
         if let Some(plan) = decided {
             return plan.clamp(state.ages, state.ageing);
         }
@@ -80,7 +77,7 @@ impl BackupPlanner {
     pub(super) fn failing_plugin(&self) -> Option<String> {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule)?;
-        let answer = self.plans.get(&key_of(decider))?;
+        let answer = self.plans.get(&decider.schedule_key())?;
         answer.plan.is_none().then(|| decider.name.clone())
     }
 
@@ -94,19 +91,13 @@ impl BackupPlanner {
     }
 
     fn call_if_due(&mut self, loaded: &ActivePlugin, state: PlanInput<'_>) {
-        let key = key_of(loaded);
+        let key = loaded.schedule_key();
         let is_cached = self.plans.get(&key).is_some_and(|answer| state.now_ms < answer.until_ms);
         if is_cached || matches!(loaded.readiness(), Readiness::Preparing) {
             return;
         }
-        let (answer, cpu_ms) = with_cpu_ms(|| self.call(loaded, state));
-        let (outcome, next_ms) = match answer {
-            Ok(plan) => {
-                let next_ms = plan::next_call_ms(plan.next_call_in_ms);
-                (Ok(plan), next_ms)
-            }
-            Err(reason) => (Err(reason), plan::RETRY_MS),
-        };
+        let (outcome, cpu_ms) = with_cpu_ms(|| self.call(loaded, state));
+        let next_ms = outcome.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
         let before = self.plans.get(&key).and_then(|answer| answer.plan.as_ref());
         match &outcome {
             Ok(plan) if before.is_none_or(|before| before.action != plan.action) => {
@@ -160,10 +151,6 @@ impl BackupPlanner {
             }
         }
     }
-}
-
-fn key_of(loaded: &ActivePlugin) -> (String, u64, bool) {
-    (loaded.name.clone(), loaded.revision, loaded.enforcement == Enforcement::Enforced)
 }
 
 fn to_input(backup: &ExistingBackup) -> backups::Backup<'_> {

@@ -12,7 +12,6 @@ use super::target::{
 /// The longest format string accepted from a plugin.
 const TEXT_CHARS_MAX: usize = 256;
 
-/// A plugin that stores backups.
 pub struct PluginTarget(PreparedPlugin);
 
 struct CountedUpload {
@@ -31,18 +30,13 @@ struct NamedDownload {
 struct PluginLabel(String);
 
 impl PluginLabel {
-    fn permanent(&self, text: impl std::fmt::Display) -> TargetError {
-        TargetError::Permanent(format!("{}: {text}", self.0))
-    }
-
     fn error(&self, failure: &PluginFailure) -> TargetError {
-        let transient =
-            |text: String, retry_ms| TargetError::Transient { text: format!("{}: {text}", self.0), retry_ms };
-        match failure {
-            PluginFailure::Transient { text, retry_ms } => transient(text.clone(), *retry_ms),
-            PluginFailure::Permanent(text) => self.permanent(text),
-            other => transient(other.to_string(), 0),
-        }
+        let (text, retry_ms) = match failure {
+            PluginFailure::Permanent(text) => return TargetError::Permanent(format!("{}: {text}", self.0)),
+            PluginFailure::Transient { text, retry_ms } => (text.clone(), *retry_ms),
+            other => (other.to_string(), 0),
+        };
+        TargetError::Transient { text: format!("{}: {text}", self.0), retry_ms }
     }
 }
 

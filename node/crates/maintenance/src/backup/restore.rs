@@ -130,10 +130,8 @@ pub(super) fn copy(
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
-            return Err(BackupError::new(format!(
-                "backup {} does not have its listed size of {bytes} bytes",
-                backup.id
-            )));
+            let text = format!("backup {} does not have its listed size of {bytes} bytes", backup.id);
+            return Err(BackupError::new(text));
         }
         sink.finish()?;
         copied_bytes += copied;
@@ -141,7 +139,7 @@ pub(super) fn copy(
     Ok(())
 }
 
-fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
+pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
     backups.into_iter().map(|backup| backup.bytes).fold(0, u64::saturating_add)
 }
 
@@ -182,13 +180,10 @@ pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result
     let last = route[route.len() - 1];
     let is_partial =
         request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
-    open_chain(DirectoryTarget::new(dir), &route, (request.point, is_partial), keys).map_err(|error| {
-        match error.is_corruption() {
-            true => {
-                RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0])))
-            }
-            false => error,
-        }
+    let source = open_chain(DirectoryTarget::new(dir), &route, (request.point, is_partial), keys);
+    source.map_err(|error| match error.is_corruption() {
+        true => RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0]))),
+        false => error,
     })
 }
 
@@ -366,28 +361,23 @@ impl ChainReplay {
     ) -> Result<bool, ReplayError> {
         let Block { after, through, revision, at_ms, entries } = block;
         if after > self.reached {
-            let reached = self.reached;
-            return Err(ReplayError::Mismatch(format!(
-                "it starts after entry {after}, but its base ends with entry {reached}"
-            )));
+            let text = format!("it starts after entry {after}, but its base ends with entry {}", self.reached);
+            return Err(ReplayError::Mismatch(text));
         }
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
             if self.point == RestorePoint::Revision(replay.revision()) && replay.would_write(&data)? {
                 return Ok(false);
             }
             if !replay.apply(index, data)? {
-                return Err(ReplayError::Mismatch(format!(
-                    "entry {index} was applied by the member, but is refused on replay"
-                )));
+                let text = format!("entry {index} was applied by the member, but is refused on replay");
+                return Err(ReplayError::Mismatch(text));
             }
             replay.at_ms = Some(at_ms);
             Self::compare_hash(member_hash, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
-            let here = replay.revision();
-            return Err(ReplayError::Mismatch(format!(
-                "entry {through} led to revision {revision}, but to {here} on replay"
-            )));
+            let text = format!("entry {through} led to revision {revision}, but to {} on replay", replay.revision());
+            return Err(ReplayError::Mismatch(text));
         }
         self.reached = self.reached.max(through);
         Ok(true)
@@ -401,10 +391,8 @@ impl ChainReplay {
         };
         let hash = replay.hash().map_err(|error| ReplayError::Mismatch(error.to_string()))?;
         if hash.hash != expected.hash {
-            return Err(ReplayError::Mismatch(format!(
-                "at revision {} the member had a different hash",
-                expected.revision
-            )));
+            let text = format!("at revision {} the member had a different hash", expected.revision);
+            return Err(ReplayError::Mismatch(text));
         }
         replay.verified_revision = expected.revision;
         Ok(())

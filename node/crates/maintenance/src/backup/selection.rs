@@ -9,7 +9,6 @@ use super::plugin_target::PluginTarget;
 use super::target::Target;
 use crate::loaded_plugins::{LoadedPlugins, Readiness};
 
-/// The chosen target.
 pub(super) struct ChosenTarget {
     pub(super) target: Box<dyn Target>,
     /// The directory, if the backups are local files. Backups in any other target are downloaded before they are restored.
@@ -53,10 +52,7 @@ impl BackupTargets {
             return Some(ChosenTarget { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
         }
         let dir = self.dir.as_ref()?;
-        Some(ChosenTarget {
-            target: Box::new(DirectoryTarget::new(dir)),
-            dir: Some(dir.clone()),
-            name: dir.display().to_string(),
-        })
+        let name = dir.display().to_string();
+        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name })
     }
 }

@@ -23,6 +23,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use super::block::{self, Block, UNKNOWN_REVISION};
+use super::ignore_not_found;
 
 /// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -280,15 +281,11 @@ impl Spool {
     }
 
     fn remove(&mut self, position: usize) -> io::Result<()> {
-        match fs::remove_file(&self.segments[position].path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => {}
-        }
+        ignore_not_found(fs::remove_file(&self.segments[position].path))?;
         self.segments.remove(position);
         Ok(())
     }
 
-    /// Drops everything.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         self.file = None;
         (0..self.segments.len()).try_for_each(|_| self.remove(0))

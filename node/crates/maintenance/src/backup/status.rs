@@ -99,9 +99,7 @@ impl BackupHandle {
 
     /// Requests a backup. Returns the request if the queue is full.
     pub fn request(&self, request: BackupRequest) -> Result<(), BackupRequest> {
-        self.requests.try_send(request).map_err(|refused| match refused {
-            TrySendError::Full(request) | TrySendError::Disconnected(request) => request,
-        })
+        self.requests.try_send(request).map_err(TrySendError::into_inner)
     }
 
     pub fn status(&self) -> BackupStatus {

@@ -17,13 +17,12 @@ pub(super) struct UploadWriter<'a> {
     upload: Box<dyn Upload + 'a>,
     chunk: Vec<u8>,
     hash: Sha256,
-    /// Called before each chunk. Returns false to cancel the backup.
+    /// Called before each chunk, with the number of bytes written so far. Returns false to cancel the backup.
     on_progress: &'a dyn Fn(u64) -> bool,
     bytes: u64,
 }
 
 impl<'a> UploadWriter<'a> {
-    /// `on_progress` gets the number of bytes written so far, and stops the backup by returning false.
     pub(super) fn new(upload: Box<dyn Upload + 'a>, on_progress: &'a dyn Fn(u64) -> bool) -> Self {
         UploadWriter { upload, chunk: Vec::with_capacity(CHUNK_BYTES), hash: Sha256::new(), on_progress, bytes: 0 }
     }
@@ -42,7 +41,6 @@ impl<'a> UploadWriter<'a> {
         self.upload.finish(hash).map_err(io::Error::other)
     }
 
-    /// Aborts the upload.
     pub(super) fn abort(self) {
         self.upload.abort();
     }

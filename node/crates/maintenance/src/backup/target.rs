@@ -44,7 +44,7 @@ pub trait Download {
 }
 
 /// The metadata that a target stores with a backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ObjectMeta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
     pub(crate) id: String,

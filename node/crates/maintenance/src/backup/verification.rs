@@ -51,11 +51,8 @@ pub(super) fn has_free_space(sizes: impl Iterator<Item = u64>, free_bytes: u64) 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
 pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<VerifyOutput, BackupError> {
     let mut command = Command::new(OWN_BINARY);
-    command
-        .arg0("kuorum")
-        .args(["backup", "verify", "--output=json", CHILD_FLAG, id, "--work-dir"])
-        .arg(work_dir)
-        .arg(dir);
+    command.arg0("kuorum").args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
+    command.arg("--work-dir").arg(work_dir).arg(dir);
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     // If the child exits before reading the keys, its stderr says why.
@@ -96,11 +93,8 @@ pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<
 /// The directory for the restore, below this member's backup state directory.
 pub(super) const WORK_DIR: &str = "work";
 
-pub(super) fn remove_work_dir(work_dir: &Path) -> std::io::Result<()> {
-    match removal::remove_dir_all(work_dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+pub(super) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
+    super::ignore_not_found(removal::remove_dir_all(work_dir))
 }
 
 #[cfg(test)]

@@ -138,13 +138,7 @@ impl BackupWriter<'_> {
     }
 
     /// Writes a small unencrypted marker next to a backup.
-    pub(super) fn marker(
-        &mut self,
-        id: String,
-        base: &str,
-        revision: i64,
-        text: &str,
-    ) -> Result<UploadReceipt, BackupError> {
+    pub(super) fn marker(&mut self, id: String, base: &str, revision: i64, text: &str) -> Result<(), BackupError> {
         let meta = ObjectMeta {
             id,
             base: Some(base.to_owned()),
@@ -156,7 +150,8 @@ impl BackupWriter<'_> {
         };
         let upload = self.target.begin(&meta)?;
         let stored = write(upload, self.on_progress, |out| Ok(out.write_all(text.as_bytes())?))?;
-        Ok(self.record_written(meta, stored))
+        self.record_written(meta, &stored);
+        Ok(())
     }
 
     fn write_backup(
@@ -177,12 +172,12 @@ impl BackupWriter<'_> {
         };
         let stored = write(upload, self.on_progress, content)?;
         self.key = key;
-        Ok(self.record_written(meta, stored))
+        self.record_written(meta, &stored);
+        Ok(stored)
     }
 
-    fn record_written(&mut self, meta: ObjectMeta, stored: UploadReceipt) -> UploadReceipt {
+    fn record_written(&mut self, meta: ObjectMeta, stored: &UploadReceipt) {
         self.written = Some(ListedObject { meta, bytes: stored.bytes, is_complete: true });
-        stored
     }
 }
 

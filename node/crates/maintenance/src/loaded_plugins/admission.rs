@@ -40,13 +40,11 @@ pub enum CallSite {
 }
 
 impl CallSite {
-    /// Whether the thread belongs to the pool for slow plugins.
     pub fn is_slow_pool(self) -> bool {
         matches!(self, Self::SlowPool | Self::BusySlowPool)
     }
 }
 
-/// The caller of the plugins.
 pub struct AdmissionCaller<'a> {
     /// Publishes the verdicts to `plugin tail`.
     pub broadcaster: &'a Broadcaster,
@@ -156,8 +154,7 @@ impl PluginTable {
     /// Whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn has_too_many_ops(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let concerned = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
-        let mut enforced =
-            self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Enforced);
+        let mut enforced = self.in_mode(PolicyKind::Admission, Enforcement::Enforced);
         ops.len() > ops_max && enforced.any(|plugin| concerned(plugin) > ops_max)
     }
 
@@ -171,14 +168,8 @@ impl PluginTable {
         !site.is_slow_pool() && self.of(PolicyKind::Admission).iter().any(is_slow)
     }
 
-    fn matching(
-        &self,
-        enforcement: Enforcement,
-        input: &AdmissionInput<'_>,
-    ) -> impl Iterator<Item = &Arc<ActivePlugin>> {
-        let with_enforcement =
-            self.of(PolicyKind::Admission).iter().filter(move |plugin| plugin.enforcement == enforcement);
-        with_enforcement.filter(move |plugin| input.ops.iter().any(|op| plugin.matches(op)))
+    fn matching(&self, mode: Enforcement, input: &AdmissionInput<'_>) -> impl Iterator<Item = &Arc<ActivePlugin>> {
+        self.in_mode(PolicyKind::Admission, mode).filter(move |plugin| input.ops.iter().any(|op| plugin.matches(op)))
     }
 
     /// Calls the enforced plugins that match a request. Returns the keys on which the verdicts depend: those that plugins read,
@@ -211,13 +202,13 @@ impl PluginTable {
         let prepared = match asked.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(failure) => {
-                broadcaster.send_no_verdict(asked, input, asked.fails_open(), failure);
+                broadcaster.send_failure(asked, input, asked.fails_open(), failure);
                 return if asked.fails_open() { Ok(()) } else { Err(no_verdict(asked, Some(failure.to_owned()))) };
             }
             Readiness::Preparing | Readiness::Retrying(_)
                 if asked.fails_open() && (caller.has_waited || asked.unready_for() > caller.timeout) =>
             {
-                broadcaster.send_no_verdict(asked, input, true, "it is not ready on this member yet");
+                broadcaster.send_failure(asked, input, true, "it is not ready on this member yet");
                 return Ok(());
             }
             Readiness::Preparing | Readiness::Retrying(_) => return Err(no_verdict(asked, None)),
@@ -228,7 +219,7 @@ impl PluginTable {
         }
         match &outcome {
             Ok(judged) => broadcaster.send_verdict(asked, input, judged),
-            Err(failure) => broadcaster.send_no_verdict(asked, input, asked.fails_open(), &failure.to_string()),
+            Err(failure) => broadcaster.send_failure(asked, input, asked.fails_open(), &failure.to_string()),
         }
         match outcome {
             Ok(AdmissionResult { verdict, read_set: reads, .. }) => {
@@ -258,7 +249,7 @@ impl PluginTable {
             }
             Err(failure) => {
                 prepared.counts().refused_unchecked.increment(1);
-                Err(no_verdict(asked, Some(failure_text(&failure))))
+                Err(no_verdict(asked, Some(failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect())))
             }
         }
     }
@@ -276,9 +267,7 @@ impl PluginTable {
             return outcome;
         }
         log_remark(prepared, plugin, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
-        let in_shadow =
-            self.of(PolicyKind::Admission).iter().filter(|plugin| plugin.enforcement == Enforcement::Shadow);
-        for plugin in in_shadow {
+        for plugin in self.in_mode(PolicyKind::Admission, Enforcement::Shadow) {
             if let Readiness::Ready(prepared) = plugin.readiness() {
                 prepared.free_instances();
             }
@@ -294,15 +283,8 @@ impl PluginTable {
     }
 }
 
-fn call(
-    prepared: &PreparedPlugin,
-    input: &AdmissionInput<'_>,
-    site: CallSite,
-) -> Result<AdmissionResult, PluginFailure> {
-    match site {
-        CallSite::IoWorker | CallSite::BusyIoWorker => prepared.admission_inline(input),
-        CallSite::SlowPool | CallSite::BusySlowPool => prepared.admission(input),
-    }
+fn call(plugin: &PreparedPlugin, input: &AdmissionInput<'_>, site: CallSite) -> Result<AdmissionResult, PluginFailure> {
+    if site.is_slow_pool() { plugin.admission(input) } else { plugin.admission_inline(input) }
 }
 
 /// Calls a plugin in shadow mode, and records whether its verdict would have changed the outcome.
@@ -318,7 +300,7 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
     match outcome {
         Err(PluginFailure::StartsSlowly) => {
             prepared.counts().shadow_skipped.increment(1);
-            broadcaster.send_no_verdict(plugin, input, true, SKIPPED);
+            broadcaster.send_failure(plugin, input, true, SKIPPED);
         }
         Ok(judged) => {
             broadcaster.send_verdict(plugin, input, &judged);
@@ -336,7 +318,7 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
         }
         Err(failure) => {
             let failure = failure.to_string();
-            broadcaster.send_no_verdict(plugin, input, true, &failure);
+            broadcaster.send_failure(plugin, input, true, &failure);
             log_remark(prepared, plugin, "a plugin in shadow did not answer", &failure);
         }
     }
@@ -360,8 +342,4 @@ fn denial_code(code: Code) -> DenialCode {
 
 fn no_verdict(plugin: &ActivePlugin, failure: Option<String>) -> Refusal {
     Refusal::NoVerdict(Box::new(NoVerdict { plugin: plugin.name.clone(), failure }))
-}
-
-fn failure_text(failure: &PluginFailure) -> String {
-    failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect()
 }

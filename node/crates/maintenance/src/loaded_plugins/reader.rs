@@ -12,10 +12,7 @@ pub struct StoreKvReader(pub CurrentStore);
 
 impl KvReader for StoreKvReader {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError> {
-        match self.0.get().get_at(key, Revision(revision)) {
-            Ok(found) => Ok(found.map(kv_row)),
-            Err(error) => Err(kv_error(&error)),
-        }
+        Ok(self.0.get().get_at(key, Revision(revision)).map_err(kv_error)?.map(kv_row))
     }
 
     fn scan(
@@ -42,25 +39,16 @@ impl KvReader for StoreKvReader {
             keys_only,
             ..RangeQuery::default()
         };
-        match self.0.get().range(&query) {
-            Ok(answer) => Ok(answer.kvs.into_iter().map(kv_row).collect()),
-            Err(error) => Err(kv_error(&error)),
-        }
+        Ok(self.0.get().range(&query).map_err(kv_error)?.kvs.into_iter().map(kv_row).collect())
     }
 }
 
 fn kv_row(found: KeyValue) -> KvPair {
-    KvPair {
-        key: found.key,
-        value: found.value,
-        create_revision: found.create_revision,
-        mod_revision: found.mod_revision,
-        version: found.version,
-        lease: found.lease,
-    }
+    let KeyValue { key, value, create_revision, mod_revision, version, lease } = found;
+    KvPair { key, value, create_revision, mod_revision, version, lease }
 }
 
-fn kv_error(error: &ReadError) -> KvError {
+fn kv_error(error: ReadError) -> KvError {
     match error {
         ReadError::Refused(query::BadRevision::Compacted { .. }) => KvError::Compacted,
         other => KvError::Failed(other.to_string()),

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use kuorum_plugin_host::{AdmissionInput, Code, Ctx, Op, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
-    PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment, PluginRecordedOp, PluginRecordedOutcome,
-    PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
+    PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment as RecordedCtx, PluginRecordedOp,
+    PluginRecordedOutcome, PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
 };
 use kuorum_state::refusal::{DenialCode, Refusal};
 
@@ -30,20 +30,10 @@ pub(super) fn record(input: &AdmissionInput<'_>, refusal: Option<&Refusal>) -> P
     }
 }
 
-fn recorded_ctx(ctx: Ctx) -> PluginRecordedMoment {
+fn recorded_ctx(ctx: Ctx) -> RecordedCtx {
     // The deadline is not recorded, since the plugin's limits determine it.
     let Ctx { now_ms, seed, revision, compact_revision, raft_term, raft_index, member, leader, policy_epoch, .. } = ctx;
-    PluginRecordedMoment {
-        now_ms,
-        seed,
-        revision,
-        compact_revision,
-        raft_term,
-        raft_index,
-        member,
-        leader,
-        policy_epoch,
-    }
+    RecordedCtx { now_ms, seed, revision, compact_revision, raft_term, raft_index, member, leader, policy_epoch }
 }
 
 fn recorded(op: &Op<'_>) -> Recorded {
@@ -123,7 +113,6 @@ pub fn pad_values(request: &mut PluginRecordedRequest) -> Option<usize> {
     shortest
 }
 
-/// The operations of a request.
 pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
     request.ops.iter().filter_map(|op| {
         Some(match op.op.as_ref()? {
@@ -137,6 +126,7 @@ pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
 /// Calls `call` with the plugin input that corresponds to a recorded request.
 pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&AdmissionInput<'_>) -> R) -> R {
     let recorded_ctx = request.ctx.unwrap_or_default();
+    let PluginRecordedRequest { db_bytes, in_use_bytes, quota_bytes, .. } = *request;
     let roles: Vec<&str> = request.roles.iter().map(String::as_str).collect();
     let ops: Vec<Op<'_>> = ops(request).collect();
     call(&AdmissionInput {
@@ -157,11 +147,7 @@ pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&Admissi
         cert_cn: request.cert_cn.as_deref(),
         peer: &request.peer,
         conditional: request.conditional,
-        space: Space {
-            db_bytes: request.db_bytes,
-            in_use_bytes: request.in_use_bytes,
-            quota_bytes: request.quota_bytes,
-        },
+        space: Space { db_bytes, in_use_bytes, quota_bytes },
         ops: &ops,
     })
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use kuorum_base::clock;
 use kuorum_plugin_host::{AdmissionInput, AdmissionResult, CallCost, Op, PluginLogListener, PolicyKind, Verdict};
@@ -54,7 +53,6 @@ impl Default for Broadcaster {
 }
 
 impl Broadcaster {
-    /// Whether there is any listener.
     #[inline]
     pub(crate) fn has_listeners(&self) -> bool {
         self.0.listeners.load(Ordering::Relaxed) > 0
@@ -88,13 +86,7 @@ impl Broadcaster {
     }
 
     /// Reports that an admission plugin could not be called, or gave no verdict.
-    pub(crate) fn send_no_verdict(
-        &self,
-        plugin: &ActivePlugin,
-        input: &AdmissionInput<'_>,
-        passes: bool,
-        failure: &str,
-    ) {
+    pub(crate) fn send_failure(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, passes: bool, failure: &str) {
         if !self.has_listeners() {
             return;
         }
@@ -236,12 +228,8 @@ fn set_verdict(line: &mut PluginTailLine, verdict: &str, text: &str) {
 }
 
 fn set_cost(line: &mut PluginTailLine, CallCost { elapsed, fuel }: CallCost) {
-    line.elapsed_us = micros(elapsed);
+    line.elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
     line.fuel = fuel;
-}
-
-fn micros(elapsed: Duration) -> u64 {
-    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

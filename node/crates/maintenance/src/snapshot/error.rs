@@ -16,53 +16,49 @@ const KEY_BYTES_SHOWN: usize = 100;
 
 #[derive(Debug)]
 pub enum RestoreError {
+    /// The source can't be opened or decrypted.
     Open(io::Error),
+    /// The source can't be read as a bbolt database.
     File(BoltReadError),
     /// The WAL next to a database is unusable.
     Wal(String),
     /// The WAL of a database is somewhere else, or this process may not read it.
     NoWal(String),
     /// An entry that the database lacks is a transaction that this release refuses.
-    UnsupportedTxn {
-        index: Index,
-    },
+    UnsupportedTxn { index: Index },
     /// The backups in a directory do not reach the restore point.
     Backups(String),
     /// An incremental backup is unusable.
-    Increment {
-        id: String,
-        reason: String,
-    },
+    Increment { id: String, reason: String },
+    /// No SHA-256 ends the file.
     NoHash,
     /// The file is a bbolt database, but not etcd's.
     NotEtcd,
-    NewerVersion {
-        version: String,
-    },
+    /// The storage version is above [`super::etcd::VERSION_MAX`].
+    NewerVersion { version: String },
     /// A user or a role has no name, or one that is too long.
     InvalidUsers,
     /// A record is not valid for its bucket.
-    InvalidRecord {
-        bucket: &'static str,
-        key: Bytes,
-    },
+    InvalidRecord { bucket: &'static str, key: Bytes },
     /// A key exceeds Kuorum's limit. etcd accepts longer keys.
-    LongKey {
-        key: Bytes,
-    },
+    LongKey { key: Bytes },
+    /// The bumped revision would be above [`Revision::RESTORED_MAX`].
     BumpTooLarge,
     /// The revisions of the file are so high that too few are left.
-    RevisionsExhausted {
-        revision: Revision,
-    },
+    RevisionsExhausted { revision: Revision },
     /// The new store and the file have different content.
     Mismatch,
     /// An I/O error on the new store's disk.
     Disk(io::Error),
+    /// The new store failed.
     Storage(StorageError),
 }
 
 impl RestoreError {
+    pub(super) fn invalid_record(bucket: &'static str, key: &[u8]) -> Self {
+        Self::InvalidRecord { bucket, key: Bytes::copy_from_slice(key) }
+    }
+
     /// Whether the source is corrupt. With any other error, another attempt may succeed.
     pub fn is_corruption(&self) -> bool {
         match self {

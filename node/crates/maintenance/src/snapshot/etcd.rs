@@ -55,7 +55,6 @@ const REVISION_BYTES: usize = 17;
 const DELETION_BYTES: usize = REVISION_BYTES + 1;
 const DELETION_MARK: u8 = b't';
 
-/// Encodes the key of a change.
 pub(super) fn change_key(id: ChangeId, is_deletion: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(DELETION_BYTES);
     key.extend_from_slice(&id.main.0.to_be_bytes());
@@ -131,21 +130,15 @@ struct MemberJson<'a> {
 }
 
 pub(super) fn member(member: &Member) -> (Vec<u8>, Vec<u8>) {
-    let record = MemberJson {
-        id: member.id.0,
-        peer_urls: &member.peer_urls,
-        is_learner: member.is_learner,
-        name: &member.name,
-        client_urls: &member.client_urls,
-    };
-    (member_key(member.id), json(&record))
+    let Member { id, peer_urls, is_learner, name, client_urls, .. } = member;
+    let record = MemberJson { id: id.0, peer_urls, is_learner: *is_learner, name, client_urls };
+    (member_key(*id), json(&record))
 }
 
 pub(super) fn member_key(id: MemberId) -> Vec<u8> {
     id.to_string().into_bytes()
 }
 
-/// Decodes a member.
 pub(super) fn parse_member(record: &[u8]) -> Option<Member> {
     #[derive(Deserialize)]
     struct StoredMember {

@@ -88,9 +88,8 @@ impl EtcdDataDir {
             }
         }
         if first > index {
-            return Err(RestoreError::Wal(format!(
-                "it begins after entry {first}, and the database ends with entry {index}"
-            )));
+            let reason = format!("it begins after entry {first}, and the database ends with entry {index}");
+            return Err(RestoreError::Wal(reason));
         }
         let v2 = history.into_store(snap_dir, index);
         v2.warn_of_keys(snap_dir);
@@ -153,8 +152,7 @@ impl EtcdDataDir {
     }
 
     fn member_records(&self) -> Result<MemberRecords, RestoreError> {
-        let unreadable =
-            |bucket, key: &[u8]| RestoreError::InvalidRecord { bucket, key: bytes::Bytes::copy_from_slice(key) };
+        let unreadable = RestoreError::invalid_record;
         let mut members: Vec<Member> = Vec::new();
         for (key, value) in self.database.records(etcd::MEMBERS)? {
             members.push(etcd::parse_member(&value).ok_or_else(|| unreadable(etcd::MEMBERS, &key))?);

@@ -62,7 +62,6 @@ pub struct RestoreTarget<'a> {
     pub ttl_seconds_min: i64,
 }
 
-/// A summary of the restored store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestoreSummary {
     pub revision: Revision,
@@ -122,9 +121,8 @@ impl RestoreSource {
         if path.is_dir() {
             return Ok(EtcdDataDir::open(&path.join(SNAP_DIR), &path.join(WAL_DIR), 0)?.into_source());
         }
-        let reader = match Plaintext::open(files::named::open(path).map_err(RestoreError::Open)?, keys)
-            .map_err(RestoreError::Open)?
-        {
+        let file = files::named::open(path).map_err(RestoreError::Open)?;
+        let reader = match Plaintext::open(file, keys).map_err(RestoreError::Open)? {
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
             decrypted @ Plaintext::Decrypted { .. } => BoltReader::of(decrypted)?,
         };
@@ -161,10 +159,8 @@ impl RestoreSource {
     /// The voters and learners. etcd records them in the database since 3.5.
     pub(super) fn membership(&self) -> Result<Option<Membership>, RestoreError> {
         let Some(row) = self.record(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
-        let membership = etcd::parse_conf_state(&row);
-        membership
-            .map(Some)
-            .ok_or_else(|| RestoreError::InvalidRecord { bucket: etcd::META, key: etcd::CONF_STATE.into() })
+        let unreadable = || RestoreError::invalid_record(etcd::META, etcd::CONF_STATE);
+        etcd::parse_conf_state(&row).map(Some).ok_or_else(unreadable)
     }
 
     fn number(&self, name: &[u8]) -> Result<Option<u64>, RestoreError> {
@@ -241,7 +237,7 @@ impl RestoreSource {
             revision: store.revision(),
             compacted: store.compacted(),
             keys: store.key_count(),
-            hash: hash(&store)?,
+            hash: store.hash(0).map_err(hash_error)?.hash,
             cluster_id,
             verified_revision,
             source_revision,
@@ -313,7 +309,7 @@ impl RestoreSource {
             None => Ok(Revision(-1)),
             Some(row) => match etcd::parse_change_key(&row) {
                 Some((id, _)) => Ok(id.main),
-                None => Err(RestoreError::InvalidRecord { bucket: etcd::META, key: name.into() }),
+                None => Err(RestoreError::invalid_record(etcd::META, name)),
             },
         };
         let scheduled = revision(etcd::SCHEDULED_COMPACTION)?;
@@ -349,12 +345,10 @@ impl RestoreSource {
 
     fn users(&self) -> Result<auth::AuthState, RestoreError> {
         let is_enabled = self.record(etcd::AUTH, etcd::AUTH_ENABLED)?.is_some_and(|enabled| enabled != [0][..]);
-        let unreadable = |bucket, key: &'static [u8]| RestoreError::InvalidRecord { bucket, key: key.into() };
+        let unreadable = |_| RestoreError::invalid_record(etcd::AUTH, etcd::AUTH_REVISION);
         let revision = match self.record(etcd::AUTH, etcd::AUTH_REVISION)? {
             None => 0,
-            Some(row) => {
-                u64::from_be_bytes(row[..].try_into().map_err(|_| unreadable(etcd::AUTH, etcd::AUTH_REVISION))?)
-            }
+            Some(row) => u64::from_be_bytes(row[..].try_into().map_err(unreadable)?),
         };
         let users = self.messages(etcd::AUTH_USERS, |_, value| value)?;
         let roles = self.messages(etcd::AUTH_ROLES, |_, value| value)?;
@@ -383,7 +377,6 @@ impl RestoreSource {
     }
 }
 
-/// Adds a bump to a revision.
 fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {
     let higher = i64::try_from(bump).ok().and_then(|bump| revision.0.checked_add(bump)).map(Revision);
     higher.filter(|higher| *higher <= Revision::RESTORED_MAX).ok_or(RestoreError::BumpTooLarge)
@@ -404,13 +397,8 @@ fn changes(versions: &SortedRecords, dir: &Path) -> Result<(SortedRecords, u64),
         let tombstone = record::is_tombstone(value);
         let is_replaced = newer.as_ref().is_some_and(|(_, key, _)| key == prefix) && !tombstone;
         push(&mut changes, newer.take(), if is_replaced { record_bytes } else { 0 })?;
-        let change = ChangeRecord {
-            tombstone,
-            record_bytes,
-            superseded_bytes: 0,
-            put: None,
-            key: record::unescape(prefix).into(),
-        };
+        let key = record::unescape(prefix).into();
+        let change = ChangeRecord { tombstone, record_bytes, superseded_bytes: 0, put: None, key };
         newer = Some((id, prefix.to_vec(), change));
     }
     push(&mut changes, newer, 0)?;
@@ -454,10 +442,6 @@ fn is_auth_enabled(store: &Store) -> Result<bool, StorageError> {
     let auth = Auth::default();
     apply::auth::recover(store, &auth)?;
     Ok(auth.is_enabled())
-}
-
-fn hash(store: &Store) -> Result<u32, RestoreError> {
-    store.hash(0).map(|hash| hash.hash).map_err(hash_error)
 }
 
 fn hash_error(error: mvcc::ReadError) -> RestoreError {

@@ -48,7 +48,6 @@ struct SmallBucket {
     records: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The reason why a snapshot failed.
 #[derive(Debug)]
 pub enum SnapshotError {
     Storage(StorageError),

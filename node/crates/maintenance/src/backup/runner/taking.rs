@@ -86,10 +86,8 @@ impl BackupRunner {
         if let Some(Err(failure)) = before.map(|before| self.take_increment(target, &before, member_hash)) {
             warn!("the previous chain of backups ends early", reason = failure.to_string());
         }
-        let tip = BackupRef {
-            id: BackupId { taken_ms, revision, kind: BackupKind::Full }.to_string(),
-            raft_index: index.get(),
-        };
+        let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
+        let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         self.collector.collect();
         let tail = self.collector.spool.lock().tail_at(index);
         let origin = self.origin(tail);
@@ -203,19 +201,13 @@ impl BackupRunner {
         write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
     ) -> Result<A, BackupError> {
         let BackupDeps { handle, stop, facts, recipients, .. } = &self.deps;
-        let on_progress = |bytes| {
+        let cluster = facts.cluster_id.0;
+        let on_progress = &|bytes| {
             handle.set_progress(Some(bytes));
             !is_closed(stop)
         };
-        let mut writer = BackupWriter {
-            target,
-            cluster: facts.cluster_id.0,
-            recipients,
-            has_begun: false,
-            key: None,
-            written: None,
-            on_progress: &on_progress,
-        };
+        let mut writer =
+            BackupWriter { target, cluster, recipients, has_begun: false, key: None, written: None, on_progress };
         let outcome = write(&mut writer);
         handle.set_progress(None);
         let BackupWriter { has_begun, key, written, .. } = writer;

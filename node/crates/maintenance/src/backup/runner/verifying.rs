@@ -6,7 +6,6 @@ use std::path::Path;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
-use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::BackupRunner;
@@ -34,8 +33,7 @@ pub(super) struct ChainDownload {
 
 impl ChainDownload {
     fn of(chain: &[ExistingBackup], at_ms: u64) -> Self {
-        let bytes = chain.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add);
-        Self { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
+        Self { full: chain.first().map(|full| full.id.clone()), bytes: restore::total_bytes(chain), at_ms }
     }
 
     /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
@@ -56,7 +54,7 @@ impl BackupRunner {
 
     /// This member's HashKV at a revision. `None` if a compaction prevents it.
     pub(super) fn hash(&self, revision: i64) -> Option<MemberHash> {
-        let store: Store = self.deps.store.get();
+        let store = self.deps.store.get();
         let hash = store.hash_once(revision).ok()??;
         if hash.compact_revision != store.compacted().0 {
             // The hash is from before the last compaction, so a restored store could not reproduce it.
@@ -84,10 +82,8 @@ impl BackupRunner {
             return Ok(());
         }
         self.unverified = None;
-        if !verification::has_free_space(
-            route.iter().map(|backup| backup.bytes),
-            self.collector.admitter.disk_free_bytes(),
-        ) {
+        let free_bytes = self.collector.admitter.disk_free_bytes();
+        if !verification::has_free_space(route.iter().map(|backup| backup.bytes), free_bytes) {
             warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
             return Ok(());
         }

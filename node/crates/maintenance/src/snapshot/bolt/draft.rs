@@ -17,7 +17,6 @@ struct PageEntry {
     content: EntryContent,
 }
 
-/// The kind of an entry's content.
 #[derive(Clone, Copy)]
 pub(super) enum EntryContent {
     Value,
@@ -30,11 +29,8 @@ impl PageBuilder {
     pub(super) fn add(&mut self, key: &[u8], value: &[u8], content: EntryContent) {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        self.entries.push(PageEntry {
-            key_bytes: length_u32(key.len()),
-            value_bytes: length_u32(value.len()),
-            content,
-        });
+        let (key_bytes, value_bytes) = (length_u32(key.len()), length_u32(value.len()));
+        self.entries.push(PageEntry { key_bytes, value_bytes, content });
     }
 
     pub(super) fn is_empty(&self) -> bool {

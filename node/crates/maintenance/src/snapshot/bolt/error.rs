@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 
-/// The reason why a file can't be read.
 #[derive(Debug)]
 pub enum BoltReadError {
     /// The read failed.
@@ -37,16 +36,8 @@ impl fmt::Display for BoltReadError {
     }
 }
 
-impl std::error::Error for BoltReadError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } => Some(source),
-            Self::InUse | Self::File { .. } | Self::Page { .. } => None,
-        }
-    }
-}
+impl std::error::Error for BoltReadError {}
 
-/// The reason why writing a file stopped.
 #[derive(Debug)]
 pub enum BoltWriteError {
     /// Writing to the output failed.
@@ -70,11 +61,4 @@ impl fmt::Display for BoltWriteError {
     }
 }
 
-impl std::error::Error for BoltWriteError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io(source) => Some(source),
-            Self::Content(_) => None,
-        }
-    }
-}
+impl std::error::Error for BoltWriteError {}

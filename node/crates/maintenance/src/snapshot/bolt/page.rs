@@ -17,7 +17,6 @@ pub(super) struct BoltPage {
     bytes: Bytes,
 }
 
-/// The header of a page.
 pub(super) struct PageHeader {
     pub(super) id: u64,
     kind: u16,

@@ -36,7 +36,6 @@ pub(crate) struct FileLayout {
     pub(super) buckets: Vec<PlannedBucket>,
 }
 
-/// The planned layout of a bucket.
 pub(super) struct PlannedBucket {
     pub(super) name: String,
     key_bytes_max: usize,

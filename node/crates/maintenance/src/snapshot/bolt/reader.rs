@@ -1,7 +1,7 @@
 //! Opens a file, finds its buckets and looks up single records.
 
 use std::fs::{File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 use kuorum_base::progress::Progress;
@@ -123,10 +123,8 @@ impl BoltReader {
             let all = header.pages();
             let bytes_max = if header.is_branch() { BRANCH_BYTES_MAX } else { LEAF_BYTES_MAX };
             if all > pages - id || all * page_bytes > bytes_max {
-                return Err(BoltReadError::page(
-                    id,
-                    format!("says it has {} overflow pages, which is too many", header.overflow),
-                ));
+                let reason = format!("says it has {} overflow pages, which is too many", header.overflow);
+                return Err(BoltReadError::page(id, reason));
             }
             let first = bytes.len();
             bytes.resize(first * usize::try_from(all).expect("within LEAF_BYTES_MAX"), 0);
@@ -251,5 +249,5 @@ fn header_at(file: &Plaintext, offset: u64) -> Result<Result<BoltHeader, String>
 }
 
 fn read_at(file: &Plaintext, bytes: &mut [u8], offset: u64) -> Result<(), BoltReadError> {
-    file.read_exact_at(bytes, offset).map_err(|source: io::Error| BoltReadError::Io { offset, source })
+    file.read_exact_at(bytes, offset).map_err(|source| BoltReadError::Io { offset, source })
 }

@@ -32,7 +32,7 @@ const JOBS_MAX: usize = 16;
 
 /// Work of the disk thread for which a client waits.
 pub enum DiskJob {
-    /// Rewrites the store without its dead rows. The sender gets the outcome.
+    /// Rewrites the store without its dead records. The sender gets the outcome.
     Defragment(oneshot::Sender<Result<(), Refusal>>, DefragGuard),
 }
 
@@ -68,11 +68,11 @@ impl DiskHandle {
     /// # Errors
     /// `TooManyRequests` if [`JOBS_MAX`] jobs are queued, `Stopped` during shutdown, and storage errors.
     pub async fn defragment(&self) -> Result<(), Refusal> {
-        let (done, answer) = oneshot::channel();
+        let (done, outcome) = oneshot::channel();
         self.defragmenting.fetch_add(1, Ordering::Relaxed);
         let job = DiskJob::Defragment(done, DefragGuard(Arc::clone(&self.defragmenting)));
         self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests)?;
-        answer.await.map_err(|_| Refusal::Stopped)?
+        outcome.await.map_err(|_| Refusal::Stopped)?
     }
 
     /// Whether a defragmentation is queued or running.

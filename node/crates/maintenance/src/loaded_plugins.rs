@@ -247,9 +247,9 @@ impl LoadedPlugins {
         self.0.state.lock().get(identity).is_some_and(|state| state.scope.is_some())
     }
 
-    /// Forgets all revisions but those for which `is_saved` returns true.
-    pub(crate) fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
-        let removed: Vec<_> = self.0.state.lock().extract_if(.., |identity, _| !is_kept(identity)).collect();
+    /// Forgets all revisions but those for which `is_stored` returns true.
+    pub(crate) fn retain(&self, is_stored: impl Fn(&Bytes) -> bool) {
+        let removed: Vec<_> = self.0.state.lock().extract_if(.., |identity, _| !is_stored(identity)).collect();
         for prepared in removed.iter().filter_map(|(_, state)| state.outcome.as_ref()?.as_ref().ok()) {
             // Another revision of the plugin may share this gauge. It is set again whenever the metrics are read.
             prepared.counts().quarantined.set(0.0);

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! Kuorum's store        keys in order, each with its newest version first    (mvcc)
-//!   v  Outgoing    ^  Incoming
-//! external sort         the same records in the other order                  (sorted)
+//!   v  save        ^  restore
+//! external sort         the same records in the other order                  (external_sort)
 //!   v              ^
 //! etcd's ten buckets    revisions in order, leases, alarms, members ...      (etcd)
 //!   v              ^
@@ -42,12 +42,12 @@ use kuorum_base::files;
 /// restored from snapshots may share one. The checksum is omitted if a page can't be read.
 pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
     let reader = bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
-    let sum = sum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
+    let sum = checksum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
     Ok(format!("{}{sum}", reader.transaction()))
 }
 
 /// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.
-fn sum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
+fn checksum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
     let (root, mut sum) = (reader.root()?, 0);
     let mut add =
         |record: &bolt::BoltRecord| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &record.key), &record.value);

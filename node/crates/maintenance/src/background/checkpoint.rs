@@ -66,9 +66,9 @@ fn run(parts: &CheckpointParts) {
                 if let Some(done) = index_writer.take_if(|index_writer| index_writer.is_finished()) {
                     pause = done.join().expect("a thread of the node ends the process rather than panic");
                 }
-                let (age, new) = (index_written_at.elapsed(), parts.store.get().changes_since_checkpoint());
-                let is_worth_it = new >= INDEX_CHANGES_MIN || parts.store.get().checkpointed() == Revision(0);
-                let is_due = new >= INDEX_CHANGES_MAX || (age >= INDEX_INTERVAL && is_worth_it);
+                let (age, changes) = (index_written_at.elapsed(), parts.store.get().changes_since_checkpoint());
+                let is_worth_it = changes >= INDEX_CHANGES_MIN || parts.store.get().checkpointed() == Revision(0);
+                let is_due = changes >= INDEX_CHANGES_MAX || (age >= INDEX_INTERVAL && is_worth_it);
                 if is_due && age >= pause && index_writer.is_none() {
                     // A large index takes seconds to write, and WAL segments must still be released meanwhile.
                     let store = parts.store.clone();

@@ -142,11 +142,11 @@ struct CommitWatchdog {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CommitProgress {
-    Good,
+    Normal,
     /// The commit takes long. Reported once for each commit.
     Stuck,
     /// The commit will never finish.
-    Hopeless,
+    Hung,
 }
 
 impl ClockThread {
@@ -244,12 +244,12 @@ impl ClockThread {
         let progress = self.commit.check(self.parts.store.get().running_commit(), disk_responds, now_ms);
         let (sequence, waited_ms) = (self.commit.sequence, now_ms - self.commit.since_ms);
         match progress {
-            CommitProgress::Good => {}
+            CommitProgress::Normal => {}
             CommitProgress::Stuck => {
                 error!("a commit of the store is stuck", sequence = sequence, "waited-ms" = waited_ms);
                 self.disk_responds = probe_disk(&self.parts.dirs[0]);
             }
-            CommitProgress::Hopeless => fatal!(
+            CommitProgress::Hung => fatal!(
                 "a commit of the store hangs and the member stops: look for errors of the disk, then start it again; \
                  acknowledged writes are in the WAL",
                 sequence = sequence,
@@ -328,41 +328,41 @@ impl RateSampler {
 }
 
 impl CommitWatchdog {
-    /// Classifies the running commit, if any. While the disk does not respond, a commit is never hopeless: the engine is not at
+    /// Classifies the running commit, if any. While the disk does not respond, a commit never counts as hung: the engine is not at
     /// fault, and a restart would wait for the disk too.
     fn check(&mut self, running: Option<u64>, disk_responds: bool, now_ms: u64) -> CommitProgress {
         if running != Some(self.sequence) {
             *self = Self { sequence: running.unwrap_or(0), since_ms: now_ms, reported: false };
-            return CommitProgress::Good;
+            return CommitProgress::Normal;
         }
         if !disk_responds {
             self.since_ms = self.since_ms.max(now_ms.saturating_sub(STUCK_COMMIT_MS));
         }
         let waited_ms = now_ms - self.since_ms;
         if waited_ms > STUCK_COMMIT_STOP_MS {
-            return CommitProgress::Hopeless;
+            return CommitProgress::Hung;
         }
         if waited_ms > STUCK_COMMIT_MS && !self.reported {
             self.reported = true;
             return CommitProgress::Stuck;
         }
-        CommitProgress::Good
+        CommitProgress::Normal
     }
 }
 
 /// Writes a probe file on its own thread. The returned flag becomes true when the write returns, even with an error.
 fn probe_disk(dir: &Path) -> Arc<AtomicBool> {
-    let answers = Arc::new(AtomicBool::new(false));
-    let (path, answered) = (dir.join(DISK_PROBE_NAME), Arc::clone(&answers));
-    let ask = move || {
+    let responds = Arc::new(AtomicBool::new(false));
+    let (path, responded) = (dir.join(DISK_PROBE_NAME), Arc::clone(&responds));
+    let probe = move || {
         let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
         drop(written.and_then(|()| std::fs::remove_file(&path)));
-        answered.store(true, Ordering::Release);
+        responded.store(true, Ordering::Release);
     };
-    if std::thread::Builder::new().name("disk-test".into()).spawn(ask).is_err() {
-        answers.store(true, Ordering::Release);
+    if std::thread::Builder::new().name("disk-test".into()).spawn(probe).is_err() {
+        responds.store(true, Ordering::Release);
     }
-    answers
+    responds
 }
 
 /// Proposes to revoke expired leases, if this member leads. A new leader first applies everything that earlier
@@ -473,27 +473,27 @@ mod tests {
     fn a_hung_commit_is_logged_once_and_ends_the_process_later() {
         let mut commit = CommitWatchdog::default();
         let mut look = |running, now_ms| commit.check(running, true, now_ms);
-        assert_eq!(look(Some(1), 0), CommitProgress::Good);
-        assert_eq!(look(Some(2), 60_000), CommitProgress::Good, "another one");
-        assert_eq!(look(None, 65_000), CommitProgress::Good);
-        assert_eq!(look(Some(3), 70_000), CommitProgress::Good);
-        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_MS), CommitProgress::Good);
+        assert_eq!(look(Some(1), 0), CommitProgress::Normal);
+        assert_eq!(look(Some(2), 60_000), CommitProgress::Normal, "another one");
+        assert_eq!(look(None, 65_000), CommitProgress::Normal);
+        assert_eq!(look(Some(3), 70_000), CommitProgress::Normal);
+        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_MS), CommitProgress::Normal);
         assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_MS), CommitProgress::Stuck);
-        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_STOP_MS), CommitProgress::Good);
-        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_STOP_MS), CommitProgress::Hopeless);
+        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_STOP_MS), CommitProgress::Normal);
+        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_STOP_MS), CommitProgress::Hung);
     }
 
     #[test]
     fn a_commit_that_waits_for_the_disk_does_not_end_the_process() {
         let mut commit = CommitWatchdog::default();
-        assert_eq!(commit.check(Some(1), true, 0), CommitProgress::Good);
+        assert_eq!(commit.check(Some(1), true, 0), CommitProgress::Normal);
         assert_eq!(commit.check(Some(1), true, STUCK_COMMIT_MS + 1), CommitProgress::Stuck);
         let back_ms = 10 * STUCK_COMMIT_STOP_MS;
         for now_ms in (STUCK_COMMIT_MS + 2..=back_ms).step_by(1_000) {
-            assert_eq!(commit.check(Some(1), false, now_ms), CommitProgress::Good);
+            assert_eq!(commit.check(Some(1), false, now_ms), CommitProgress::Normal);
         }
         // The disk responds again, and the commit gets its full timeout.
-        assert_eq!(commit.check(Some(1), true, back_ms), CommitProgress::Good);
-        assert_eq!(commit.check(Some(1), true, back_ms + STUCK_COMMIT_STOP_MS), CommitProgress::Hopeless);
+        assert_eq!(commit.check(Some(1), true, back_ms), CommitProgress::Normal);
+        assert_eq!(commit.check(Some(1), true, back_ms + STUCK_COMMIT_STOP_MS), CommitProgress::Hung);
     }
 }

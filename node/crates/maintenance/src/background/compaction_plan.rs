@@ -131,9 +131,9 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
         let old = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
-        let rails =
+        let bounds =
             CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
-        let within = rails.clamp(plan.compact_to.map(Revision));
+        let clamped = bounds.clamp(plan.compact_to.map(Revision));
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
         if is_enforced && !self.is_enforced_now(active) {
@@ -141,19 +141,19 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             return plan.next_call_in_ms;
         }
         let outcomes = if is_enforced { &plans.enforced } else { &plans.shadow };
-        match (within.clamped_by, within.to) {
+        match (clamped.clamped_by, clamped.to) {
             (Some(_), _) => outcomes.clamped.increment(1),
             (None, Some(_)) => outcomes.compacted.increment(1),
             (None, None) => outcomes.nothing.increment(1),
         }
         let broadcaster = self.context.loaded_plugins.broadcaster();
         if broadcaster.has_listeners() {
-            let text = plan_text(plan, within.to, within.clamped_by);
+            let text = plan_text(plan, clamped.to, clamped.clamped_by);
             broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
         }
-        self.log_plan(active, prepared, plan, within);
+        self.log_plan(active, prepared, plan, clamped);
         if is_enforced {
-            if let Some(to) = within.to {
+            if let Some(to) = clamped.to {
                 self.compact(&store, to, Term::new(ctx.raft_term));
             }
             self.defragment(active, plan, &stats.members, Term::new(ctx.raft_term)).await;
@@ -170,12 +170,12 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 
 impl<R: MemberRpcs> CompactionJob<R> {
     /// Logs a plan. A plan that changes nothing is logged only if it differs from the last one.
-    fn log_plan(&mut self, active: &ActivePlugin, prepared: &PreparedPlugin, plan: &Plan, within: ClampedCompaction) {
+    fn log_plan(&mut self, active: &ActivePlugin, prepared: &PreparedPlugin, plan: &Plan, clamped: ClampedCompaction) {
         let is_enforced = active.is_enforced();
         if plan.compact_to.is_none() && plan.defragment.is_empty() {
             return;
         }
-        let summary = match (is_enforced, within) {
+        let summary = match (is_enforced, clamped) {
             (true, ClampedCompaction { to: None, clamped_by }) => format!("{clamped_by:?} {:?}", plan.defragment),
             (true, _) => String::new(),
             (false, ClampedCompaction { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
@@ -189,8 +189,8 @@ impl<R: MemberRpcs> CompactionJob<R> {
             plugin = active.name.as_str(),
             revision = active.revision,
             "compact-to" = plan.compact_to.unwrap_or(0),
-            "may-compact-to" = within.to.map_or(0, |to| to.0),
-            "clamped-by" = within.clamped_by.unwrap_or(""),
+            "may-compact-to" = clamped.to.map_or(0, |to| to.0),
+            "clamped-by" = clamped.clamped_by.unwrap_or(""),
             defragment = plan.defragment.len(),
             reason = plan.reason.as_str()
         );
@@ -313,13 +313,13 @@ async fn defragment_round(
 }
 
 /// Formats a plan for `plugin tail`.
-fn plan_text(plan: &Plan, may: Option<Revision>, clamped_by: Option<&str>) -> String {
+fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -> String {
     let compact = match (plan.compact_to, clamped_by) {
         (None, _) => "compact nothing".to_owned(),
         (Some(to), None) => format!("compact to {to}"),
         (Some(to), Some(by)) => {
-            let may = may.map_or_else(|| "nothing".to_owned(), |may| may.0.to_string());
-            format!("compact to {to}, of which {by} leaves {may}")
+            let allowed = allowed.map_or_else(|| "nothing".to_owned(), |allowed| allowed.0.to_string());
+            format!("compact to {to}, of which {by} leaves {allowed}")
         }
     };
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)

@@ -47,13 +47,13 @@ pub enum HashComparison {
 }
 
 /// Determines which members are corrupt, given the answers of all members.
-pub fn compare_hashes(reported: &[(MemberId, HashReply)]) -> HashComparison {
-    let quorum = reported.len() / 2 + 1;
+pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> HashComparison {
+    let quorum = replies.len() / 2 + 1;
     let mut corrupt: Vec<MemberId> = Vec::new();
     // Hashes can be compared only where the compacted revision is the same.
     let mut by_compacted: BTreeMap<i64, BTreeMap<u32, Vec<MemberId>>> = BTreeMap::new();
-    for (member, reported) in reported {
-        match reported {
+    for (member, reply) in replies {
+        match reply {
             HashReply::Hash { hash, compacted } => {
                 by_compacted.entry(*compacted).or_default().entry(*hash).or_default().push(*member);
             }
@@ -62,7 +62,7 @@ pub fn compare_hashes(reported: &[(MemberId, HashReply)]) -> HashComparison {
         }
     }
     let all =
-        by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == reported.len();
+        by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == replies.len();
     for hashes in by_compacted.into_values().filter(|hashes| hashes.len() > 1) {
         if !hashes.values().any(|members| members.len() >= quorum) {
             return HashComparison::Unclear;
@@ -75,14 +75,14 @@ pub fn compare_hashes(reported: &[(MemberId, HashReply)]) -> HashComparison {
 
 /// Ignores members that can't read their own data. They served none of it, so writes need not stop. Such a member exits on
 /// its own once it has scrubbed its tables.
-fn without_unreadable(mut reported: Vec<(MemberId, HashReply)>) -> Vec<(MemberId, HashReply)> {
-    for (member, reported) in &mut reported {
-        if let HashReply::Damaged(damage) = reported {
-            error!("a member can't read its data", "member-id" = member.to_string(), error = damage.as_str());
-            *reported = HashReply::Nothing;
+fn without_unreadable(mut replies: Vec<(MemberId, HashReply)>) -> Vec<(MemberId, HashReply)> {
+    for (member, reply) in &mut replies {
+        if let HashReply::Damaged(reason) = reply {
+            error!("a member can't read its data", "member-id" = member.to_string(), error = reason.as_str());
+            *reply = HashReply::Nothing;
         }
     }
-    reported
+    replies
 }
 
 /// The source of the other members' hashes. The server implements it over the peer URLs.
@@ -118,14 +118,14 @@ pub async fn run(context: Arc<JobContext>, peers: impl PeerHashes, intervals: Ch
     }
 }
 
-struct CorruptionCheck<O> {
+struct CorruptionCheck<P> {
     context: Arc<JobContext>,
-    peers: O,
+    peers: P,
     /// The newest compaction whose hash all members agreed on.
     checked: Revision,
 }
 
-impl<O: PeerHashes> CorruptionCheck<O> {
+impl<P: PeerHashes> CorruptionCheck<P> {
     fn is_settled(&self) -> bool {
         self.context.consensus.status().is_settled
     }
@@ -135,24 +135,25 @@ impl<O: PeerHashes> CorruptionCheck<O> {
         let mut hashes = self.context.store.get().compaction_hashes();
         hashes.retain(|hash| hash.hash_revision > self.checked.0);
         let mut compared = 0;
-        for own in hashes.into_iter().rev() {
+        for local in hashes.into_iter().rev() {
             compared += 1;
-            let revision = Revision(own.hash_revision);
-            let mut reported = self.peers.request_hashes(revision).await;
-            reported.push((self.context.member, HashReply::Hash { hash: own.hash, compacted: own.compact_revision }));
-            let reported = without_unreadable(reported);
-            match compare_hashes(&reported) {
+            let revision = Revision(local.hash_revision);
+            let mut replies = self.peers.request_hashes(revision).await;
+            replies
+                .push((self.context.member, HashReply::Hash { hash: local.hash, compacted: local.compact_revision }));
+            let replies = without_unreadable(replies);
+            match compare_hashes(&replies) {
                 HashComparison::Agree { all: true } => {
                     self.checked = revision;
                     break;
                 }
                 HashComparison::Agree { all: false } => {}
-                finding @ (HashComparison::Wrong(_) | HashComparison::Unclear) => {
+                comparison @ (HashComparison::Wrong(_) | HashComparison::Unclear) => {
                     error!(
                         "Detected compaction hash mismatch",
                         revision = revision.0,
-                        verdict = format!("{finding:?}"),
-                        told = format!("{reported:?}")
+                        verdict = format!("{comparison:?}"),
+                        told = format!("{replies:?}")
                     );
                     self.compare_all().await;
                     break;
@@ -194,13 +195,13 @@ impl<O: PeerHashes> CorruptionCheck<O> {
         let store = self.context.store.get();
         let revision = store.revision();
         // The same call as on the other members: if a compaction recorded a hash for this revision, all return that one.
-        let own = match blocking(move || store.hash(revision.0)).await {
+        let local = match blocking(move || store.hash(revision.0)).await {
             Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
             Err(error) => reply_of_error(&error),
         };
-        let mut reported = self.peers.request_hashes(revision).await;
-        reported.push((self.context.member, own));
-        compare_hashes(&without_unreadable(reported))
+        let mut replies = self.peers.request_hashes(revision).await;
+        replies.push((self.context.member, local));
+        compare_hashes(&without_unreadable(replies))
     }
 
     fn raise_alarm(&self, member: MemberId) {
@@ -248,39 +249,42 @@ mod tests {
         HashReply::Hash { hash, compacted: 5 }
     }
 
-    fn finding(reported: &[HashReply]) -> HashComparison {
-        let members: Vec<_> = (1..).map(MemberId).zip(reported.iter().cloned()).collect();
+    fn comparison(replies: &[HashReply]) -> HashComparison {
+        let members: Vec<_> = (1..).map(MemberId).zip(replies.iter().cloned()).collect();
         compare_hashes(&members)
     }
 
     #[test]
     fn the_minority_is_corrupt() {
-        assert_eq!(finding(&[hash(1), hash(1), hash(1)]), HashComparison::Agree { all: true });
-        assert_eq!(finding(&[hash(1), hash(2), hash(1)]), HashComparison::Wrong(vec![MemberId(2)]));
-        assert_eq!(finding(&[hash(2), hash(1), hash(1)]), HashComparison::Wrong(vec![MemberId(1)]));
+        assert_eq!(comparison(&[hash(1), hash(1), hash(1)]), HashComparison::Agree { all: true });
+        assert_eq!(comparison(&[hash(1), hash(2), hash(1)]), HashComparison::Wrong(vec![MemberId(2)]));
+        assert_eq!(comparison(&[hash(2), hash(1), hash(1)]), HashComparison::Wrong(vec![MemberId(1)]));
         let five = [hash(1), hash(2), hash(1), hash(3), hash(1)];
-        assert_eq!(finding(&five), HashComparison::Wrong(vec![MemberId(2), MemberId(4)]));
+        assert_eq!(comparison(&five), HashComparison::Wrong(vec![MemberId(2), MemberId(4)]));
     }
 
     #[test]
     fn without_a_quorum_no_member_is_named() {
-        assert_eq!(finding(&[hash(1), hash(2)]), HashComparison::Unclear);
-        assert_eq!(finding(&[hash(1), hash(2), hash(3)]), HashComparison::Unclear);
+        assert_eq!(comparison(&[hash(1), hash(2)]), HashComparison::Unclear);
+        assert_eq!(comparison(&[hash(1), hash(2), hash(3)]), HashComparison::Unclear);
         // One of three does not answer, and the other two disagree.
-        assert_eq!(finding(&[hash(1), hash(2), HashReply::Nothing]), HashComparison::Unclear);
+        assert_eq!(comparison(&[hash(1), hash(2), HashReply::Nothing]), HashComparison::Unclear);
     }
 
     #[test]
     fn a_member_that_cannot_be_compared_is_not_named() {
-        assert_eq!(finding(&[hash(1), hash(1), HashReply::Nothing]), HashComparison::Agree { all: false });
+        assert_eq!(comparison(&[hash(1), hash(1), HashReply::Nothing]), HashComparison::Agree { all: false });
         let elsewhere = HashReply::Hash { hash: 2, compacted: 4 };
-        assert_eq!(finding(&[hash(1), hash(1), elsewhere]), HashComparison::Agree { all: false });
+        assert_eq!(comparison(&[hash(1), hash(1), elsewhere]), HashComparison::Agree { all: false });
     }
 
     #[test]
     fn a_member_that_cannot_read_its_data_is_corrupt() {
         let damaged = HashReply::Damaged(String::new());
-        assert_eq!(finding(&[hash(1), damaged.clone(), HashReply::Nothing]), HashComparison::Wrong(vec![MemberId(2)]));
-        assert_eq!(finding(&[damaged]), HashComparison::Wrong(vec![MemberId(1)]));
+        assert_eq!(
+            comparison(&[hash(1), damaged.clone(), HashReply::Nothing]),
+            HashComparison::Wrong(vec![MemberId(2)])
+        );
+        assert_eq!(comparison(&[damaged]), HashComparison::Wrong(vec![MemberId(1)]));
     }
 }

@@ -26,7 +26,7 @@ const READERS_POLL: Duration = Duration::from_millis(20);
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 
 /// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
-const SUPERFLUOUS_DIVISOR: u64 = 16;
+const RECLAIMABLE_DIVISOR: u64 = 16;
 
 pub struct DiskParts {
     pub store: CurrentStore,
@@ -100,12 +100,12 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
     let pause = parts.compaction_pause;
     let mvcc = &metrics::get().mvcc;
     let mut batch_started = started;
-    let mut rest = || {
+    let mut between_batches = || {
         mvcc.compaction_pause_ms.record(batch_started.elapsed().as_secs_f64() * 1_000.0);
         std::thread::sleep(pause);
         batch_started = Instant::now();
     };
-    match store.compact_physically(to, &mut rest) {
+    match store.compact_physically(to, &mut between_batches) {
         Ok(done) => {
             let seconds = started.elapsed().as_secs_f64();
             mvcc.compacted_keys.increment(done.records_removed);
@@ -120,11 +120,11 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
                 "read-rows" = done.records_read,
                 took = format!("{seconds:.3}s")
             );
-            let superfluous_bytes = bytes_to_free(parts);
+            let reclaimable_bytes = bytes_to_free(parts);
             // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
-            parts.sizes.set_reclaimable_bytes(superfluous_bytes);
+            parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
             parts.compacted.send_replace(to.0);
-            if superfluous_bytes > 0 {
+            if reclaimable_bytes > 0 {
                 // A failure is logged, and the next compaction retries.
                 defragment(parts).ok();
                 parts.sizes.set_reclaimable_bytes(0);
@@ -146,18 +146,18 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
 /// little live data.
 fn bytes_to_free(parts: &DiskParts) -> u64 {
     let store = parts.store.get();
-    let (allocated_bytes, superfluous_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
+    let (allocated_bytes, reclaimable_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
     match parts.admitter.quota_bytes() {
-        Some(quota_bytes) if may_reach_quota(quota_bytes, allocated_bytes, superfluous_bytes) => superfluous_bytes,
+        Some(quota_bytes) if may_reach_quota(quota_bytes, allocated_bytes, reclaimable_bytes) => reclaimable_bytes,
         _ => 0,
     }
 }
 
 /// Whether the store may reach the quota before the next compaction.
-fn may_reach_quota(quota_bytes: u64, allocated_bytes: u64, superfluous_bytes: u64) -> bool {
+fn may_reach_quota(quota_bytes: u64, allocated_bytes: u64, reclaimable_bytes: u64) -> bool {
     let left_bytes = quota_bytes.saturating_sub(allocated_bytes);
     // More may be written before the next compaction than since the last one.
-    superfluous_bytes > (left_bytes / 2).max(allocated_bytes / SUPERFLUOUS_DIVISOR)
+    reclaimable_bytes > (left_bytes / 2).max(allocated_bytes / RECLAIMABLE_DIVISOR)
 }
 
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
@@ -195,14 +195,14 @@ mod tests {
         const QUOTA_BYTES: u64 = 1_000;
         for live_bytes in (0_u64..900).step_by(10) {
             for written_bytes in (10..=900 - live_bytes).step_by(10) {
-                let mut superfluous_bytes = 0;
+                let mut reclaimable_bytes = 0;
                 for _ in 0..100 {
                     // Each write replaces another one.
-                    superfluous_bytes += written_bytes;
-                    let allocated_bytes = live_bytes + superfluous_bytes;
+                    reclaimable_bytes += written_bytes;
+                    let allocated_bytes = live_bytes + reclaimable_bytes;
                     assert!(allocated_bytes < QUOTA_BYTES, "{live_bytes} in use, {written_bytes} between compactions");
-                    if may_reach_quota(QUOTA_BYTES, allocated_bytes, superfluous_bytes) {
-                        superfluous_bytes = 0;
+                    if may_reach_quota(QUOTA_BYTES, allocated_bytes, reclaimable_bytes) {
+                        reclaimable_bytes = 0;
                     }
                 }
             }

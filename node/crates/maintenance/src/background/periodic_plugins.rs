@@ -200,7 +200,7 @@ pub(super) struct LogDeduplicator(BTreeMap<String, (String, u64)>);
 
 impl LogDeduplicator {
     pub(super) fn is_new(&mut self, now_ms: u64, plugin: &str, message: &str) -> bool {
-        let is_repeated = |(said, at_ms): &(String, u64)| said == message && now_ms < at_ms + LOG_REPEAT_MS;
+        let is_repeated = |(logged, at_ms): &(String, u64)| logged == message && now_ms < at_ms + LOG_REPEAT_MS;
         if self.0.get(plugin).is_some_and(is_repeated) {
             return false;
         }
@@ -219,13 +219,13 @@ mod tests {
 
     #[test]
     fn a_repeated_message_is_logged_once() {
-        let mut said = LogDeduplicator::default();
-        assert!(said.is_new(0, "p", "quarantined"));
-        assert!(!said.is_new(1_000, "p", "quarantined"));
-        assert!(said.is_new(2_000, "q", "quarantined"));
-        assert!(said.is_new(2_000, "p", "it trapped"));
-        assert!(said.is_new(2_000 + LOG_REPEAT_MS, "p", "it trapped"));
-        said.forget("p");
-        assert!(said.is_new(2_001 + LOG_REPEAT_MS, "p", "it trapped"));
+        let mut logged = LogDeduplicator::default();
+        assert!(logged.is_new(0, "p", "quarantined"));
+        assert!(!logged.is_new(1_000, "p", "quarantined"));
+        assert!(logged.is_new(2_000, "q", "quarantined"));
+        assert!(logged.is_new(2_000, "p", "it trapped"));
+        assert!(logged.is_new(2_000 + LOG_REPEAT_MS, "p", "it trapped"));
+        logged.forget("p");
+        assert!(logged.is_new(2_001 + LOG_REPEAT_MS, "p", "it trapped"));
     }
 }

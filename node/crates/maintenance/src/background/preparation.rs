@@ -20,7 +20,7 @@ use kuorum_plugin_host::{
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
-use kuorum_state::apply::plugin as rows;
+use kuorum_state::apply::plugin as records;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plugins::{FAILURE_BYTES_MAX, PluginRegistry, TrustedKeys};
 use kuorum_state::refusal::Refusal;
@@ -112,7 +112,7 @@ impl Preparer {
                 warn!("plugins can't be read; retrying", error = error.to_string());
                 false
             });
-            let again = if is_acknowledged { never() } else { after(ACK_RETRY_DELAY) };
+            let ack_retry = if is_acknowledged { never() } else { after(ACK_RETRY_DELAY) };
             let outcomes = self.outcomes.iter().filter(|(_, outcome)| outcome.is_transient);
             let retrying_now: BTreeSet<Bytes> = outcomes.map(|(identity, _)| identity.clone()).collect();
             if retrying_now.is_empty() || !retrying_now.is_subset(&retrying) {
@@ -126,7 +126,7 @@ impl Preparer {
             select! {
                 recv(self.parts.stop) -> _ => return,
                 recv(self.parts.changed) -> _ => {}
-                recv(again) -> _ => {}
+                recv(ack_retry) -> _ => {}
                 recv(retry.as_ref().unwrap_or(&never())) -> _ => {
                     self.outcomes.retain(|_, outcome| !outcome.is_transient);
                     (retry, backoff) = (None, BACKOFF_MAX.min(2 * backoff));
@@ -139,7 +139,7 @@ impl Preparer {
     /// committed.
     fn prepare_all(&mut self) -> Result<bool, StorageError> {
         let store = self.parts.store.get();
-        let state = rows::read(&store)?;
+        let state = records::read(&store)?;
         let mut stored: Vec<(&str, &PluginRevision)> = state.revisions().collect();
         let is_stored = |identity: &Bytes| stored.iter().any(|(_, revision)| revision.identity == identity);
         self.outcomes.retain(|identity, _| is_stored(identity));
@@ -158,7 +158,7 @@ impl Preparer {
             let is_new = !self.outcomes.contains_key(&revision.identity);
             if is_new {
                 // The component was removed meanwhile. That change wakes this thread again.
-                let Some(component) = rows::component(&store, &revision.sha256, revision.component_bytes)? else {
+                let Some(component) = records::component(&store, &revision.sha256, revision.component_bytes)? else {
                     continue;
                 };
                 self.prepare(name, revision, component);
@@ -184,7 +184,7 @@ impl Preparer {
             {
                 continue;
             }
-            if let Some(component) = rows::component(store, &revision.sha256, revision.component_bytes)? {
+            if let Some(component) = records::component(store, &revision.sha256, revision.component_bytes)? {
                 self.find_scope(name, revision, &component);
             }
         }

@@ -1,9 +1,9 @@
 //! The file format of an increment: all changes between two backups.
 //!
 //! ```text
-//! KUORUMI1 | head | block ... | 0 u32 | SHA-256 of all before
+//! KUORUMI1 | header | block ... | 0 u32 | SHA-256 of all before
 //!
-//! head     length u32 | crc u32 | cluster u64 | revision i64 | compacted revision i64 | HashKV u32
+//! header   length u32 | crc u32 | cluster u64 | revision i64 | compacted revision i64 | HashKV u32
 //! ```
 //!
 //! Blocks hold the applied Raft entries, see [`super::block`]. A restore starts from the base backup and replays the entries, up

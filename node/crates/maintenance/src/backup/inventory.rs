@@ -79,13 +79,14 @@ impl Inventory {
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
-        let whole = complete_backups(objects, cluster);
+        let complete = complete_backups(objects, cluster);
         // Incomplete backups name no history, so filter them by the cluster of the selected history.
-        let cluster = whole.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
+        let cluster =
+            complete.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
         let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
-        let newest = whole.last().map_or("", |newest| newest.id.as_str()).to_owned();
+        let newest = complete.last().map_or("", |newest| newest.id.as_str()).to_owned();
         let mut items: Vec<InventoryItem> =
-            whole.into_iter().map(|backup| InventoryItem::complete(cluster_of(&backup.id), backup)).collect();
+            complete.into_iter().map(|backup| InventoryItem::complete(cluster_of(&backup.id), backup)).collect();
         let bases: BTreeSet<String> = items.iter().filter_map(|item| item.backup.base.clone()).collect();
         let corrupt = objects.iter().filter(|object| {
             let id = object.meta.id.as_str();
@@ -162,12 +163,12 @@ impl Inventory {
     /// # Errors
     /// A message that says why there is no such chain, and what can be restored.
     pub(crate) fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
-        let (position, wanted, route): (fn(&ExistingBackup) -> i64, i64, _) = match point {
+        let (position, wanted, chain): (fn(&ExistingBackup) -> i64, i64, _) = match point {
             RestorePoint::Newest => {
                 self.check_no_overlap()?;
-                let route = self.newest()?;
-                self.check_no_rollback(route[route.len() - 1])?;
-                return Ok(route);
+                let chain = self.newest()?;
+                self.check_no_rollback(chain[chain.len() - 1])?;
+                return Ok(chain);
             }
             RestorePoint::Revision(revision) => {
                 self.check_timeline(revision.0)?;
@@ -178,7 +179,7 @@ impl Inventory {
                 (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.chain_to_time(at_ms))
             }
         };
-        route.ok_or_else(|| {
+        chain.ok_or_else(|| {
             let earlier = self.restorable.iter().filter(|backup| position(backup) <= wanted);
             let before = earlier.max_by_key(|backup| position(backup));
             let after =
@@ -377,7 +378,7 @@ mod tests {
 
     /// The first revision of the chain, and its length.
     fn chain_shape(inventory: &Inventory, point: RestorePoint) -> Result<(i64, usize), String> {
-        inventory.chain_to(point).map(|route| (route[0].revision, route.len()))
+        inventory.chain_to(point).map(|chain| (chain[0].revision, chain.len()))
     }
 
     /// A full backup, two increments, a second full backup, the first chain's last increment, and the second chain's first.
@@ -461,15 +462,15 @@ mod tests {
 
     #[test]
     fn a_restore_never_falls_back_silently() {
-        let whole = objects();
-        let id = |position: usize| whole[position].meta.id.as_str();
+        let complete = objects();
+        let id = |position: usize| complete[position].meta.id.as_str();
         // What is lost, and what can be restored instead.
         for (lost, instead) in [(5, Some(300)), (3, Some(300)), (4, None), (2, None), (0, None)] {
-            let mut corrupt = whole.clone();
+            let mut corrupt = complete.clone();
             corrupt[lost].is_complete = false;
             corrupt[lost].meta = object(id(lost), None).meta;
             corrupt[lost].meta.cluster = 0;
-            let mut missing = whole.clone();
+            let mut missing = complete.clone();
             missing.remove(lost);
             missing.push(object(&name(41, 400, BackupKind::Marker), Some(id(5))));
             for (objects, state) in [(corrupt, "damaged"), (missing, "missing")] {
@@ -495,7 +496,7 @@ mod tests {
             }
         }
         let unfinished = ListedObject { is_complete: false, ..object(&name(50, 500, BackupKind::Increment), None) };
-        let objects = [&whole[..], &[unfinished]].concat();
+        let objects = [&complete[..], &[unfinished]].concat();
         assert_eq!(chain_shape(&Inventory::new(&objects, None, &|_| false), RestorePoint::Newest), Ok((300, 2)));
     }
 

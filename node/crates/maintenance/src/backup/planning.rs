@@ -43,7 +43,7 @@ pub(super) struct CachedPlan {
 #[derive(Clone, Copy)]
 pub(super) struct PlanInput<'a> {
     pub(super) now_ms: u64,
-    pub(super) ageing: &'a RetentionClock,
+    pub(super) retention: &'a RetentionClock,
     pub(super) ages: BackupAges,
     pub(super) has_changes: bool,
     /// True if restore points would be lost by waiting for the interval.
@@ -56,17 +56,17 @@ impl BackupPlanner {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule);
         let shadow = table.in_mode(PolicyKind::BackupSchedule, Enforcement::Shadow);
-        let loaded: Vec<&Arc<ActivePlugin>> = shadow.chain(decider).collect();
-        self.plans.retain(|key, _| loaded.iter().any(|loaded| loaded.schedule_key() == *key));
-        for loaded in &loaded {
-            self.call_if_due(loaded, state);
+        let plugins: Vec<&Arc<ActivePlugin>> = shadow.chain(decider).collect();
+        self.plans.retain(|key, _| plugins.iter().any(|active| active.schedule_key() == *key));
+        for active in plugins {
+            self.call_if_due(active, state);
         }
         let decided = decider.and_then(|decider| self.plans.get(&decider.schedule_key())?.plan.clone());
         if let Some(plan) = decided {
-            return plan.clamp(state.ages, state.ageing);
+            return plan.clamp(state.ages, state.retention);
         }
         let ages = if state.is_urgent { BackupAges { tip_ms: u64::MAX, ..state.ages } } else { state.ages };
-        let mut native = self.schedule.plan(ages, state.ageing, state.has_changes, state.backups);
+        let mut native = self.schedule.plan(ages, state.retention, state.has_changes, state.backups);
         if decider.is_some() {
             native.delete.clear();
         }
@@ -77,36 +77,36 @@ impl BackupPlanner {
     pub(super) fn failing_plugin(&self) -> Option<String> {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule)?;
-        let answer = self.plans.get(&decider.schedule_key())?;
-        answer.plan.is_none().then(|| decider.name.clone())
+        let cached = self.plans.get(&decider.schedule_key())?;
+        cached.plan.is_none().then(|| decider.name.clone())
     }
 
     /// Expires the plans that call for a backup, since the set of backups has changed.
     pub(super) fn expire_plans(&mut self) {
-        for answer in self.plans.values_mut() {
-            if answer.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing) {
-                answer.until_ms = 0;
+        for cached in self.plans.values_mut() {
+            if cached.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing) {
+                cached.until_ms = 0;
             }
         }
     }
 
-    fn call_if_due(&mut self, loaded: &ActivePlugin, state: PlanInput<'_>) {
-        let key = loaded.schedule_key();
-        let is_cached = self.plans.get(&key).is_some_and(|answer| state.now_ms < answer.until_ms);
-        if is_cached || matches!(loaded.readiness(), Readiness::Preparing) {
+    fn call_if_due(&mut self, active: &ActivePlugin, state: PlanInput<'_>) {
+        let key = active.schedule_key();
+        let is_cached = self.plans.get(&key).is_some_and(|cached| state.now_ms < cached.until_ms);
+        if is_cached || matches!(active.readiness(), Readiness::Preparing) {
             return;
         }
-        let (outcome, cpu_ms) = with_cpu_ms(|| self.call(loaded, state));
+        let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
         let next_ms = outcome.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
-        let before = self.plans.get(&key).and_then(|answer| answer.plan.as_ref());
+        let before = self.plans.get(&key).and_then(|cached| cached.plan.as_ref());
         match &outcome {
             Ok(plan) if before.is_none_or(|before| before.action != plan.action) => {
-                let (plugin, action, reason) = (loaded.name.as_str(), plan.action.as_str(), plan.reason.as_str());
+                let (plugin, action, reason) = (active.name.as_str(), plan.action.as_str(), plan.reason.as_str());
                 let message = if key.2 { "a plugin plans backups" } else { "a plugin in shadow would plan backups" };
                 info!(message, plugin = plugin, action = action, reason = reason);
             }
             Err(reason) if before.is_some() || !self.plans.contains_key(&key) => {
-                warn!("a plugin returned no backup plan", plugin = loaded.name.as_str(), reason = reason.as_str());
+                warn!("a plugin returned no backup plan", plugin = active.name.as_str(), reason = reason.as_str());
             }
             Ok(_) | Err(_) => {}
         }
@@ -114,8 +114,8 @@ impl BackupPlanner {
         self.plans.insert(key, CachedPlan { plan: outcome.ok(), until_ms });
     }
 
-    fn call(&self, loaded: &ActivePlugin, state: PlanInput<'_>) -> Result<BackupPlan, String> {
-        let prepared = match loaded.readiness() {
+    fn call(&self, active: &ActivePlugin, state: PlanInput<'_>) -> Result<BackupPlan, String> {
+        let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(reason) | Readiness::Retrying(reason) => return Err(reason.to_owned()),
             Readiness::Preparing => unreachable!("the caller skips a plugin that is being prepared"),
@@ -135,18 +135,18 @@ impl BackupPlanner {
         };
         let outcome = prepared.backup_schedule(&input);
         let answer = outcome.as_ref().map(|(plan, _)| plan);
-        self.plugins.recorders().record_call(PolicyKind::BackupSchedule, loaded, &input, answer);
+        self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, &input, answer);
         let broadcaster = self.plugins.broadcaster();
         match outcome {
             Ok((plan, spent)) => {
                 let plan = plan_of(plan);
                 let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
-                broadcaster.send_plan(PolicyKind::BackupSchedule, loaded, Ok((&text, spent)));
+                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, spent)));
                 Ok(plan)
             }
             Err(failure) => {
                 let reason = failure.to_string();
-                broadcaster.send_plan(PolicyKind::BackupSchedule, loaded, Err(&reason));
+                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(&reason));
                 Err(reason)
             }
         }

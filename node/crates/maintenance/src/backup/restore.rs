@@ -122,11 +122,11 @@ pub(super) fn copy(
         let ListedObject { meta, bytes, .. } =
             object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
         let mut source = DownloadReader::new(target.open(&backup.id)?);
-        let show = move |bytes| {
+        let on_progress = move |bytes| {
             progress.borrow_mut().set(copied_bytes + bytes);
             true
         };
-        let mut sink = UploadWriter::new(copies.begin(meta)?, &show);
+        let mut sink = UploadWriter::new(copies.begin(meta)?, &on_progress);
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
@@ -152,9 +152,9 @@ pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory
 pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_of(&objects, request.cluster);
-    let route = chain_to(&inventory, request)?;
-    copy(target, &objects, &route, dir).map_err(|failure| failure.to_string())?;
-    Ok(route.iter().map(|backup| backup.id.clone()).collect())
+    let chain = chain_to(&inventory, request)?;
+    copy(target, &objects, &chain, dir).map_err(|failure| failure.to_string())?;
+    Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
@@ -176,13 +176,13 @@ pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetEr
 /// Says which backup is unusable, or which restore points exist.
 pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let inventory = inventory(dir, request.cluster).map_err(unreadable)?;
-    let route = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
-    let last = route[route.len() - 1];
+    let chain = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
+    let last = chain[chain.len() - 1];
     let is_partial =
         request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
-    let source = open_chain(DirectoryTarget::new(dir), &route, (request.point, is_partial), keys);
+    let source = open_chain(DirectoryTarget::new(dir), &chain, (request.point, is_partial), keys);
     source.map_err(|error| match error.is_corruption() {
-        true => RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0]))),
+        true => RestoreError::Backups(format!("backup {}: {error}; {}", chain[0].id, inventory.hint_before(chain[0]))),
         false => error,
     })
 }
@@ -192,15 +192,15 @@ fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&Exist
     if let Some(cluster) = request.cluster.filter(|_| inventory.items.is_empty()) {
         return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
     }
-    let (route, mut names) = (inventory.chain_to(request.point)?, inventory.cluster_names());
-    if let Some(chosen) = names.remove(&route[0].history).filter(|_| !names.is_empty()) {
+    let (chain, mut names) = (inventory.chain_to(request.point)?, inventory.cluster_names());
+    if let Some(chosen) = names.remove(&chain[0].history).filter(|_| !names.is_empty()) {
         warn!(
             "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
             restored = format!("{chosen:x}"),
             others = names.values().map(|name| format!("{name:x}")).collect::<Vec<_>>().join(" ")
         );
     }
-    Ok(route)
+    Ok(chain)
 }
 
 /// Opens the backups in a directory for a restore to the end of backup `id`.
@@ -210,9 +210,9 @@ fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&Exist
 pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let directory = DirectoryTarget::new(dir);
     let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
-    let route = chain(&complete_backups, id)
+    let chain = chain(&complete_backups, id)
         .ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
-    open_chain(directory, &route, (RestorePoint::Newest, false), keys)
+    open_chain(directory, &chain, (RestorePoint::Newest, false), keys)
 }
 
 /// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
@@ -233,17 +233,17 @@ fn unreadable(error: impl ToString) -> RestoreError {
 /// `is_partial` is true if the chain ends at the wanted revision although the history continues.
 fn open_chain(
     directory: DirectoryTarget,
-    route: &[&ExistingBackup],
+    chain: &[&ExistingBackup],
     (point, is_partial): (RestorePoint, bool),
     keys: DecryptionKeys,
 ) -> Result<RestoreSource, RestoreError> {
-    let incoming = RestoreSource::open(&directory.file(&route[0].id).map_err(unreadable)?, false, &keys)?;
-    let mut cursor = ChainReplay { point, reached: incoming.index()?, last: None };
-    let route: Vec<ExistingBackup> = route.iter().copied().cloned().collect();
+    let source = RestoreSource::open(&directory.file(&chain[0].id).map_err(unreadable)?, false, &keys)?;
+    let mut cursor = ChainReplay { point, reached: source.index()?, last: None };
+    let chain: Vec<ExistingBackup> = chain.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
-        (replay.at_ms, replay.is_partial) = (Some(route[0].taken_ms), is_partial);
-        let mut progress = Progress::new("replaying incremental backups", total_bytes(&route[1..]));
-        for (base, backup) in route.iter().zip(&route[1..]) {
+        (replay.at_ms, replay.is_partial) = (Some(chain[0].taken_ms), is_partial);
+        let mut progress = Progress::new("replaying incremental backups", total_bytes(&chain[1..]));
+        for (base, backup) in chain.iter().zip(&chain[1..]) {
             let reason = |reason| RestoreError::Increment { id: backup.id.clone(), reason };
             match cursor.replay_increment(backup, &|| open_download(&directory, &backup.id, &keys), replay) {
                 Ok(true) => replay.at_ms = Some(backup.taken_ms),
@@ -263,7 +263,7 @@ fn open_chain(
         }
         cursor.check_end(replay)
     };
-    Ok(incoming.followed_by(Box::new(follow)))
+    Ok(source.followed_by(Box::new(follow)))
 }
 
 /// Reads all backups in a directory and verifies their checksums. Returns them, and a message for each corrupt or missing one.
@@ -385,8 +385,8 @@ impl ChainReplay {
 
     /// Compares the store's hash with the member's, if both are at the same revision and compacted revision.
     fn compare_hash(member_hash: &mut Option<MemberHash>, replay: &mut Replay) -> Result<(), ReplayError> {
-        let here = (replay.revision(), replay.compacted());
-        let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == here) else {
+        let position = (replay.revision(), replay.compacted());
+        let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == position) else {
             return Ok(());
         };
         let hash = replay.hash().map_err(|error| ReplayError::Mismatch(error.to_string()))?;

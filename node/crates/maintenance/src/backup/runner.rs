@@ -97,7 +97,7 @@ pub(super) struct BackupRunner {
     /// The ages of the newest full backup and of the newest of all.
     full_age: BackupAge,
     tip_age: BackupAge,
-    ageing: RetentionClock,
+    retention: RetentionClock,
     /// When the target was last listed, and when to list it again.
     listed_ms: Option<u64>,
     list_at_ms: u64,
@@ -132,7 +132,7 @@ impl BackupRunner {
         {
             warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
         }
-        let ageing = RetentionClock::from(state.ageing_ms());
+        let retention = RetentionClock::from(state.ageing_ms());
         let planner = BackupPlanner {
             schedule: deps.schedule,
             plugins: deps.plugins.clone(),
@@ -154,7 +154,7 @@ impl BackupRunner {
             newest: None,
             full_age: BackupAge::default(),
             tip_age: BackupAge::default(),
-            ageing,
+            retention,
             listed_ms: None,
             list_at_ms: 0,
             operator_list_at_ms: 0,
@@ -237,7 +237,7 @@ impl BackupRunner {
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         self.history = self.choose_history(&all)?;
-        self.select_own(&all);
+        self.select_history(&all);
         self.check_loss(chosen, &all)?;
         let (now_ms, interval_ms) = (self.now_ms(), self.deps.schedule.increment_interval_ms);
         self.listed_ms = Some(now_ms);
@@ -248,7 +248,7 @@ impl BackupRunner {
     }
 
     /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full backup in
-    /// progress may begin between the two, see [`BackupRunner::full`].
+    /// progress may begin between the two, see [`BackupRunner::take_full`].
     fn release_spool(&self) -> Result<(), BackupError> {
         let Some(newest) = &self.newest else { return Ok(()) };
         let before = self.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
@@ -258,11 +258,11 @@ impl BackupRunner {
     /// Recomputes the backups after a change to the cached listing.
     fn refresh_backups(&mut self) {
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        self.select_own(&self.all_backups());
+        self.select_history(&self.all_backups());
     }
 
     /// Selects the backups of this member's history.
-    fn select_own(&mut self, all: &[ExistingBackup]) {
+    fn select_history(&mut self, all: &[ExistingBackup]) {
         let backups: Vec<ExistingBackup> =
             all.iter().filter(|backup| backup.history == self.history).cloned().collect();
         if backups != self.backups {
@@ -278,7 +278,7 @@ impl BackupRunner {
 
     /// Whether this member took the newest backup, and so should take the next one.
     fn owns_newest(&self) -> bool {
-        matches!((self.state.last_taken(), &self.newest), (Some(own), Some(newest)) if own.id == newest.id)
+        matches!((self.state.last_taken(), &self.newest), (Some(taken), Some(newest)) if taken.id == newest.id)
     }
 
     fn object(&self, id: &str) -> Option<&ListedObject> {

@@ -30,7 +30,7 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
 pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
-/// The file of [`kuorum_wal::Refused`]. A release that does not maintain it takes it for a torn segment, and removes it.
+/// The file of [`kuorum_wal::RefusedEntries`]. A release that does not maintain it takes it for a torn segment, and removes it.
 pub(super) const REFUSED_FILE: &str = "refused.spool";
 
 pub(super) struct Spool {
@@ -265,8 +265,8 @@ impl Spool {
     /// The run that continues from this index. Closes the last segment, so that it can be read without the lock.
     pub(super) fn run_after(&mut self, after: Index) -> Option<SpoolRun> {
         self.file = None;
-        let behind = self.segments_from(after).filter(|segment| segment.end.through > after);
-        let files = behind.map(|segment| (segment.path.clone(), segment.bytes)).collect();
+        let later = self.segments_from(after).filter(|segment| segment.end.through > after);
+        let files = later.map(|segment| (segment.path.clone(), segment.bytes)).collect();
         Some(SpoolRun { files, after, end: self.end_after(after)? })
     }
 

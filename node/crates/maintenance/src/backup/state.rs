@@ -56,7 +56,7 @@ struct StateFile {
     found: Option<String>,
     /// Recent backups that the target lists although their upload failed, the newest first.
     #[serde(default, rename = "wrong")]
-    spoiled: VecDeque<String>,
+    invalid: VecDeque<String>,
     /// The history that this member's backups belong to.
     history: Option<u64>,
     /// True from `--force-new-cluster` until this member's next backup.
@@ -121,9 +121,9 @@ impl BackupState {
     }
 
     /// Records the target. A new target is not expected to have the backups of the previous one.
-    pub(super) fn set_target(&mut self, place: &str) -> io::Result<()> {
+    pub(super) fn set_target(&mut self, target: &str) -> io::Result<()> {
         self.update(|content| {
-            if content.place.replace(place.to_owned()).is_some_and(|before| before != place) {
+            if content.place.replace(target.to_owned()).is_some_and(|before| before != target) {
                 (content.newest, content.loss) = (None, None);
             }
         })
@@ -162,13 +162,13 @@ impl BackupState {
     }
 
     pub(super) fn is_invalid(&self, backup: &str) -> bool {
-        self.content.spoiled.iter().any(|spoiled| spoiled == backup)
+        self.content.invalid.iter().any(|invalid| invalid == backup)
     }
 
     /// Records that a backup is invalid, whatever the target lists.
     pub(super) fn mark_invalid(&mut self, backup: &str) -> io::Result<()> {
-        self.content.spoiled.truncate(INVALID_MAX - 1);
-        self.content.spoiled.push_front(backup.to_owned());
+        self.content.invalid.truncate(INVALID_MAX - 1);
+        self.content.invalid.push_front(backup.to_owned());
         self.write()
     }
 

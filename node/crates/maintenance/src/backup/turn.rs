@@ -23,13 +23,13 @@ const TURN_MS: u64 = 30_000;
 pub(super) fn delay_ms(
     voters: &[MemberId],
     leader: MemberId,
-    own: MemberId,
+    local: MemberId,
     owns_newest: bool,
     duration_ms: u64,
 ) -> Option<u64> {
     let mut order = voters.to_vec();
     order.sort_by_key(|member| (*member == leader, *member));
-    let rank = order.iter().position(|member| *member == own)? as u64;
+    let rank = order.iter().position(|member| *member == local)? as u64;
     Some(if owns_newest || order.len() == 1 { 0 } else { (rank + 1) * (TURN_MS + duration_ms) })
 }
 
@@ -39,11 +39,11 @@ mod tests {
 
     #[test]
     fn followers_come_first_and_one_at_a_time() {
-        let delay = |voters: &[u64], own, owns_newest| {
+        let delay = |voters: &[u64], local, owns_newest| {
             let voters: Vec<MemberId> = voters.iter().copied().map(MemberId).collect();
-            delay_ms(&voters, MemberId(2), MemberId(own), owns_newest, 7)
+            delay_ms(&voters, MemberId(2), MemberId(local), owns_newest, 7)
         };
-        let each = [1, 2, 3].map(|own| delay(&[3, 2, 1], own, false));
+        let each = [1, 2, 3].map(|local| delay(&[3, 2, 1], local, false));
         assert_eq!(each, [Some(TURN_MS + 7), Some(3 * TURN_MS + 21), Some(2 * TURN_MS + 14)]);
         assert_eq!(delay(&[1, 2, 3], 2, true), Some(0));
         assert_eq!(delay(&[2], 2, false), Some(0));

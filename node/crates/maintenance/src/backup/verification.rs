@@ -36,7 +36,7 @@ pub(super) struct VerifyOutput {
     pub(super) hash: u32,
     /// The newest revision at which the restored store was equal to the member's. 0 for none.
     #[serde(rename = "provenRevision")]
-    pub(super) proven: i64,
+    pub(super) verified_revision: i64,
 }
 
 /// Whether backups of these sizes fit on the disk three times: as a store, as a download, and as the MVCC history while it is
@@ -87,7 +87,7 @@ pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<
     if is_comparable && expected.hash != restored.hash {
         return Err(BackupError::new(format!("backup {} differs from this member's data", restored.id)));
     }
-    Ok(is_comparable || restored.proven > 0)
+    Ok(is_comparable || restored.verified_revision > 0)
 }
 
 /// The directory for the restore, below this member's backup state directory.

@@ -94,19 +94,19 @@ impl BackupWriter<'_> {
         &mut self,
         backup: &BackupRef,
         origin: &BackupOrigin,
-        outgoing: PreparedSnapshot,
+        snapshot: PreparedSnapshot,
     ) -> Result<UploadReceipt, BackupError> {
         let meta = ObjectMeta {
             id: backup.id.clone(),
             base: None,
-            revision: outgoing.revision.0,
+            revision: snapshot.revision.0,
             raft_index: backup.raft_index,
             cluster: self.cluster,
-            size_hint_bytes: outgoing.file_bytes() + HASH_BYTES,
+            size_hint_bytes: snapshot.file_bytes() + HASH_BYTES,
             format: format!("{SNAPSHOT_FORMAT}{origin}"),
         };
         self.write_backup(meta, |out| {
-            let out = outgoing.write(out)?;
+            let out = snapshot.write(out)?;
             let hash = out.hash();
             Ok(out.write_all(&hash)?)
         })
@@ -149,8 +149,8 @@ impl BackupWriter<'_> {
             format: "json".to_owned(),
         };
         let upload = self.target.begin(&meta)?;
-        let stored = write(upload, self.on_progress, |out| Ok(out.write_all(text.as_bytes())?))?;
-        self.record_written(meta, &stored);
+        let receipt = write(upload, self.on_progress, |out| Ok(out.write_all(text.as_bytes())?))?;
+        self.record_written(meta, &receipt);
         Ok(())
     }
 
@@ -170,14 +170,14 @@ impl BackupWriter<'_> {
             let (encrypted, key) = EncryptedUpload::new(upload, self.recipients);
             (Box::new(encrypted), Some(key))
         };
-        let stored = write(upload, self.on_progress, content)?;
+        let receipt = write(upload, self.on_progress, content)?;
         self.key = key;
-        self.record_written(meta, &stored);
-        Ok(stored)
+        self.record_written(meta, &receipt);
+        Ok(receipt)
     }
 
-    fn record_written(&mut self, meta: ObjectMeta, stored: &UploadReceipt) {
-        self.written = Some(ListedObject { meta, bytes: stored.bytes, is_complete: true });
+    fn record_written(&mut self, meta: ObjectMeta, receipt: &UploadReceipt) {
+        self.written = Some(ListedObject { meta, bytes: receipt.bytes, is_complete: true });
     }
 }
 

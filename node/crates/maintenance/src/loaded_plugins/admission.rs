@@ -153,9 +153,9 @@ impl PluginTable {
 
     /// Whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn has_too_many_ops(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
-        let concerned = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
+        let matched_ops = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
         let mut enforced = self.in_mode(PolicyKind::Admission, Enforcement::Enforced);
-        ops.len() > ops_max && enforced.any(|plugin| concerned(plugin) > ops_max)
+        ops.len() > ops_max && enforced.any(|plugin| matched_ops(plugin) > ops_max)
     }
 
     /// Whether a plugin that must check these operations may be too slow for this thread.
@@ -193,33 +193,33 @@ impl PluginTable {
 
     fn enforce(
         &self,
-        asked: &ActivePlugin,
+        plugin: &ActivePlugin,
         input: &AdmissionInput<'_>,
         caller: &AdmissionCaller<'_>,
         read_set: &mut ReadSet,
     ) -> Result<(), Refusal> {
         let broadcaster = caller.broadcaster;
-        let prepared = match asked.readiness() {
+        let prepared = match plugin.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(failure) => {
-                broadcaster.send_failure(asked, input, asked.fails_open(), failure);
-                return if asked.fails_open() { Ok(()) } else { Err(no_verdict(asked, Some(failure.to_owned()))) };
+                broadcaster.send_failure(plugin, input, plugin.fails_open(), failure);
+                return if plugin.fails_open() { Ok(()) } else { Err(no_verdict(plugin, Some(failure.to_owned()))) };
             }
             Readiness::Preparing | Readiness::Retrying(_)
-                if asked.fails_open() && (caller.has_waited || asked.unready_for() > caller.timeout) =>
+                if plugin.fails_open() && (caller.has_waited || plugin.unready_for() > caller.timeout) =>
             {
-                broadcaster.send_failure(asked, input, true, "it is not ready on this member yet");
+                broadcaster.send_failure(plugin, input, true, "it is not ready on this member yet");
                 return Ok(());
             }
-            Readiness::Preparing | Readiness::Retrying(_) => return Err(no_verdict(asked, None)),
+            Readiness::Preparing | Readiness::Retrying(_) => return Err(no_verdict(plugin, None)),
         };
-        let outcome = self.call_enforced(asked, prepared, input, caller.site);
+        let outcome = self.call_enforced(plugin, prepared, input, caller.site);
         if outcome == Err(PluginFailure::StartsSlowly) {
             return Err(Refusal::SlowPolicy);
         }
         match &outcome {
-            Ok(judged) => broadcaster.send_verdict(asked, input, judged),
-            Err(failure) => broadcaster.send_failure(asked, input, asked.fails_open(), &failure.to_string()),
+            Ok(result) => broadcaster.send_verdict(plugin, input, result),
+            Err(failure) => broadcaster.send_failure(plugin, input, plugin.fails_open(), &failure.to_string()),
         }
         match outcome {
             Ok(AdmissionResult { verdict, read_set: reads, .. }) => {
@@ -232,24 +232,24 @@ impl PluginTable {
                 match verdict {
                     Verdict::Allow => Ok(()),
                     Verdict::Warn(message) => {
-                        log_remark(prepared, asked, "a plugin warns of a request that it lets pass", &message);
+                        log_limited(prepared, plugin, "a plugin warns of a request that it lets pass", &message);
                         Ok(())
                     }
                     Verdict::Deny { code, message } => {
-                        let (plugin, code) = (asked.name.clone(), denial_code(code));
+                        let (plugin, code) = (plugin.name.clone(), denial_code(code));
                         let has_read = !read_set.is_empty();
                         Err(Refusal::Denied(Box::new(Denial { plugin, code, message, has_read })))
                     }
                 }
             }
-            Err(failure) if asked.fails_open() => {
+            Err(failure) if plugin.fails_open() => {
                 prepared.counts().passed_unchecked.increment(1);
-                log_remark(prepared, asked, "a request passes that a plugin could not check", &failure.to_string());
+                log_limited(prepared, plugin, "a request passes that a plugin could not check", &failure.to_string());
                 Ok(())
             }
             Err(failure) => {
                 prepared.counts().refused_unchecked.increment(1);
-                Err(no_verdict(asked, Some(failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect())))
+                Err(no_verdict(plugin, Some(failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect())))
             }
         }
     }
@@ -266,7 +266,7 @@ impl PluginTable {
         if !matches!(outcome, Err(PluginFailure::OutOfMemory { .. })) {
             return outcome;
         }
-        log_remark(prepared, plugin, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
+        log_limited(prepared, plugin, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
         for plugin in self.in_mode(PolicyKind::Admission, Enforcement::Shadow) {
             if let Readiness::Ready(prepared) = plugin.readiness() {
                 prepared.free_instances();
@@ -302,9 +302,9 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
             prepared.counts().shadow_skipped.increment(1);
             broadcaster.send_failure(plugin, input, true, SKIPPED);
         }
-        Ok(judged) => {
-            broadcaster.send_verdict(plugin, input, &judged);
-            let verdict = judged.verdict;
+        Ok(result) => {
+            broadcaster.send_verdict(plugin, input, &result);
+            let verdict = result.verdict;
             verdict.count(&prepared.counts().shadow);
             let would_pass = !matches!(verdict, Verdict::Deny { .. });
             if would_pass != passes {
@@ -313,19 +313,19 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
                     Verdict::Deny { message, .. } => message.as_str(),
                     Verdict::Allow | Verdict::Warn(_) => "it would let the request pass",
                 };
-                log_remark(prepared, plugin, "a plugin in shadow would have decided otherwise", text);
+                log_limited(prepared, plugin, "a plugin in shadow would have decided otherwise", text);
             }
         }
         Err(failure) => {
             let failure = failure.to_string();
             broadcaster.send_failure(plugin, input, true, &failure);
-            log_remark(prepared, plugin, "a plugin in shadow did not answer", &failure);
+            log_limited(prepared, plugin, "a plugin in shadow did not answer", &failure);
         }
     }
 }
 
 /// Writes a log line, which counts against the plugin's log rate limit.
-fn log_remark(prepared: &PreparedPlugin, plugin: &ActivePlugin, message: &str, text: &str) {
+fn log_limited(prepared: &PreparedPlugin, plugin: &ActivePlugin, message: &str, text: &str) {
     if prepared.may_log() {
         info!(message, plugin = plugin.name.as_str(), revision = plugin.revision, text = text);
     }

@@ -12,7 +12,7 @@ pub struct StoreKvReader(pub CurrentStore);
 
 impl KvReader for StoreKvReader {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError> {
-        Ok(self.0.get().get_at(key, Revision(revision)).map_err(kv_error)?.map(kv_row))
+        Ok(self.0.get().get_at(key, Revision(revision)).map_err(kv_error)?.map(kv_pair))
     }
 
     fn scan(
@@ -39,11 +39,11 @@ impl KvReader for StoreKvReader {
             keys_only,
             ..RangeQuery::default()
         };
-        Ok(self.0.get().range(&query).map_err(kv_error)?.kvs.into_iter().map(kv_row).collect())
+        Ok(self.0.get().range(&query).map_err(kv_error)?.kvs.into_iter().map(kv_pair).collect())
     }
 }
 
-fn kv_row(found: KeyValue) -> KvPair {
+fn kv_pair(found: KeyValue) -> KvPair {
     let KeyValue { key, value, create_revision, mod_revision, version, lease } = found;
     KvPair { key, value, create_revision, mod_revision, version, lease }
 }

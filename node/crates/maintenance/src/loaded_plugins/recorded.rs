@@ -63,10 +63,10 @@ fn outcome(refusal: Option<&Refusal>) -> PluginRecordedOutcome {
             code(denial.code).as_str().clone_into(&mut outcome.code);
             outcome.message.clone_from(&denial.message);
         }
-        Some(Refusal::NoVerdict(unjudged)) => {
+        Some(Refusal::NoVerdict(no_verdict)) => {
             outcome.set_verdict(PluginRecordedVerdict::Unjudged);
-            outcome.plugin.clone_from(&unjudged.plugin);
-            outcome.message = unjudged.failure.clone().unwrap_or_else(|| "it was not ready yet".to_owned());
+            outcome.plugin.clone_from(&no_verdict.plugin);
+            outcome.message = no_verdict.failure.clone().unwrap_or_else(|| "it was not ready yet".to_owned());
         }
         Some(other) => {
             outcome.set_verdict(PluginRecordedVerdict::Unjudged);
@@ -102,11 +102,11 @@ pub fn pad_values(request: &mut PluginRecordedRequest) -> Option<usize> {
         if let Some(Recorded::Put(put)) = &mut op.op {
             let value_bytes = usize::try_from(put.value_bytes).unwrap_or(VALUE_BYTES_MAX).min(VALUE_BYTES_MAX);
             if value_bytes > put.value.len() {
-                let kept = put.value.len();
+                let truncated = put.value.len();
                 let mut value = vec![0; value_bytes];
-                value[..kept].copy_from_slice(&put.value);
+                value[..truncated].copy_from_slice(&put.value);
                 put.value = value.into();
-                shortest = Some(shortest.unwrap_or(kept).min(kept));
+                shortest = Some(shortest.unwrap_or(truncated).min(truncated));
             }
         }
     }

@@ -62,18 +62,18 @@ impl Broadcaster {
     pub fn listen(&self, plugin: String) -> TailListener {
         let lines = self.0.lines.subscribe();
         self.0.listeners.fetch_add(1, Ordering::Relaxed);
-        TailListener { tail: self.clone(), plugin, lines, left_out: 0 }
+        TailListener { broadcaster: self.clone(), plugin, lines, left_out: 0 }
     }
 
     /// Sends the verdict of an admission plugin.
-    pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, judged: &AdmissionResult) {
+    pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, result: &AdmissionResult) {
         if !self.has_listeners() {
             return;
         }
         let mut line = line_about(plugin, input);
         line.what = PluginTailWhat::Verdict.into();
-        set_cost(&mut line, judged.spent);
-        match &judged.verdict {
+        set_cost(&mut line, result.spent);
+        match &result.verdict {
             Verdict::Allow if !self.may_send_allowed(&plugin.name, input.ctx.now_ms / 1_000) => return,
             Verdict::Allow => set_verdict(&mut line, "allow", ""),
             Verdict::Warn(text) => set_verdict(&mut line, "warn", text),
@@ -103,8 +103,8 @@ impl Broadcaster {
         }
         let mut line = new_line(plugin, kind, clock::unix_ms());
         let (what, text) = match outcome {
-            Ok((text, used)) => {
-                set_cost(&mut line, used);
+            Ok((text, cost)) => {
+                set_cost(&mut line, cost);
                 (PluginTailWhat::Plan, text)
             }
             Err(failure) => (PluginTailWhat::Failure, failure),
@@ -128,11 +128,11 @@ impl Broadcaster {
         }
         let lines = allowed.lines.entry(plugin.to_owned()).or_default();
         *lines += 1;
-        let may = *lines <= ALLOWED_PER_SECOND_MAX;
-        if !may {
+        let may_send = *lines <= ALLOWED_PER_SECOND_MAX;
+        if !may_send {
             *allowed.left_out.entry(plugin.to_owned()).or_default() += 1;
         }
-        may
+        may_send
     }
 }
 
@@ -156,7 +156,7 @@ impl PluginLogListener for Broadcaster {
 
 /// A listener to one plugin.
 pub struct TailListener {
-    tail: Broadcaster,
+    broadcaster: Broadcaster,
     plugin: String,
     lines: broadcast::Receiver<Arc<PluginTailLine>>,
     left_out: u64,
@@ -182,9 +182,9 @@ impl TailListener {
 
 impl Drop for TailListener {
     fn drop(&mut self) {
-        if self.tail.0.listeners.fetch_sub(1, Ordering::Relaxed) == 1 {
+        if self.broadcaster.0.listeners.fetch_sub(1, Ordering::Relaxed) == 1 {
             // The counts of lost lines were for the listeners that are gone.
-            self.tail.0.allowed.lock().left_out.clear();
+            self.broadcaster.0.allowed.lock().left_out.clear();
         }
     }
 }

@@ -92,15 +92,15 @@ pub(super) struct EncodedKeyValue {
 
 impl EncodedKeyValue {
     /// Replaces the content by this version. Leaves out fields that are 0 or empty, as etcd always does.
-    pub(super) fn set(&mut self, past: &ExportedVersion<'_>) {
+    pub(super) fn set(&mut self, version: &ExportedVersion<'_>) {
         let Self { head, tail } = self;
         head.clear();
         tail.clear();
         head.push(0x0a);
-        encode_varint(past.key.len() as u64, head);
-        head.extend_from_slice(past.key);
-        let Some(record) = past.value else { return };
-        for (field, number) in [(0x10, record.created.0), (0x18, past.id.main.0), (0x20, record.version)] {
+        encode_varint(version.key.len() as u64, head);
+        head.extend_from_slice(version.key);
+        let Some(record) = version.value else { return };
+        for (field, number) in [(0x10, record.created.0), (0x18, version.id.main.0), (0x20, record.version)] {
             head.push(field);
             encode_varint(number.cast_unsigned(), head);
         }

@@ -62,15 +62,10 @@ impl EtcdDataDir {
         };
         let disk = FileDisk::open_to_read(wal_dir).map_err(unreadable)?;
         let mut history = V2History::default();
-        let log =
-            Log::read_visiting(&disk, index, bytes_max, &mut |passed| history.observe(passed)).map_err(|error| {
-                let text = format!("{}, {error}", wal_dir.display());
-                if error.is_damage() || error.is_unreadable() {
-                    RestoreError::Wal(text)
-                } else {
-                    RestoreError::NoWal(text)
-                }
-            })?;
+        let log = Log::read_visiting(&disk, index, bytes_max, &mut |item| history.observe(item)).map_err(|error| {
+            let text = format!("{}, {error}", wal_dir.display());
+            if error.is_damage() || error.is_unreadable() { RestoreError::Wal(text) } else { RestoreError::NoWal(text) }
+        })?;
         if log.metadata.data_dir != 0 {
             return Err(RestoreError::NoWal(format!(
                 "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and restore with the \
@@ -180,17 +175,17 @@ impl EtcdDataDir {
             |change: &VersionChange| matches!(change, VersionChange::Cluster(version) if *version < CONF_STATE_SINCE);
         let membership = match self.membership_from_wal() {
             None if versions.iter().any(is_earlier) => {
-                let wrong =
+                let reason =
                     "no intact .snap file says who the members are, and the WAL does not begin with the first entry";
-                return Err(RestoreError::Wal(wrong.to_owned()));
+                return Err(RestoreError::Wal(reason.to_owned()));
             }
             None => self.database.membership()?,
             from_wal => from_wal,
         };
         // After a restore, `confState` is the old cluster's.
-        let own_id = self.log.metadata.node_id;
+        let local_id = self.log.metadata.node_id;
         if let Some(membership) =
-            membership.filter(|found| [&found.voters, &found.learners].iter().any(|ids| ids.contains(&own_id)))
+            membership.filter(|found| [&found.voters, &found.learners].iter().any(|ids| ids.contains(&local_id)))
         {
             correct_members(&mut members, &mut removed, &membership);
         }

@@ -94,14 +94,14 @@ impl Replay {
         }
         let revision = self.revision();
         let entry = LogEntry { term: self.applied.term, index, kind: EntryKind::Normal, data };
-        let answer = self.applier.apply(entry, EntryOrigin::Remote)?;
+        let outcome = self.applier.apply(entry, EntryOrigin::Remote)?;
         self.last_non_kv_change.take_if(|_| self.applier.revision() > revision);
         if self.applier.is_batch_full() {
             self.applier.commit(self.applied)?;
             // In a running member, a background job does this.
             self.store.free_memtables();
         }
-        Ok(answer.is_ok())
+        Ok(outcome.is_ok())
     }
 
     /// HashKV as of the last entry.

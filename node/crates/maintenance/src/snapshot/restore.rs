@@ -158,14 +158,14 @@ impl RestoreSource {
 
     /// The voters and learners. etcd records them in the database since 3.5.
     pub(super) fn membership(&self) -> Result<Option<Membership>, RestoreError> {
-        let Some(row) = self.record(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
+        let Some(record) = self.record(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
         let unreadable = || RestoreError::invalid_record(etcd::META, etcd::CONF_STATE);
-        etcd::parse_conf_state(&row).map(Some).ok_or_else(unreadable)
+        etcd::parse_conf_state(&record).map(Some).ok_or_else(unreadable)
     }
 
     fn number(&self, name: &[u8]) -> Result<Option<u64>, RestoreError> {
-        let row = self.record(etcd::META, name)?;
-        Ok(row.as_deref().and_then(|row| row.try_into().ok()).map(u64::from_be_bytes))
+        let record = self.record(etcd::META, name)?;
+        Ok(record.as_deref().and_then(|record| record.try_into().ok()).map(u64::from_be_bytes))
     }
 
     /// Sets the entries to replay once the store is built.
@@ -194,7 +194,7 @@ impl RestoreSource {
         let (changes, written_bytes) = changes(&history.versions, dir)?;
         let state = InitialState { applied: target.applied, revision, compacted, removed: finished, written_bytes };
         let sys_records = self.sys_records(target, state)?;
-        let mut rows = StoreRecords {
+        let mut records = StoreRecords {
             dir,
             versions: history.versions.records()?,
             changes: changes.records()?,
@@ -209,7 +209,7 @@ impl RestoreSource {
         };
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut || rows.next())?;
+        let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut || records.next())?;
         if digest_of(&store)? != history.digest {
             return Err(RestoreError::Mismatch);
         }
@@ -307,7 +307,7 @@ impl RestoreSource {
     fn compactions(&self) -> Result<Compactions, RestoreError> {
         let revision = |name: &'static [u8]| match self.record(etcd::META, name)? {
             None => Ok(Revision(-1)),
-            Some(row) => match etcd::parse_change_key(&row) {
+            Some(record) => match etcd::parse_change_key(&record) {
                 Some((id, _)) => Ok(id.main),
                 None => Err(RestoreError::invalid_record(etcd::META, name)),
             },
@@ -318,11 +318,11 @@ impl RestoreSource {
 
     /// The records of the keyspace `sys`, sorted.
     fn sys_records(&self, target: &RestoreTarget<'_>, state: InitialState) -> Result<Vec<Record>, RestoreError> {
-        let mut rows: Vec<Record> = Vec::new();
-        rows.extend(state.to_records().into_iter().map(|(name, row)| (Bytes::from_static(name), row.into())));
-        rows.extend(target.members.to_records().into_iter().map(|(name, row)| (Bytes::from_static(name), row.into())));
+        let mut sys: Vec<Record> = Vec::new();
+        sys.extend(state.to_records().into_iter().map(|(key, value)| (Bytes::from_static(key), value.into())));
+        sys.extend(target.members.to_records().into_iter().map(|(key, value)| (Bytes::from_static(key), value.into())));
         if !target.is_new_cluster {
-            rows.push((Bytes::from_static(VERSIONS_KEY), target.members.versions().to_record().into()));
+            sys.push((Bytes::from_static(VERSIONS_KEY), target.members.versions().to_record().into()));
         }
         let alarms = Alarms::default();
         for alarm in self.messages::<AlarmMember>(etcd::ALARM, |key, _| key)? {
@@ -331,16 +331,16 @@ impl RestoreSource {
                 alarms.activate(alarm.member_id, alarm.alarm);
             }
         }
-        rows.push((Bytes::from_static(alarm::RECORD_KEY), alarms.to_record().into()));
+        sys.push((Bytes::from_static(alarm::RECORD_KEY), alarms.to_record().into()));
         for Lease { id, ttl, remaining_ttl } in self.messages(etcd::LEASE, |_, value| value)? {
             let granted = StoredLease { id: LeaseId(id), ttl_seconds: ttl, remaining_ttl_seconds: remaining_ttl };
-            let row = granted.to_record();
-            rows.push((row.name.into(), row.value.expect("a lease that was granted has a record").into()));
+            let record = granted.to_record();
+            sys.push((record.name.into(), record.value.expect("a lease that was granted has a record").into()));
         }
         let users = self.users()?.to_records();
-        rows.extend(users.into_iter().map(|(name, row)| (name.into(), row.into())));
-        rows.sort_unstable();
-        Ok(rows)
+        sys.extend(users.into_iter().map(|(key, value)| (key.into(), value.into())));
+        sys.sort_unstable();
+        Ok(sys)
     }
 
     fn users(&self) -> Result<auth::AuthState, RestoreError> {
@@ -348,7 +348,7 @@ impl RestoreSource {
         let unreadable = |_| RestoreError::invalid_record(etcd::AUTH, etcd::AUTH_REVISION);
         let revision = match self.record(etcd::AUTH, etcd::AUTH_REVISION)? {
             None => 0,
-            Some(row) => u64::from_be_bytes(row[..].try_into().map_err(unreadable)?),
+            Some(record) => u64::from_be_bytes(record[..].try_into().map_err(unreadable)?),
         };
         let users = self.messages(etcd::AUTH_USERS, |_, value| value)?;
         let roles = self.messages(etcd::AUTH_ROLES, |_, value| value)?;
@@ -358,7 +358,10 @@ impl RestoreSource {
     /// All records of a bucket. Use it only for small buckets.
     pub(super) fn records(&self, name: &str) -> Result<Vec<(Bytes, Bytes)>, RestoreError> {
         let Some(bucket) = self.bucket(name)? else { return Ok(Vec::new()) };
-        bucket.records().map(|row| row.map(|row| (row.key, row.value)).map_err(RestoreError::from)).collect()
+        bucket
+            .records()
+            .map(|record| record.map(|record| (record.key, record.value)).map_err(RestoreError::from))
+            .collect()
     }
 
     /// Decodes the protobuf messages in a bucket. `part` picks the key or the value of each record.
@@ -386,13 +389,13 @@ fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {
 fn changes(versions: &SortedRecords, dir: &Path) -> Result<(SortedRecords, u64), RestoreError> {
     let mut changes = ExternalSorter::new(dir);
     let mut written_bytes = 0;
-    let mut rows = versions.records()?;
+    let mut records = versions.records()?;
     // The previous record, which is the next newer version if it has the same key. What it replaced is not known yet.
     let mut newer: Option<(ChangeId, Vec<u8>, ChangeRecord)> = None;
-    while let Some((row_key, value)) = rows.next()? {
-        let (prefix, id) = record::split_kv_key(row_key).expect("the key was made here");
+    while let Some((kv_key, value)) = records.next()? {
+        let (prefix, id) = record::split_kv_key(kv_key).expect("the key was made here");
         let record_bytes =
-            u32::try_from(row_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
+            u32::try_from(kv_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
         written_bytes += u64::from(record_bytes);
         let tombstone = record::is_tombstone(value);
         let is_replaced = newer.as_ref().is_some_and(|(_, key, _)| key == prefix) && !tombstone;
@@ -426,15 +429,15 @@ struct StoreRecords<'a> {
 
 impl StoreRecords<'_> {
     fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
-        for (space, rows) in [(Keyspace::Kv, &mut self.versions), (Keyspace::Rev, &mut self.changes)] {
-            let row = rows.next().map_err(|source| StorageError::Io { path: self.dir.to_owned(), source })?;
-            if let Some((key, value)) = row {
+        for (keyspace, records) in [(Keyspace::Kv, &mut self.versions), (Keyspace::Rev, &mut self.changes)] {
+            let record = records.next().map_err(|source| StorageError::Io { path: self.dir.to_owned(), source })?;
+            if let Some((key, value)) = record {
                 throttle::pause_if_due();
                 self.progress.add((key.len() + value.len()) as u64);
-                return Ok(Some((space, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))));
+                return Ok(Some((keyspace, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))));
             }
         }
-        Ok(self.sys_records.next().map(|row| (Keyspace::Sys, row)))
+        Ok(self.sys_records.next().map(|record| (Keyspace::Sys, record)))
     }
 }
 
@@ -455,12 +458,12 @@ fn hash_error(error: mvcc::ReadError) -> RestoreError {
 fn digest_of(store: &Store) -> Result<RecordsDigest, RestoreError> {
     let (mut digest, mut encoded) = (RecordsDigest::default(), etcd::EncodedKeyValue::default());
     let mut progress = Progress::new("verifying the store", store.in_use_bytes());
-    store.export()?.visit_versions::<StorageError>(Revision(0), &mut |past: ExportedVersion<'_>| {
-        encoded.set(&past);
-        let value = past.value.map_or(&[][..], |row| row.value);
+    store.export()?.visit_versions::<StorageError>(Revision(0), &mut |version: ExportedVersion<'_>| {
+        encoded.set(&version);
+        let value = version.value.map_or(&[][..], |record| record.value);
         throttle::pause_if_due();
         progress.add((encoded.head.len() + value.len()) as u64);
-        digest.add(&etcd::change_key(past.id, past.value.is_none()), &[&encoded.head, value, &encoded.tail]);
+        digest.add(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail]);
         Ok(())
     })?;
     Ok(digest)

@@ -39,7 +39,7 @@ pub struct PreparedSnapshot {
     history: SortedRecords,
     /// All other buckets.
     buckets: Vec<SmallBucket>,
-    plan: FileLayout,
+    layout: FileLayout,
 }
 
 struct SmallBucket {
@@ -114,34 +114,34 @@ impl PreparedSnapshot {
         Err(SnapshotError::NoSpace { needed_bytes, free_bytes })
     }
 
-    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_upgrade`
+    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_wanted`
     /// returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
         let export = store.export()?;
         let (revision, applied, buckets) = (export.revision, export.applied, buckets(&export)?);
         let history = history(export, dir, is_wanted)?;
-        let mut plan = FileLayout::default();
-        plan.bucket(etcd::KEY);
+        let mut layout = FileLayout::default();
+        layout.bucket(etcd::KEY);
         let mut records = history.records()?;
         while let Some((key, value)) = records.next()? {
-            plan.record(RecordSize::of(key, value));
+            layout.record(RecordSize::of(key, value));
             throttle::pause_if_due();
         }
         for bucket in &buckets {
-            plan.bucket(bucket.name);
-            bucket.records.iter().for_each(|(key, value)| plan.record(RecordSize::of(key, value)));
+            layout.bucket(bucket.name);
+            bucket.records.iter().for_each(|(key, value)| layout.record(RecordSize::of(key, value)));
         }
-        Ok(Self { revision, applied, history, buckets, plan })
+        Ok(Self { revision, applied, history, buckets, layout })
     }
 
     /// The size of the file, without the trailing hash.
     pub fn file_bytes(&self) -> u64 {
-        self.plan.file_bytes()
+        self.layout.file_bytes()
     }
 
     /// Writes the file. The caller appends the SHA-256.
     pub fn write<W: Write>(self, out: W) -> Result<W, SnapshotError> {
-        let mut writer = BoltWriter::new(self.plan, out)?;
+        let mut writer = BoltWriter::new(self.layout, out)?;
         writer.bucket(etcd::KEY)?;
         let mut records = self.history.records()?;
         while let Some((key, value)) = records.next()? {
@@ -162,15 +162,15 @@ fn history(export: StoreExport, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Res
     let mut sorter = ExternalSorter::new(dir);
     let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
     let (revision, compacted) = (export.revision, export.compacted);
-    export.visit_versions::<SnapshotError>(compacted, &mut |past: ExportedVersion<'_>| {
+    export.visit_versions::<SnapshotError>(compacted, &mut |version: ExportedVersion<'_>| {
         count += 1;
         if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() {
             return Err(SnapshotError::Cancelled);
         }
-        newest = newest.max(past.id.main);
-        encoded.set(&past);
-        let value = past.value.map_or(&[][..], |row| row.value);
-        sorter.push(&etcd::change_key(past.id, past.value.is_none()), &[&encoded.head, value, &encoded.tail])?;
+        newest = newest.max(version.id.main);
+        encoded.set(&version);
+        let value = version.value.map_or(&[][..], |record| record.value);
+        sorter.push(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail])?;
         Ok(())
     })?;
     if newest < revision && revision > Revision::INITIAL {
@@ -184,9 +184,9 @@ fn history(export: StoreExport, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Res
 /// Makes all buckets except `key`.
 fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
     let corrupt = |what| StorageError::CorruptRecord { what };
-    let row = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
+    let current = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
     let removed = export.sys_get(cluster::REMOVED_KEY)?;
-    let members = Members::from_records(&row, removed.as_deref()).map_err(|_| corrupt("the list of members"))?;
+    let members = Members::from_records(&current, removed.as_deref()).map_err(|_| corrupt("the list of members"))?;
     let alarms = Alarms::default();
     if !alarms.recover(&export.sys_get(alarm::RECORD_KEY)?.unwrap_or_default()) {
         return Err(corrupt("the alarms' record"));

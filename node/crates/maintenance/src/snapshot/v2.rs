@@ -74,8 +74,8 @@ struct V2Snapshot {
 }
 
 impl V2History {
-    pub(super) fn observe(&mut self, passed: SkippedItem<'_>) {
-        match passed {
+    pub(super) fn observe(&mut self, item: SkippedItem<'_>) {
+        match item {
             SkippedItem::Entry(entry) => {
                 if entry.index != self.last.0.next() {
                     *self = Self { start: Index::new(entry.index.get() - 1), ..Self::default() };

@@ -34,7 +34,7 @@ impl BackupRunner {
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
             let is_recorded = recorded == Some(history);
             // Other histories need no read index: they count only if the spool has their last entry.
-            let is_candidate = is_recorded || (recorded.is_none() && self.seems_own(full, newest));
+            let is_candidate = is_recorded || (recorded.is_none() && self.may_adopt(full, newest));
             let relation = self.relation(newest, is_candidate);
             if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
                 best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
@@ -83,7 +83,7 @@ impl BackupRunner {
     }
 
     /// Whether a member that has no history yet may adopt this one.
-    fn seems_own(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
+    fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
             Some(origin) => self.members().iter().any(|member| origin.members.contains(member)),
             None => self.state.shares_log_with(&full.id),
@@ -91,8 +91,8 @@ impl BackupRunner {
     }
 
     fn relation(&self, backup: &ExistingBackup, uses_read_index: bool) -> Relation {
-        let own = self.state.last_taken();
-        if own.is_some_and(|own| own.id == backup.id) {
+        let last_taken = self.state.last_taken();
+        if last_taken.is_some_and(|last_taken| last_taken.id == backup.id) {
             return Relation::Own;
         }
         let (index, consensus) = (Index::new(backup.index), &self.deps.consensus);
@@ -112,7 +112,7 @@ impl BackupRunner {
         // Only a copy of this single member's data directory can have taken the backup.
         let is_alone = self.deps.members.list().len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.members());
-        let is_later = own.is_none_or(|own| backup.index > own.raft_index);
+        let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
         let is_suspect = self.state.is_forced() || (is_of_copy && self.state.history().is_some());
         if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
     }

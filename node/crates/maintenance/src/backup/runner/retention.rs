@@ -18,19 +18,19 @@ const UNFINISHED_MS_MIN: u64 = 86_400_000;
 impl BackupRunner {
     /// Deletes old backups, and what is left of unfinished ones.
     pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
-        let mut doomed = deletable(&self.backups, &plan.delete);
+        let mut expired = deletable(&self.backups, &plan.delete);
         let count = self.backups.len();
-        let old_ms = self.ageing.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
+        let old_ms = self.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
         let is_abandoned = |object: &&ListedObject| {
             !object.is_complete && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
         };
-        doomed.extend(self.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
+        expired.extend(self.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
         let markers: Vec<String> = restore::markers(&self.objects)
-            .filter(|(_, base)| doomed.iter().any(|id| id == base))
+            .filter(|(_, base)| expired.iter().any(|id| id == base))
             .map(|(id, _)| id.to_owned())
             .collect();
-        doomed.extend(markers);
-        let refusal = self.remove(target, &doomed);
+        expired.extend(markers);
+        let refusal = self.remove(target, &expired);
         if self.backups.len() < count {
             info!("deleted old backups", count = count - self.backups.len());
         }

@@ -79,9 +79,9 @@ impl BackupRunner {
     fn plan(&mut self) -> BackupPlan {
         // A backup that failed verification must be replaced, even if nothing has changed.
         let (now_ms, has_changes) = (self.now_ms(), self.verify_failure.is_some() || self.has_changes());
-        self.ageing.advance(now_ms, unix_ms(), self.deps.schedule.keep_ms, &self.backups);
-        let (ages, is_urgent, ageing, backups) = (self.ages(), self.is_urgent(), &self.ageing, &self.backups);
-        let plan = self.planner.plan(PlanInput { now_ms, ageing, ages, has_changes, is_urgent, backups });
+        self.retention.advance(now_ms, unix_ms(), self.deps.schedule.keep_ms, &self.backups);
+        let (ages, is_urgent, retention, backups) = (self.ages(), self.is_urgent(), &self.retention, &self.backups);
+        let plan = self.planner.plan(PlanInput { now_ms, retention, ages, has_changes, is_urgent, backups });
         match &self.verify_failure {
             Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }

@@ -79,8 +79,8 @@ impl BackupRunner {
         PreparedSnapshot::check_free_space(&store, &self.dir)?;
         let taken_ms = unix_ms();
         let stop = self.deps.stop.clone();
-        let outgoing = PreparedSnapshot::read(&store, &self.dir, &|| !is_closed(&stop))?;
-        let (revision, index) = (outgoing.revision, outgoing.applied.index);
+        let snapshot = PreparedSnapshot::read(&store, &self.dir, &|| !is_closed(&stop))?;
+        let (revision, index) = (snapshot.revision, snapshot.applied.index);
         let member_hash = self.hash(revision.0);
         drop(store);
         if let Some(Err(failure)) = before.map(|before| self.take_increment(target, &before, member_hash)) {
@@ -93,9 +93,9 @@ impl BackupRunner {
         let origin = self.origin(tail);
         self.begin(&tip)?;
         self.file_keys.clear();
-        let stored = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, outgoing))?;
+        let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
         self.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
-        self.finish(tip, BackupKind::Full, revision, stored)
+        self.finish(tip, BackupKind::Full, revision, receipt)
     }
 
     /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be full.
@@ -151,8 +151,8 @@ impl BackupRunner {
     ) -> Result<TakenBackup, BackupError> {
         let tip = Self::increment_of(base, run, valid_until_ms);
         self.begin(&tip)?;
-        let stored = self.write_increment(target, (base, &tip), run, member_hash)?;
-        self.finish(tip, BackupKind::Increment, run.end.revision, stored)
+        let receipt = self.write_increment(target, (base, &tip), run, member_hash)?;
+        self.finish(tip, BackupKind::Increment, run.end.revision, receipt)
     }
 
     /// The id and last index for the increment of a run.
@@ -171,15 +171,15 @@ impl BackupRunner {
         run: &SpoolRun,
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
-        let (head, origin) =
+        let (header, origin) =
             (IncrementHeader { cluster: self.deps.facts.cluster_id.0, member_hash }, self.origin(run.end.tail));
-        self.write(target, &tip.id, |writer| writer.increment((base, tip), (head, &origin), run))
+        self.write(target, &tip.id, |writer| writer.increment((base, tip), (header, &origin), run))
     }
 
     /// Records that a backup is about to be written.
     fn begin(&mut self, tip: &BackupRef) -> Result<(), BackupError> {
         self.state.set_history(self.history)?;
-        Ok(self.state.begin(tip, self.ageing.time_ms)?)
+        Ok(self.state.begin(tip, self.retention.time_ms)?)
     }
 
     /// Records that a backup is complete.
@@ -188,10 +188,10 @@ impl BackupRunner {
         tip: BackupRef,
         kind: BackupKind,
         revision: Revision,
-        stored: UploadReceipt,
+        receipt: UploadReceipt,
     ) -> Result<TakenBackup, BackupError> {
         self.state.finish(tip.clone(), kind == BackupKind::Full)?;
-        Ok(TakenBackup { id: tip.id, kind, revision: revision.0, bytes: stored.bytes, location: stored.location })
+        Ok(TakenBackup { id: tip.id, kind, revision: revision.0, bytes: receipt.bytes, location: receipt.location })
     }
 
     pub(super) fn write<A>(

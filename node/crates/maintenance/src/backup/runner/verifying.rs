@@ -73,8 +73,8 @@ impl BackupRunner {
         let Some((id, expected)) = self.unverified.clone().filter(|(id, _)| Some(id.as_str()) == newest) else {
             return Ok(());
         };
-        let route: Vec<ExistingBackup> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
-        let download = ChainDownload::of(&route, self.now_ms());
+        let chain: Vec<ExistingBackup> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
+        let download = ChainDownload::of(&chain, self.now_ms());
         let interval_ms = self.deps.schedule.full_interval_ms;
         if chosen.dir.is_none()
             && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms))
@@ -83,11 +83,11 @@ impl BackupRunner {
         }
         self.unverified = None;
         let free_bytes = self.collector.admitter.disk_free_bytes();
-        if !verification::has_free_space(route.iter().map(|backup| backup.bytes), free_bytes) {
+        if !verification::has_free_space(chain.iter().map(|backup| backup.bytes), free_bytes) {
             warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
             return Ok(());
         }
-        if !self.has_keys_of(&route) {
+        if !self.has_keys_of(&chain) {
             info!(
                 "a backup is not verified: the backups before it were encrypted by another process",
                 id = id.as_str()
@@ -96,7 +96,7 @@ impl BackupRunner {
         }
         self.last_download = Some(download);
         let started_ms = self.now_ms();
-        let restored = self.restore(chosen, &route);
+        let restored = self.restore(chosen, &chain);
         let took_ms = self.now_ms() - started_ms;
         self.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
@@ -122,18 +122,18 @@ impl BackupRunner {
     }
 
     /// Whether this process has the file keys of all encrypted backups in a chain.
-    fn has_keys_of(&self, route: &[ExistingBackup]) -> bool {
+    fn has_keys_of(&self, chain: &[ExistingBackup]) -> bool {
         let is_encrypted = |object: &&ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
-        let sealed: BTreeSet<&str> =
+        let encrypted: BTreeSet<&str> =
             self.objects.iter().filter(is_encrypted).map(|object| object.meta.id.as_str()).collect();
-        route.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !sealed.contains(backup.id.as_str()))
+        chain.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !encrypted.contains(backup.id.as_str()))
     }
 
-    fn restore(&self, chosen: &mut ChosenTarget, route: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
+    fn restore(&self, chosen: &mut ChosenTarget, chain: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
         let work_dir = self.dir.join(WORK_DIR);
         remove_work_dir(&work_dir)?;
         std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, chosen, route);
+        let restored = self.restore_in(&work_dir, chosen, chain);
         remove_work_dir(&work_dir)?;
         restored
     }
@@ -142,17 +142,17 @@ impl BackupRunner {
         &self,
         work_dir: &Path,
         chosen: &mut ChosenTarget,
-        route: &[ExistingBackup],
+        chain: &[ExistingBackup],
     ) -> Result<VerifyOutput, BackupError> {
-        let newest = route.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
+        let newest = chain.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
         let keys: String =
-            route.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
+            chain.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
         match &chosen.dir {
             Some(dir) => verification::restore(dir, &newest.id, work_dir, &keys),
             None => {
                 let copies = work_dir.join("copies");
                 std::fs::create_dir_all(&copies)?;
-                restore::copy(&mut *chosen.target, &self.objects, &route.iter().collect::<Vec<_>>(), &copies)?;
+                restore::copy(&mut *chosen.target, &self.objects, &chain.iter().collect::<Vec<_>>(), &copies)?;
                 verification::restore(&copies, &newest.id, work_dir, &keys)
             }
         }
@@ -165,7 +165,7 @@ impl BackupRunner {
         let VerifyOutput { revision, compacted, hash, .. } = restored;
         let member = self.deps.facts.member_id;
         let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
-        self.write(target, "", |writing| writing.marker(id, &restored.id, restored.revision, &text.to_string()))?;
+        self.write(target, "", |writer| writer.marker(id, &restored.id, restored.revision, &text.to_string()))?;
         let chain = chain(&self.backups, &restored.id).unwrap_or_default();
         let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
         let older = restore::markers(&self.objects).filter(|(_, base)| is_older(base));

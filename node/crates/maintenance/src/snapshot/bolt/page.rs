@@ -44,7 +44,7 @@ impl PageHeader {
 impl BoltPage {
     /// Validates the bytes of a page and its overflow pages.
     pub(super) fn new(id: u64, bytes: Bytes) -> Result<Self, BoltReadError> {
-        let invalid = |invalid: String| Err(BoltReadError::page(id, invalid));
+        let invalid = |reason: String| Err(BoltReadError::page(id, reason));
         if bytes.len() < PAGE_HEADER_BYTES {
             return invalid(format!("has {} bytes, fewer than its header", bytes.len()));
         }

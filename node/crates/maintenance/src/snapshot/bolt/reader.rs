@@ -179,13 +179,14 @@ impl<'a> BoltBucket<'a> {
         let Some((leaf, index)) = self.find(name)?.filter(|(leaf, index)| leaf.is_bucket(*index)) else {
             return Ok(None);
         };
-        let wrong = |wrong: &str| BoltReadError::page(leaf.id, format!("has a bucket {} {wrong}", name.escape_ascii()));
+        let invalid =
+            |reason: &str| BoltReadError::page(leaf.id, format!("has a bucket {} {reason}", name.escape_ascii()));
         if self.nesting == NESTING_MAX {
-            return Err(wrong("inside too many others"));
+            return Err(invalid("inside too many others"));
         }
         let value = leaf.record(index).1;
         if value.len() < BUCKET_BYTES {
-            return Err(wrong("without a page"));
+            return Err(invalid("without a page"));
         }
         let root = match u64_at(&value, 0) {
             // A small bucket is stored inline in its value, as a page with id 0.
@@ -225,14 +226,14 @@ fn newest_header(file: &Plaintext) -> Result<BoltHeader, BoltReadError> {
             let newer = second.filter(|second| second.transaction > first.transaction);
             Ok(newer.map_or(first, |newer| BoltHeader { page_bytes: first.page_bytes, ..newer }))
         }
-        Err(wrong) => {
+        Err(reason) => {
             for offset in BoltHeader::second_offsets() {
                 match header_at(file, offset)? {
                     Ok(second) if u64::from(second.page_bytes) == offset => return Ok(second),
                     Ok(_) | Err(_) => {}
                 }
             }
-            Err(BoltReadError::file(wrong))
+            Err(BoltReadError::file(reason))
         }
     }
 }

@@ -22,13 +22,13 @@ pub(super) struct BucketEntries<'a> {
     stack: Vec<(BoltPage, usize)>,
     last_key: Bytes,
     /// One bit for each page that was read. This takes 1 MiB for a file of 32 GiB.
-    seen: Vec<u64>,
+    visited: Vec<u64>,
 }
 
 impl<'a> BucketEntries<'a> {
     pub(super) fn of(bucket: &BoltBucket<'a>) -> Self {
         let stack = vec![(bucket.root.clone(), 0)];
-        BucketEntries { reader: bucket.reader, stack, last_key: Bytes::new(), seen: Vec::new() }
+        BucketEntries { reader: bucket.reader, stack, last_key: Bytes::new(), visited: Vec::new() }
     }
 
     fn step(&mut self) -> Result<Option<(BoltRecord, bool)>, BoltReadError> {
@@ -63,14 +63,14 @@ impl<'a> BucketEntries<'a> {
     fn mark(&mut self, child: &BoltPage, parent: u64) -> Result<(), BoltReadError> {
         for page in child.pages() {
             let word = usize::try_from(page / 64).expect("pages of a file are addressable");
-            if word >= self.seen.len() {
-                self.seen.resize(word + 1, 0);
+            if word >= self.visited.len() {
+                self.visited.resize(word + 1, 0);
             }
             let bit = 1 << (page % 64);
-            if self.seen[word] & bit != 0 {
+            if self.visited[word] & bit != 0 {
                 return Err(BoltReadError::page(parent, format!("leads to page {page}, which is referenced twice")));
             }
-            self.seen[word] |= bit;
+            self.visited[word] |= bit;
         }
         Ok(())
     }

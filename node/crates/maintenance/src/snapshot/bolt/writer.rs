@@ -17,7 +17,7 @@ const KEY_BYTES_SHOWN: usize = 100;
 /// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level of the
 /// tree. That takes some 100 KiB and twice the largest record.
 pub(crate) struct BoltWriter<W> {
-    plan: FileLayout,
+    layout: FileLayout,
     /// The root pages of the complete buckets.
     roots: Vec<u64>,
     /// The bucket that is being written.
@@ -27,22 +27,27 @@ pub(crate) struct BoltWriter<W> {
 
 impl<W: Write> BoltWriter<W> {
     /// Makes a writer and writes the headers.
-    pub(crate) fn new(plan: FileLayout, out: W) -> Result<Self, BoltWriteError> {
+    pub(crate) fn new(layout: FileLayout, out: W) -> Result<Self, BoltWriteError> {
         let mut pages = PageWriter { out, next: 0, buffer: Vec::new() };
         let page_bytes = u32::try_from(PAGE_BYTES).expect("4096");
         for id in 0..HEADER_PAGES {
             // bbolt writes its next header, of transaction 3, over page 1. So page 1 must have the older of the two
             // headers.
             let transaction = 2 - id;
-            pages.write_header(&BoltHeader { page_bytes, root: plan.list_page(), pages: plan.pages(), transaction })?;
+            pages.write_header(&BoltHeader {
+                page_bytes,
+                root: layout.list_page(),
+                pages: layout.pages(),
+                transaction,
+            })?;
         }
-        Ok(Self { plan, roots: Vec::new(), tree: None, pages })
+        Ok(Self { layout, roots: Vec::new(), tree: None, pages })
     }
 
     /// Begins a bucket. It must be the next one of the plan.
     pub(crate) fn bucket(&mut self, name: &str) -> Result<(), BoltWriteError> {
         self.close_bucket()?;
-        let planned = self.plan.buckets.get(self.roots.len()).filter(|planned| planned.name == name);
+        let planned = self.layout.buckets.get(self.roots.len()).filter(|planned| planned.name == name);
         let Some(planned) = planned else {
             return Err(BoltWriteError::Content(format!("bucket {name} is not the next one planned")));
         };
@@ -61,9 +66,9 @@ impl<W: Write> BoltWriter<W> {
         self.skip(size)?;
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if let Some(reason) = tree.check_record(size, key, value) {
-            let (bucket, start) = (&self.plan.buckets[self.roots.len()].name, &key[..key.len().min(KEY_BYTES_SHOWN)]);
-            let row = format!("record {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
-            return Err(BoltWriteError::Content(format!("bucket {bucket}: {row} {reason}")));
+            let (bucket, start) = (&self.layout.buckets[self.roots.len()].name, &key[..key.len().min(KEY_BYTES_SHOWN)]);
+            let record = format!("record {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
+            return Err(BoltWriteError::Content(format!("bucket {bucket}: {record} {reason}")));
         }
         tree.last_key.clear();
         tree.last_key.extend_from_slice(key);
@@ -86,8 +91,8 @@ impl<W: Write> BoltWriter<W> {
     /// Writes the rest of the file, with the list of buckets last. Returns the inner writer.
     pub(crate) fn finish(mut self) -> Result<W, BoltWriteError> {
         self.close_bucket()?;
-        let (written, planned) = (self.roots.len(), self.plan.buckets.len());
-        let list_page = self.plan.list_page();
+        let (written, planned) = (self.roots.len(), self.layout.buckets.len());
+        let list_page = self.layout.list_page();
         if written < planned || self.pages.next > list_page {
             let next = self.pages.next;
             let reason = format!("{written} of {planned} buckets take {next} pages, where {list_page} were planned");
@@ -96,7 +101,7 @@ impl<W: Write> BoltWriter<W> {
         while self.pages.next < list_page {
             self.pages.write_free()?;
         }
-        let names = self.plan.buckets.iter().map(|bucket| bucket.name.as_bytes());
+        let names = self.layout.buckets.iter().map(|bucket| bucket.name.as_bytes());
         let mut buckets: Vec<(&[u8], u64)> = names.zip(self.roots).collect();
         buckets.sort_unstable();
         let mut list = PageBuilder::default();
@@ -208,10 +213,10 @@ struct PageWriter<W> {
 }
 
 impl<W: Write> PageWriter<W> {
-    /// Writes a page and empties the draft. Returns the page's number.
-    fn write(&mut self, draft: &mut PageBuilder, kind: PageKind) -> io::Result<u64> {
+    /// Writes a page and empties the builder. Returns the page's number.
+    fn write(&mut self, builder: &mut PageBuilder, kind: PageKind) -> io::Result<u64> {
         let id = self.next;
-        draft.encode_into(kind, id, &mut self.buffer);
+        builder.encode_into(kind, id, &mut self.buffer);
         self.write_buffer()?;
         Ok(id)
     }

@@ -139,8 +139,8 @@ impl<P: PeerHashes> CorruptionCheck<P> {
             compared += 1;
             let revision = Revision(local.hash_revision);
             let mut replies = self.peers.request_hashes(revision).await;
-            replies
-                .push((self.context.member, HashReply::Hash { hash: local.hash, compacted: local.compact_revision }));
+            let reply = HashReply::Hash { hash: local.hash, compacted: local.compact_revision };
+            replies.push((self.context.member, reply));
             let replies = without_unreadable(replies);
             match compare_hashes(&replies) {
                 HashComparison::Agree { all: true } => {

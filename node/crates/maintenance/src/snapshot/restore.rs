@@ -358,10 +358,7 @@ impl RestoreSource {
     /// All records of a bucket. Use it only for small buckets.
     pub(super) fn records(&self, name: &str) -> Result<Vec<(Bytes, Bytes)>, RestoreError> {
         let Some(bucket) = self.bucket(name)? else { return Ok(Vec::new()) };
-        bucket
-            .records()
-            .map(|record| record.map(|record| (record.key, record.value)).map_err(RestoreError::from))
-            .collect()
+        bucket.records().map(|record| Ok(record.map(|record| (record.key, record.value))?)).collect()
     }
 
     /// Decodes the protobuf messages in a bucket. `part` picks the key or the value of each record.

@@ -34,12 +34,8 @@ impl<W: Write> BoltWriter<W> {
             // bbolt writes its next header, of transaction 3, over page 1. So page 1 must have the older of the two
             // headers.
             let transaction = 2 - id;
-            pages.write_header(&BoltHeader {
-                page_bytes,
-                root: layout.list_page(),
-                pages: layout.pages(),
-                transaction,
-            })?;
+            let header = BoltHeader { page_bytes, root: layout.list_page(), pages: layout.pages(), transaction };
+            pages.write_header(&header)?;
         }
         Ok(Self { layout, roots: Vec::new(), tree: None, pages })
     }

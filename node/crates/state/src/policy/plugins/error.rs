@@ -94,13 +94,9 @@ impl fmt::Display for PluginChangeError {
                 write!(f, "an Ed25519 signature has {SIGNATURE_BYTES} bytes; this one has {bytes}")
             }
             Self::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
-            Self::SourceTooLarge => {
-                write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes")
-            }
+            Self::SourceTooLarge => write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes"),
             Self::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
-            Self::GrantTooLarge => {
-                write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes")
-            }
+            Self::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
             Self::OutsideTooLarge => write!(
                 f,
                 "up to {EXTERNAL_GRANTS_MAX} servers and {EXTERNAL_GRANTS_MAX} directories can be granted, each in texts of \
@@ -109,23 +105,15 @@ impl fmt::Display for PluginChangeError {
             Self::BadComponentSize(bytes) => {
                 write!(f, "a component has 1 to {COMPONENT_BYTES_MAX} bytes; this one has {bytes}")
             }
-            Self::BadChunk(number) => {
-                write!(
-                    f,
-                    "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
-                )
-            }
-            Self::FailureTooLarge => {
-                write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes")
-            }
-            Self::UnknownMode(mode) => {
-                write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)")
-            }
+            Self::BadChunk(number) => write!(
+                f,
+                "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
+            ),
+            Self::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
+            Self::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
             Self::Empty => write!(f, "a change of the plugins that this version does not know"),
             Self::NoPlugin(name) => write!(f, "there is no plugin {name}"),
-            Self::NoRevision { name, revision: 0 } => {
-                write!(f, "plugin {name} has no current or candidate revision")
-            }
+            Self::NoRevision { name, revision: 0 } => write!(f, "plugin {name} has no current or candidate revision"),
             Self::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
             Self::IsPrevious { name, revision } => write!(
                 f,
@@ -147,11 +135,8 @@ impl fmt::Display for PluginChangeError {
                 "the policy epoch is {epoch}, not {expected}: somebody changed the policies; check them again"
             ),
             Self::NotReady { name, revision, unready } => {
-                write!(
-                    f,
-                    "revision {revision} of plugin {name} is not ready on every voter ({})",
-                    members_of(unready)
-                )?;
+                let members = members_of(unready);
+                write!(f, "revision {revision} of plugin {name} is not ready on every voter ({members})")?;
                 match unready.iter().all(|unready| unready.failure.is_empty()) {
                     true => f.write_str("; --allow-missing-members goes on without them"),
                     false => Ok(()),

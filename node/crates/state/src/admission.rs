@@ -22,6 +22,7 @@ use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_wal::EntryKind;
 use prost::Message;
 
+use self::space::{DiskUsage, FreeSpace};
 use crate::auth::{self, Author};
 use crate::cluster::{MemberChange, VersionChange};
 use crate::command::{self, AdmissionStamp, Command};
@@ -65,7 +66,6 @@ impl Admitted {
         self
     }
 
-    /// The size of the request that was admitted.
     pub fn request_bytes(&self) -> usize {
         self.0.encoded_len()
     }
@@ -94,19 +94,14 @@ pub struct RequestLimits {
 #[derive(Clone)]
 pub struct Admitter {
     limits: RequestLimits,
-    sizes: space::DiskUsage,
-    free_space: space::FreeSpace,
+    sizes: DiskUsage,
+    free_space: FreeSpace,
     epoch: PolicyEpoch,
     quota: Quota,
 }
 
 impl Admitter {
-    pub fn new(
-        limits: RequestLimits,
-        sizes: space::DiskUsage,
-        free_space: space::FreeSpace,
-        registry: &PluginRegistry,
-    ) -> Self {
+    pub fn new(limits: RequestLimits, sizes: DiskUsage, free_space: FreeSpace, registry: &PluginRegistry) -> Self {
         Self { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
@@ -324,10 +319,7 @@ impl Admitter {
     }
 
     fn check_size(&self, command: &Command) -> Result<(), Refusal> {
-        match command.encoded_len() > self.limits.request_bytes_max {
-            true => Err(Refusal::RequestTooLarge),
-            false => Ok(()),
-        }
+        if command.encoded_len() > self.limits.request_bytes_max { Err(Refusal::RequestTooLarge) } else { Ok(()) }
     }
 }
 

@@ -18,26 +18,27 @@ mod txn;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::{info, metrics, warn};
+use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
     DeleteRangeResponse, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, PutRequest, PutResponse, ReadSetEntry, RequestHeader, ResponseHeader, TxnResponse,
-    alarm_request,
 };
+use kuorum_proto::kuorum::v1::TimelineMark;
+use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
+use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter, WriteTxn};
+use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, LogEntry};
 
-use kuorum_proto::kuorum::v1::TimelineMark;
-use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
-
+use crate::RecordChange;
 use crate::admission::{space, validation};
 use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
 use crate::cluster::{self, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange};
 use crate::command::Command;
-use crate::lease::{LeaseId, LeaseRecord, Leases, TTL_SECONDS_MAX};
+use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX};
 use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::{self, epoch, timeline};
 use crate::refusal::Refusal;
@@ -48,7 +49,6 @@ pub use compactions::CompactionQueue;
 pub use deferred::{DeferredReply, EntryOrigin};
 pub use txn::read_only as read_only_txn;
 
-/// The result of a proposal.
 pub type ProposalResult = Result<Reply, Refusal>;
 
 /// The response to an applied entry. Headers carry only the revision; the API layer fills in the rest.
@@ -88,8 +88,8 @@ impl From<Refusal> for ApplyError {
     }
 }
 
-impl From<kuorum_store::mvcc::query::BadRevision> for ApplyError {
-    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> Self {
+impl From<BadRevision> for ApplyError {
+    fn from(bad: BadRevision) -> Self {
         Self::Refused(bad.into())
     }
 }
@@ -130,24 +130,21 @@ impl Applier {
         members: Members,
         registry: PluginRegistry,
     ) -> Self {
-        let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
-        let (applied, command) = (LastApplied::default(), None);
         if !is_enabled(Failpoint::ForgottenLimits) {
             writer.set_limits(registry.quota().limits());
         }
-        let auth_state = auth::AuthApplyState { writer: Auth::default().writer(), tokens: None };
         Self {
             writer,
             leases,
             alarms,
             members,
-            auth_state,
+            auth_state: auth::AuthApplyState { writer: Auth::default().writer(), tokens: None },
             registry,
-            plugins_changed,
-            compacted,
-            reconfiguration,
-            applied,
-            command,
+            plugins_changed: false,
+            compacted: Vec::new(),
+            reconfiguration: None,
+            applied: LastApplied::default(),
+            command: None,
         }
     }
 
@@ -234,9 +231,6 @@ impl Applier {
     }
 
     /// Whether a command would make a new revision, unless it is refused. A point-in-time restore uses this to stop before one.
-    ///
-    /// # Errors
-    /// A failure of the store.
     pub fn would_write(&mut self, command: &Command) -> Result<bool, StorageError> {
         match command {
             Command::Put(_) => Ok(true),
@@ -274,19 +268,11 @@ impl Applier {
         let applied = LastApplied { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
         let answer = self.apply_entry(entry, origin)?;
-        let (now, epoch_now) = (self.writer.revision(), self.registry.epoch().get());
-        assert!(
-            now == revision || now == revision.next(),
-            "entry {} moved the revision from {} to {}",
-            applied.index,
-            revision.0,
-            now.0
-        );
-        assert!(
-            epoch_now == epoch || epoch_now == epoch + 1,
-            "entry {} moved the policy epoch from {epoch} to {epoch_now}",
-            applied.index
-        );
+        let (index, new_revision, new_epoch) = (applied.index, self.writer.revision(), self.registry.epoch().get());
+        let is_valid = new_revision == revision || new_revision == revision.next();
+        assert!(is_valid, "entry {index} moved the revision from {} to {}", revision.0, new_revision.0);
+        let is_valid = new_epoch == epoch || new_epoch == epoch + 1;
+        assert!(is_valid, "entry {index} moved the policy epoch from {epoch} to {new_epoch}");
         self.applied = applied;
         Ok(answer)
     }
@@ -300,22 +286,17 @@ impl Applier {
         }
         let (index, entry_bytes) = (entry.index, entry.data.len());
         let (header, command) = match Command::decode(entry.kind, entry.data) {
-            Ok((header, command)) => {
-                self.command = Some(command.name());
-                match self.check(&command, &header) {
-                    Ok(()) => (header, command),
-                    Err(refusal) => return Ok(Err(refusal)),
-                }
-            }
+            Ok(decoded) => decoded,
             Err(error) => {
-                warn!(
-                    "skipped a Raft entry that is not a valid command",
-                    index = index.get(),
-                    error = error.to_string()
-                );
-                return Ok(Err(Refusal::Internal(error.to_string())));
+                let error = error.to_string();
+                warn!("skipped a Raft entry that is not a valid command", index = index.get(), error = error.clone());
+                return Ok(Err(Refusal::Internal(error)));
             }
         };
+        self.command = Some(command.name());
+        if let Err(refusal) = self.check(&command, &header) {
+            return Ok(Err(refusal));
+        }
         let done = match command {
             Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
             command => self.execute(command, entry_bytes, ResponseReads::new(origin)),
@@ -481,7 +462,7 @@ impl Applier {
         metrics.granted.increment(1);
         #[expect(clippy::cast_precision_loss, reason = "the sample of a histogram is a float")]
         metrics.ttl_seconds.record(ttl as f64);
-        self.save_lease(record);
+        self.save_record((record.name, record.value));
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id: request.id, ttl, error: String::new() }))
     }
 
@@ -494,7 +475,7 @@ impl Applier {
             txn.delete_range(&key, &[]);
         }
         txn.finish();
-        self.save_lease(record);
+        self.save_record((record.name, record.value));
         Ok(Reply::LeaseRevoke(LeaseRevokeResponse { header: self.header() }))
     }
 
@@ -502,7 +483,7 @@ impl Applier {
         for checkpoint in &request.checkpoints {
             // A lease that was revoked meanwhile needs no checkpoint.
             if let Some(record) = self.leases.checkpoint(LeaseId(checkpoint.id), checkpoint.remaining_ttl) {
-                self.save_lease(record);
+                self.save_record((record.name, record.value));
             }
         }
         Reply::Empty
@@ -517,19 +498,15 @@ impl Applier {
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> Result<Reply, ApplyError> {
-        validation::check_alarm(request)?;
-        let action = alarm_request::AlarmAction::try_from(request.action)
-            .map_err(|_| Refusal::Invalid(format!("alarm action {}", request.action)))?;
+        let action = validation::check_alarm(request)?;
         let alarms = match action {
-            alarm_request::AlarmAction::Get => self.alarms.list(request.alarm),
+            AlarmAction::Get => self.alarms.list(request.alarm),
             // etcd accepts a request to raise NONE, and raises nothing.
-            alarm_request::AlarmAction::Activate if request.alarm == i32::from(AlarmType::None) => Vec::new(),
-            alarm_request::AlarmAction::Activate => vec![self.alarms.activate(request.member_id, request.alarm)],
-            alarm_request::AlarmAction::Deactivate => {
-                self.alarms.deactivate(request.member_id, request.alarm).into_iter().collect()
-            }
+            AlarmAction::Activate if request.alarm == i32::from(AlarmType::None) => Vec::new(),
+            AlarmAction::Activate => vec![self.alarms.activate(request.member_id, request.alarm)],
+            AlarmAction::Deactivate => self.alarms.deactivate(request.member_id, request.alarm).into_iter().collect(),
         };
-        if action != alarm_request::AlarmAction::Get {
+        if action != AlarmAction::Get {
             self.writer.sys_put(alarm::RECORD_KEY, self.alarms.to_record());
         }
         Ok(Reply::Alarm(AlarmResponse { header: self.header(), alarms }))
@@ -579,10 +556,10 @@ impl Applier {
         }
     }
 
-    fn save_lease(&mut self, record: LeaseRecord) {
-        match record.value {
-            Some(value) => self.writer.sys_put(&record.name, value),
-            None => self.writer.sys_remove(&record.name),
+    fn save_record(&mut self, (name, value): RecordChange) {
+        match value {
+            Some(value) => self.writer.sys_put(&name, value),
+            None => self.writer.sys_remove(&name),
         }
     }
 
@@ -592,45 +569,23 @@ impl Applier {
 }
 
 /// Reloads leases and their keys, alarms, plugins, the policy epoch, the timeline and the quota from the store.
-///
-/// # Errors
-/// When a record can't be read.
 pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &PluginRegistry) -> Result<(), StorageError> {
+    let check = |is_valid: bool, what| if is_valid { Ok(()) } else { Err(StorageError::CorruptRecord { what }) };
+    let record = |key: &[u8]| store.sys_get(key).map(Option::unwrap_or_default);
     leases.clear();
     for (name, value) in store.sys_scan(Leases::record_prefix())? {
-        if !leases.recover_record(&name, &value) {
-            return Err(StorageError::CorruptRecord { what: "a lease record" });
-        }
+        check(leases.recover_record(&name, &value), "a lease record")?;
     }
     store.leased_keys(&mut |lease, key| leases.reattach(&bytes::Bytes::copy_from_slice(key), 0, lease));
-    let record = store.sys_get(alarm::RECORD_KEY)?.unwrap_or_default();
-    if !alarms.recover(&record) {
-        return Err(StorageError::CorruptRecord { what: "the alarm record" });
-    }
+    check(alarms.recover(&record(alarm::RECORD_KEY)?), "the alarm record")?;
     registry.replace(plugin::read(store)?);
-    let record = store.sys_get(timeline::RECORD_KEY)?.unwrap_or_default();
-    if !registry.timeline().recover(&record) {
-        return Err(StorageError::CorruptRecord { what: "the timeline record" });
-    }
-    let record = store.sys_get(policy::quota::RECORD_KEY)?.unwrap_or_default();
-    if !registry.quota().recover(&record) {
-        return Err(StorageError::CorruptRecord { what: "the quota record" });
-    }
-    let record = store.sys_get(epoch::RECORD_KEY)?;
-    if registry.epoch().recover(record.as_deref()) {
-        Ok(())
-    } else {
-        Err(StorageError::CorruptRecord { what: "the policy epoch record" })
-    }
+    check(registry.timeline().recover(&record(timeline::RECORD_KEY)?), "the timeline record")?;
+    check(registry.quota().recover(&record(policy::quota::RECORD_KEY)?), "the quota record")?;
+    check(registry.epoch().recover(store.sys_get(epoch::RECORD_KEY)?.as_deref()), "the policy epoch record")
 }
 
 fn header(revision: Revision) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision.0, ..ResponseHeader::default() })
-}
-
-/// The header of a response inside `txn`. Once the transaction has written, it has the new revision.
-fn header_in(txn: &WriteTxn<'_>) -> Option<ResponseHeader> {
-    header(txn.revision())
 }
 
 #[cfg(test)]

@@ -59,9 +59,6 @@ const ROLE_PREFIX: &[u8] = b"auth-role/";
 /// The common prefix of the keys above.
 pub const RECORD_PREFIX: &[u8] = b"auth-";
 
-/// A record of the `sys` keyspace to write, or to remove if it has no value.
-pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
-
 /// All users and roles, as of an entry.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AuthState {

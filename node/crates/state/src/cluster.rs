@@ -57,19 +57,14 @@ pub struct MemberIdentity {
 }
 
 impl MemberIdentity {
-    /// Encodes the identity as its record in the store.
     pub fn to_record(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("ids are always JSON")
     }
 }
 
 /// etcd's id function. It takes the first eight bytes of a SHA-1 digest, big-endian.
-fn id_of(parts: &[&[u8]]) -> u64 {
-    let mut hasher = Sha1::new();
-    for part in parts {
-        hasher.update(part);
-    }
-    let digest = hasher.finalize();
+fn id_of(bytes: &[u8]) -> u64 {
+    let digest = Sha1::digest(bytes);
     let head: [u8; 8] = digest[..8].try_into().expect("a SHA-1 digest has twenty bytes");
     u64::from_be_bytes(head)
 }
@@ -79,7 +74,7 @@ impl MemberId {
     pub fn at_bootstrap(peer_urls: &[String], token: &str) -> Self {
         let mut sorted = peer_urls.to_vec();
         sorted.sort();
-        Self(id_of(&[sorted.concat().as_bytes(), token.as_bytes()]))
+        Self(id_of((sorted.concat() + token).as_bytes()))
     }
 
     /// The id of a member added to a running cluster at this time.
@@ -95,14 +90,14 @@ impl ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort();
         let bytes: Vec<u8> = sorted.iter().flat_map(|member| member.0.to_be_bytes()).collect();
-        Self(id_of(&[&bytes]))
+        Self(id_of(&bytes))
     }
 
     /// The id of a cluster restored from a snapshot, which `fingerprint` identify. A member restored from another snapshot, or from
     /// none, gets another cluster id and is refused.
     pub fn restored(self, fingerprint: [u64; 3]) -> Self {
         let bytes: Vec<u8> = [self.0].into_iter().chain(fingerprint).flat_map(u64::to_be_bytes).collect();
-        Self(id_of(&[&bytes]))
+        Self(id_of(&bytes))
     }
 }
 
@@ -142,7 +137,7 @@ impl Member {
 #[derive(Clone)]
 pub struct Members(Arc<RwLock<MemberList>>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct MemberList {
     /// Sorted by id.
     members: Vec<Member>,
@@ -166,14 +161,12 @@ impl Members {
         Self(Arc::new(RwLock::new(MemberList { members, ..MemberList::default() })))
     }
 
-    /// Makes a member list that also has removed members.
     pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Self {
         let found = Self::new(members);
         found.0.write().removed = removed.into_iter().collect();
         found
     }
 
-    /// Reads the members from their records.
     pub fn from_records(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Self> {
         let found = Self::new(serde_json::from_slice(members)?);
         if let Some(record) = removed {
@@ -230,9 +223,7 @@ impl Members {
 
     /// Replaces everything here by the content of another list.
     pub(crate) fn replace(&self, other: &Self) {
-        let other = other.0.read();
-        let (members, removed, versions) = (other.members.clone(), other.removed.clone(), other.versions);
-        *self.0.write() = MemberList { members, removed, versions };
+        *self.0.write() = other.0.read().clone();
     }
 
     pub fn get(&self, id: MemberId) -> Option<Member> {
@@ -243,7 +234,6 @@ impl Members {
         self.0.read().members.iter().any(|member| member.id == id && member.is_learner)
     }
 
-    /// Returns true when a member with this id was removed from the cluster.
     pub fn was_removed(&self, id: MemberId) -> bool {
         self.0.read().removed.contains(&id)
     }
@@ -287,16 +277,12 @@ impl HeaderFields {
         self.raft_term.store(term.get(), Ordering::Release);
     }
 
-    pub(crate) fn raft_term(&self) -> Term {
-        Term::new(self.raft_term.load(Ordering::Acquire))
-    }
-
     pub fn header(&self, revision: i64) -> etcdserverpb::ResponseHeader {
         etcdserverpb::ResponseHeader {
             cluster_id: self.cluster_id.0,
             member_id: self.member_id.0,
             revision,
-            raft_term: self.raft_term().get(),
+            raft_term: self.raft_term.load(Ordering::Acquire),
         }
     }
 }

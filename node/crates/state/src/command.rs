@@ -117,34 +117,11 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        if let Self::Membership(change) = self {
-            return change.encode(request_id);
-        }
-        let AdmissionStamp {
-            epoch: policy_epoch,
-            read_set,
-            author: Author { user: username, revision: auth_revision },
-        } = stamp;
+        let AdmissionStamp { epoch: policy_epoch, read_set, author } = stamp;
+        let Author { user: username, revision: auth_revision } = author;
         let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
-        let command = match self {
-            Self::Plugin(change) => {
-                header.plugin = Some(change);
-                None
-            }
-            Self::Mark(mark) => {
-                header.mark = Some(mark);
-                None
-            }
-            Self::Quota(change) => {
-                header.quota = Some(change);
-                None
-            }
-            command => Some(command),
-        };
-        let header = (header != RequestHeader::default()).then_some(header);
-        let mut request = InternalRaftRequest { header, id: request_id, ..InternalRaftRequest::default() };
-        let Some(command) = command else { return request.encode_to_vec().into() };
-        match command {
+        let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };
+        match self {
             Self::Put(put) => request.put = Some(put),
             Self::DeleteRange(delete) => request.delete_range = Some(delete),
             Self::Txn(txn) => request.txn = Some(txn),
@@ -162,14 +139,15 @@ impl Command {
                 request.downgrade_info_set = Some(Box::new(DowngradeInfoSetRequest { enabled: target.is_some(), ver }));
             }
             Self::Auth(change) => change.put_into(&mut request),
-            Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) | Self::Membership(_) => {
-                unreachable!("encoded above")
-            }
+            Self::Plugin(change) => header.plugin = Some(change),
+            Self::Mark(mark) => header.mark = Some(mark),
+            Self::Quota(change) => header.quota = Some(change),
+            Self::Membership(change) => return change.encode(request_id),
         }
+        request.header = (header != RequestHeader::default()).then_some(header);
         request.encode_to_vec().into()
     }
 
-    /// The kind of the command's log entry.
     pub(crate) fn kind(&self) -> EntryKind {
         match self {
             Self::Membership(_) => EntryKind::ConfChange,
@@ -311,7 +289,6 @@ fn decode_txn_at(bytes: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> 
     Ok(txn)
 }
 
-/// Merges these bytes into a transaction.
 fn merge_txn(txn: &mut TxnRequest, mut bytes: Bytes, depth: usize) -> Result<(), DecodeError> {
     if depth > TXN_DEPTH_MAX {
         return Err(DecodeError::Malformed(format!("transactions nest more than {TXN_DEPTH_MAX} deep")));

@@ -56,7 +56,6 @@ pub struct LeaseInfo {
     pub remaining_ttl_seconds: i64,
 }
 
-/// The result of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Renewal {
     /// The lease now runs for its TTL, in seconds.
@@ -65,7 +64,6 @@ pub enum Renewal {
     ClearCheckpointFirst,
     /// The lease has expired. Its keys stay until the revocation is applied, or until the next leader restarts the lease.
     Expired,
-    /// No lease has this id.
     NotFound,
 }
 
@@ -82,6 +80,7 @@ pub struct LeaseRecord {
 #[derive(Clone)]
 pub struct Leases(Arc<Mutex<Lessor>>);
 
+#[derive(Default)]
 struct Lessor {
     ttl_seconds_min: i64,
     leases: HashMap<LeaseId, Lease>,
@@ -100,6 +99,7 @@ struct Lessor {
     starts: u64,
 }
 
+#[derive(Default)]
 struct Lease {
     ttl_seconds: i64,
     /// The remaining time from the last checkpoint. 0 for none.
@@ -170,7 +170,6 @@ impl Leases {
         self.0.lock().leases.contains_key(&id)
     }
 
-    /// Whether any key is attached to a lease.
     pub(crate) fn has_keys(&self, id: LeaseId) -> bool {
         self.0.lock().leases.get(&id).is_some_and(|lease| !lease.keys.is_empty())
     }
@@ -202,7 +201,6 @@ impl Leases {
 
     // ---- recovery
 
-    /// Forgets every lease.
     pub(crate) fn clear(&self) {
         let mut lessor = self.0.lock();
         let term = lessor.term;
@@ -313,32 +311,12 @@ impl Leases {
 
 impl Lessor {
     fn new(ttl_seconds_min: i64, checkpoint_interval_ms: Option<u64>) -> Self {
-        Self {
-            ttl_seconds_min,
-            leases: HashMap::new(),
-            schedule: BTreeSet::new(),
-            checkpoint_interval_ms,
-            checkpoints: BTreeSet::new(),
-            unstarted: BTreeMap::new(),
-            term: Term::new(0),
-            starts: 0,
-        }
+        Self { ttl_seconds_min, checkpoint_interval_ms, ..Self::default() }
     }
 
     fn insert(&mut self, id: LeaseId, ttl_seconds: i64, remaining_ttl_seconds: i64) {
         self.starts += 1;
-        let lease = Lease {
-            ttl_seconds,
-            remaining_ttl_seconds,
-            keys: BTreeSet::new(),
-            expiry_ms: None,
-            check_ms: None,
-            start: self.starts,
-            checkpoint_ms: None,
-            has_checkpoint: false,
-            expired: false,
-        };
-        self.leases.insert(id, lease);
+        self.leases.insert(id, Lease { ttl_seconds, remaining_ttl_seconds, start: self.starts, ..Lease::default() });
         self.unstarted.insert(self.starts, id);
     }
 

@@ -16,3 +16,6 @@ pub mod lease;
 pub mod policy;
 pub mod refusal;
 pub mod watch;
+
+/// A key in the `sys` keyspace, and its new value. `None` removes the record.
+type RecordChange = (Vec<u8>, Option<Vec<u8>>);

@@ -138,7 +138,6 @@ impl WatchThread {
     }
 }
 
-/// Starts the watch thread.
 pub fn start(
     store: Store,
     header_fields: Arc<HeaderFields>,
@@ -278,9 +277,7 @@ impl WatchFeed {
         self.queue.waiting_bytes.fetch_add(bytes, Ordering::AcqRel);
         self.queue.events.push(WatchMessage::Changes(committed, bytes));
     }
-}
 
-impl WatchFeed {
     /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
     pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
@@ -299,13 +296,9 @@ impl WatchHub {
     pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
-        self.queue.events.push(WatchMessage::Event(WatchInput::Open { stream, outbox: outbox.clone() }));
-        let requests = WatchRequests {
-            queue: Arc::clone(&self.queue),
-            stream,
-            outbox: outbox.clone(),
-            unread_bytes_max: self.unread_bytes_max,
-        };
+        self.queue.events.push(WatchMessage::Event(WatchInput::Open(stream, outbox.clone())));
+        let (queue, unread_bytes_max) = (Arc::clone(&self.queue), self.unread_bytes_max);
+        let requests = WatchRequests { queue, stream, outbox: outbox.clone(), unread_bytes_max };
         (requests, WatchResponses { queue: Arc::clone(&self.queue), stream, outbox })
     }
 }
@@ -328,7 +321,7 @@ impl WatchRequests {
 
     pub fn create(&self, request: WatchCreateRequest) {
         let bytes = request.encoded_len();
-        self.send(WatchInput::Create { stream: self.stream, request }, bytes);
+        self.send(WatchInput::Create(self.stream, request), bytes);
     }
 
     /// Refuses a create request, in order with the stream's other responses.
@@ -342,12 +335,12 @@ impl WatchRequests {
     }
 
     pub fn request_progress(&self) {
-        self.send(WatchInput::Progress { stream: self.stream }, 0);
+        self.send(WatchInput::Progress(self.stream), 0);
     }
 
     /// Reports that the client has half-closed the stream. The stream ends with its last watcher.
     pub fn half_close(&self) {
-        self.send(WatchInput::HalfClosed { stream: self.stream }, 0);
+        self.send(WatchInput::HalfClosed(self.stream), 0);
     }
 
     fn send(&self, event: WatchInput, more_bytes: usize) {
@@ -388,7 +381,7 @@ impl WatchResponses {
 
     fn unpack(&self, taken: PolledResponse) -> Option<EncodedWatchResponse> {
         if taken.resumes {
-            self.queue.events.push(WatchMessage::Event(WatchInput::Drained { stream: self.stream }));
+            self.queue.events.push(WatchMessage::Event(WatchInput::Drained(self.stream)));
         }
         taken.response
     }
@@ -397,7 +390,7 @@ impl WatchResponses {
 impl Drop for WatchResponses {
     fn drop(&mut self) {
         self.outbox.abandon();
-        self.queue.events.push(WatchMessage::Event(WatchInput::Close { stream: self.stream }));
+        self.queue.events.push(WatchMessage::Event(WatchInput::Close(self.stream)));
     }
 }
 

@@ -33,7 +33,6 @@ impl DiskUsage {
         self.0.reclaimable_bytes.store(bytes, Ordering::Release);
     }
 
-    /// Sets the free space of the store's disk.
     pub fn set_disk_free_bytes(&self, bytes: u64) {
         self.0.disk_free_bytes.store(bytes, Ordering::Release);
     }
@@ -56,9 +55,10 @@ impl DiskUsage {
 }
 
 /// The free space on the disk, less the writes admitted since it was measured. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct FreeSpace(Arc<FreeSpaceState>);
 
+#[derive(Default)]
 struct FreeSpaceState {
     /// Free bytes above the reserve, as last measured.
     spare_bytes: AtomicU64,
@@ -71,16 +71,10 @@ struct FreeSpaceState {
     has_queried_peers: AtomicBool,
 }
 
-impl Default for FreeSpaceState {
+impl Default for FreeSpace {
     fn default() -> Self {
         // Everything is admitted until the first measurement.
-        Self {
-            spare_bytes: AtomicU64::new(u64::MAX),
-            admitted_bytes: AtomicU64::new(0),
-            is_wal_blocked: AtomicBool::new(false),
-            is_logged: AtomicBool::new(false),
-            has_queried_peers: AtomicBool::new(false),
-        }
+        Self(Arc::new(FreeSpaceState { spare_bytes: AtomicU64::new(u64::MAX), ..FreeSpaceState::default() }))
     }
 }
 

@@ -5,9 +5,9 @@
 use std::collections::HashSet;
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{
-    AlarmRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, alarm_request, range_request,
-    request_op,
+    AlarmRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, range_request, request_op,
 };
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
@@ -32,17 +32,12 @@ pub(crate) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
 }
 
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
-    if request.key.is_empty() {
-        return Err(Refusal::EmptyKey);
-    }
-    Ok(())
+    if request.key.is_empty() { Err(Refusal::EmptyKey) } else { Ok(()) }
 }
 
-pub(crate) fn check_alarm(request: &AlarmRequest) -> Result<(), Refusal> {
-    match alarm_request::AlarmAction::try_from(request.action) {
-        Ok(_) => Ok(()),
-        Err(_) => Err(Refusal::Invalid(format!("unknown alarm action {}", request.action))),
-    }
+pub(crate) fn check_alarm(request: &AlarmRequest) -> Result<AlarmAction, Refusal> {
+    let unknown = |_| Refusal::Invalid(format!("unknown alarm action {}", request.action));
+    AlarmAction::try_from(request.action).map_err(unknown)
 }
 
 /// Checks a read and turns it into a query.
@@ -98,7 +93,7 @@ fn check_operations(request: &TxnRequest, operations_max: usize) -> Result<(), R
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Refusal::EmptyKey);
     }
-    for operation in request.success.iter().chain(&request.failure) {
+    for operation in operations(request) {
         match &operation.request {
             Some(request_op::Request::RequestRange(range)) => check_range(range)?,
             Some(request_op::Request::RequestPut(put)) => check_put(put)?,
@@ -120,8 +115,7 @@ fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
 struct TxnWrites<'a> {
     puts: HashSet<&'a [u8]>,
     deletes: HashSet<&'a [u8]>,
-    /// The deleted ranges.
-    ranges: KeyRanges,
+    deleted_ranges: KeyRanges,
 }
 
 impl<'a> TxnWrites<'a> {
@@ -130,12 +124,12 @@ impl<'a> TxnWrites<'a> {
             KeyRange::One(key) => {
                 self.deletes.insert(key);
             }
-            range => self.ranges.insert(range),
+            range => self.deleted_ranges.insert(range),
         }
     }
 
     fn deletes_key(&self, key: &[u8]) -> bool {
-        self.deletes.contains(key) || self.ranges.contains(key)
+        self.deletes.contains(key) || self.deleted_ranges.contains(key)
     }
 
     /// Adds the keys of a nested transaction. Moves the smaller set into the larger one, because otherwise each level
@@ -143,7 +137,7 @@ impl<'a> TxnWrites<'a> {
     fn append(&mut self, nested: Self) {
         append(&mut self.puts, nested.puts);
         append(&mut self.deletes, nested.deletes);
-        self.ranges.append(nested.ranges);
+        self.deleted_ranges.append(nested.deleted_ranges);
     }
 }
 
@@ -168,15 +162,8 @@ fn check_overlaps(operations: &[RequestOp]) -> Result<TxnWrites<'_>, Refusal> {
         let Some(request_op::Request::RequestTxn(txn)) = &operation.request else { continue };
         let then = check_overlaps(&txn.success)?;
         let otherwise = check_overlaps(&txn.failure)?;
-        for key in &then.puts {
-            if writes.puts.contains(key) || writes.deletes_key(key) {
-                return Err(Refusal::DuplicateKey);
-            }
-        }
-        for key in &otherwise.puts {
-            if writes.puts.contains(key) || writes.deletes_key(key) {
-                return Err(Refusal::DuplicateKey);
-            }
+        if then.puts.iter().chain(&otherwise.puts).any(|key| writes.puts.contains(key) || writes.deletes_key(key)) {
+            return Err(Refusal::DuplicateKey);
         }
         // Only one of the branches runs, so the same key may be in both.
         writes.append(then);

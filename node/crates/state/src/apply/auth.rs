@@ -9,7 +9,7 @@ use super::{Applier, ApplyError, Reply};
 use crate::admission::permission::PermissionCheck;
 use crate::auth::change::AuthChange;
 use crate::auth::token::SimpleTokens;
-use crate::auth::{Auth, AuthError, AuthState, AuthWriter, Author, KeyAccess, RECORD_PREFIX, RecordChange};
+use crate::auth::{Auth, AuthError, AuthState, AuthWriter, Author, KeyAccess, RECORD_PREFIX};
 use crate::command::Command;
 use crate::lease::LeaseId;
 use crate::refusal::Refusal;
@@ -34,7 +34,6 @@ impl AuthApplyState {
     }
 }
 
-/// The author of an entry.
 pub(super) fn author_of(header: RequestHeader) -> Author {
     Author { user: header.username, revision: header.auth_revision }
 }
@@ -87,26 +86,12 @@ impl Applier {
         }
         let Some(tokens) = &self.auth_state.tokens else { return Ok(Reply::Auth(None)) };
         tokens.invalidate(&changed.invalidated);
-        match change {
-            AuthChange::Authenticate(login) => {
-                Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name))))
-            }
-            _ => Ok(Reply::Auth(None)),
-        }
-    }
-
-    fn save_record(&mut self, (name, record): RecordChange) {
-        match record {
-            Some(record) => self.writer.sys_put(&name, record),
-            None => self.writer.sys_remove(&name),
-        }
+        let AuthChange::Authenticate(login) = change else { return Ok(Reply::Auth(None)) };
+        Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name))))
     }
 }
 
 /// Loads the users and roles from a store.
-///
-/// # Errors
-/// When a record can't be read.
 pub fn recover(store: &Store, auth: &Auth) -> Result<(), StorageError> {
     if auth.recover(store.sys_scan(RECORD_PREFIX)?) { Ok(()) } else { Err(CORRUPT) }
 }

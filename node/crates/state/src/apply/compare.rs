@@ -7,7 +7,8 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, compare, request_op};
+use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
 use kuorum_store::mvcc::WriteTxn;
 use kuorum_store::mvcc::key_index::FieldBounds;
 use kuorum_store::mvcc::key_range::KeyRange;
@@ -43,10 +44,9 @@ impl CompareBudget {
 
     pub(super) fn charge_value(&mut self, bytes: usize) -> Result<(), Refusal> {
         self.value_bytes = self.value_bytes.checked_sub(bytes.max(VALUE_BYTES_MIN)).ok_or_else(|| {
-            let bytes_max = VALUE_BYTES_MAX;
-            Refusal::Invalid(format!(
-                "the txn compares and keeps values of more than {bytes_max} bytes; do it in parts"
-            ))
+            let text =
+                format!("the txn compares and keeps values of more than {VALUE_BYTES_MAX} bytes; do it in parts");
+            Refusal::Invalid(text)
         })?;
         Ok(())
     }
@@ -59,7 +59,7 @@ pub(super) fn has_range_compare(request: &TxnRequest) -> bool {
         Some(_) | None => false,
     };
     let mut operations = request.success.iter().chain(&request.failure);
-    let is_numeric = |compare: &Compare| compare.target() != compare::CompareTarget::Value;
+    let is_numeric = |compare: &Compare| compare.target() != CompareTarget::Value;
     request.compare.iter().any(|compare| !compare.range_end.is_empty() && is_numeric(compare))
         || operations.any(has_nested)
 }
@@ -67,7 +67,7 @@ pub(super) fn has_range_compare(request: &TxnRequest) -> bool {
 /// Evaluates a compare. A range compare holds when it holds for every key in the range.
 pub(super) fn holds(txn: &WriteTxn<'_>, compare: &Compare, budget: &mut CompareBudget) -> Result<bool, ApplyError> {
     let keys = KeyRange::from_wire(&compare.key, &compare.range_end);
-    if compare.target() == compare::CompareTarget::Value {
+    if compare.target() == CompareTarget::Value {
         return holds_for_each(txn, keys, compare, budget);
     }
     let state = match keys {
@@ -116,7 +116,7 @@ pub(super) struct CompareScan<'a> {
 
 impl<'a> CompareScan<'a> {
     pub(super) fn new(compare: &'a Compare) -> Self {
-        let by_value = compare.target() == compare::CompareTarget::Value;
+        let by_value = compare.target() == CompareTarget::Value;
         CompareScan { compare, by_value, has_keys: false, all_hold: true }
     }
 
@@ -146,7 +146,6 @@ fn key_holds(compare: &Compare, found: &KeyValueRef<'_>) -> bool {
 
 /// Orders a key's field against the operand of the compare.
 fn order(compare: &Compare, found: &KeyValueRef<'_>) -> Ordering {
-    use compare::{CompareTarget, TargetUnion};
     let (created, modified) = (found.created.0, found.modified.0);
     // An operand that does not match the target counts as unset: zero or empty.
     match (CompareTarget::try_from(compare.target), &compare.target_union) {
@@ -166,11 +165,11 @@ fn order(compare: &Compare, found: &KeyValueRef<'_>) -> Ordering {
 }
 
 fn is_met(compare: &Compare, order: Ordering) -> bool {
-    match compare::CompareResult::try_from(compare.result) {
-        Ok(compare::CompareResult::Equal) => order.is_eq(),
-        Ok(compare::CompareResult::NotEqual) => order.is_ne(),
-        Ok(compare::CompareResult::Greater) => order.is_gt(),
-        Ok(compare::CompareResult::Less) => order.is_lt(),
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => order.is_eq(),
+        Ok(CompareResult::NotEqual) => order.is_ne(),
+        Ok(CompareResult::Greater) => order.is_gt(),
+        Ok(CompareResult::Less) => order.is_lt(),
         // In etcd an unknown operator always holds.
         Err(_) => true,
     }
@@ -183,7 +182,6 @@ mod tests {
     use kuorum_store::mvcc::{self, LastApplied, MvccOptions, StoreWriter};
     use kuorum_store::storage::Storage;
 
-    use super::compare::{CompareResult, CompareTarget, TargetUnion};
     use super::*;
 
     const KEYS: usize = 1_000;

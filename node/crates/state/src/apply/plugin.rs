@@ -24,11 +24,8 @@ impl Applier {
         let changed = self.registry.change(command, &self.members.list()).map_err(Refusal::from)?;
         self.plugins_changed |= !changed.records.is_empty();
         self.drop_stale_decision()?;
-        for (name, record) in changed.records {
-            match record {
-                Some(record) => self.writer.sys_put(&name, record),
-                None => self.writer.sys_remove(&name),
-            }
+        for record in changed.records {
+            self.save_record(record);
         }
         // Set after the plugins. Admission reads the epoch first, so an old plugin's verdict never gets the new epoch.
         if changed.epoch != self.registry.epoch().get() {
@@ -40,9 +37,6 @@ impl Applier {
 }
 
 /// Loads the plugin state from a store.
-///
-/// # Errors
-/// When a record can't be read.
 pub fn read(store: &Store) -> Result<RegistryState, StorageError> {
     let components = store.sys_get(COMPONENTS_KEY)?;
     let state = RegistryState::from_records(components.as_deref(), store.sys_scan(PLUGIN_PREFIX)?);
@@ -50,9 +44,6 @@ pub fn read(store: &Store) -> Result<RegistryState, StorageError> {
 }
 
 /// Reads a component of `bytes` bytes. `None` if a chunk is missing, as after its revision was removed.
-///
-/// # Errors
-/// When a record can't be read.
 pub fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
     let mut component = BytesMut::new();
     for number in 0..plugins::chunk_count(bytes) {

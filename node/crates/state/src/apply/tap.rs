@@ -119,11 +119,8 @@ impl BackupTap {
 
     /// Begins a batch that follows the entry `after`.
     pub fn begin(&self, after: Index) -> TapBatch {
-        TapBatch {
-            applied: self.is_open().then(|| AppliedRun { after, ..AppliedRun::default() }),
-            entry: None,
-            has_refusals: false,
-        }
+        let applied = self.is_open().then(|| AppliedRun { after, ..AppliedRun::default() });
+        TapBatch { applied, entry: None, has_refusals: false }
     }
 
     /// Adds a committed batch.

@@ -5,11 +5,16 @@
 //! does anything change. So a transaction that is refused has changed nothing, on any member.
 
 use std::ops::ControlFlow;
+use std::slice::Iter;
 
 use kuorum_base::metrics;
+use kuorum_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
+use kuorum_proto::etcdserverpb::response_op::Response::{
+    self, ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn,
+};
 use kuorum_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-    ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::limits::WriteSet;
@@ -21,7 +26,7 @@ use kuorum_store::storage::StorageError;
 use crate::admission::validation;
 use crate::apply::compare::{self, CompareBudget, CompareScan};
 use crate::apply::deferred::ResponseReads;
-use crate::apply::{ApplyError, header, header_in, quota};
+use crate::apply::{ApplyError, header, quota};
 use crate::lease::{LeaseId, Leases};
 use crate::refusal::Refusal;
 
@@ -31,7 +36,6 @@ const READ_ATTEMPTS_MAX: usize = 8;
 /// Whether each transaction's compares hold, outermost first, then those nested in the branch taken, in order.
 type BranchPath = Vec<bool>;
 
-/// Applies a transaction.
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -47,28 +51,23 @@ pub(super) fn execute(
         write_set.drop_deleted_puts();
         txn.check_limits(&write_set).map_err(Refusal::OverLimit)?;
     }
-    run(txn, leases, request, &mut path.into_iter(), reads)
+    run(txn, leases, request, &mut path.iter(), reads)
 }
 
 /// Whether a transaction would change a key, if it is not refused.
 pub(super) fn would_write(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<bool, ApplyError> {
     let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
     compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), request, &mut path)?;
-    Ok(branches_write(txn, request, &mut path.into_iter())?)
+    Ok(branches_write(txn, request, &mut path.iter())?)
 }
 
-fn branches_write(
-    txn: &WriteTxn<'_>,
-    request: &TxnRequest,
-    path: &mut impl Iterator<Item = bool>,
-) -> Result<bool, StorageError> {
-    let succeeded = path.next().expect("one entry for each transaction of the branches taken");
-    for operation in branch(request, succeeded) {
+fn branches_write(txn: &WriteTxn<'_>, request: &TxnRequest, path: &mut Iter<'_, bool>) -> Result<bool, StorageError> {
+    for operation in branch(request, next_outcome(path)) {
         let writes = match &operation.request {
-            Some(request_op::Request::RequestPut(_)) => true,
-            Some(request_op::Request::RequestDeleteRange(delete)) => would_delete(txn, delete)?,
-            Some(request_op::Request::RequestTxn(nested)) => branches_write(txn, nested, path)?,
-            Some(request_op::Request::RequestRange(_)) | None => false,
+            Some(RequestPut(_)) => true,
+            Some(RequestDeleteRange(delete)) => would_delete(txn, delete)?,
+            Some(RequestTxn(nested)) => branches_write(txn, nested, path)?,
+            Some(RequestRange(_)) | None => false,
         };
         if writes {
             return Ok(true);
@@ -134,13 +133,13 @@ fn read_only_at(
     };
     let succeeded = path[0];
     let mut responses = Vec::new();
-    for operation in if succeeded { &request.success } else { &request.failure } {
-        let Some(request_op::Request::RequestRange(range)) = &operation.request else {
+    for operation in branch(request, succeeded) {
+        let Some(RequestRange(range)) = &operation.request else {
             unreachable!("the API layer sends only read-only transactions here");
         };
         let query = validation::range_query(range.clone()).expect("the API layer validated the range");
-        let answer = RangeResult { revision: at, ..pinned(&query)? };
-        responses.push(respond(response_op::Response::ResponseRange(range_response(answer))));
+        let RangeResult { kvs, more, count, .. } = pinned(&query)?;
+        responses.push(respond(ResponseRange(RangeResponse { header: header(at), kvs, more, count })));
     }
     Ok(TxnResponse { header: header(at), succeeded, responses })
 }
@@ -169,11 +168,15 @@ fn compare_all<E>(
     }
     path.push(all_hold);
     for operation in branch(request, all_hold) {
-        if let Some(request_op::Request::RequestTxn(nested)) = &operation.request {
+        if let Some(RequestTxn(nested)) = &operation.request {
             compare_all(holds, nested, path)?;
         }
     }
     Ok(())
+}
+
+fn next_outcome(path: &mut Iter<'_, bool>) -> bool {
+    *path.next().expect("one entry for each transaction of the branches taken")
 }
 
 fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
@@ -181,18 +184,17 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 /// Checks everything that could fail in the branches taken, against the state before the transaction.
-fn check<'a>(
+fn check(
     txn: &WriteTxn<'_>,
     leases: &Leases,
     request: &TxnRequest,
-    path: &mut impl Iterator<Item = &'a bool>,
+    path: &mut Iter<'_, bool>,
     budget: &mut CompareBudget,
 ) -> Result<(), ApplyError> {
-    let succeeded = *path.next().expect("one entry for each transaction of the branches taken");
-    for operation in branch(request, succeeded) {
+    for operation in branch(request, next_outcome(path)) {
         match &operation.request {
-            Some(request_op::Request::RequestRange(range)) => check_revision(txn, range)?,
-            Some(request_op::Request::RequestPut(put)) => {
+            Some(RequestRange(range)) => check_revision(txn, range)?,
+            Some(RequestPut(put)) => {
                 check_put(txn, leases, put)?;
                 if put.ignore_value {
                     // The old value is rewritten, though the request may be much smaller.
@@ -200,8 +202,8 @@ fn check<'a>(
                     budget.charge_value(record_bytes as usize)?;
                 }
             }
-            Some(request_op::Request::RequestTxn(nested)) => check(txn, leases, nested, path, budget)?,
-            Some(request_op::Request::RequestDeleteRange(_)) | None => {}
+            Some(RequestTxn(nested)) => check(txn, leases, nested, path, budget)?,
+            Some(RequestDeleteRange(_)) | None => {}
         }
     }
     Ok(())
@@ -245,15 +247,10 @@ pub(super) fn check_put_limits(txn: &WriteTxn<'_>, request: &PutRequest) -> Resu
 }
 
 /// Collects what the branches taken put and delete.
-fn collect_writes<'a, 'b>(
-    request: &'a TxnRequest,
-    path: &mut impl Iterator<Item = &'b bool>,
-    write_set: &mut WriteSet<'a>,
-) {
-    let succeeded = *path.next().expect("one entry for each transaction of the branches taken");
-    for operation in branch(request, succeeded) {
+fn collect_writes<'a>(request: &'a TxnRequest, path: &mut Iter<'_, bool>, write_set: &mut WriteSet<'a>) {
+    for operation in branch(request, next_outcome(path)) {
         match &operation.request {
-            Some(request_op::Request::RequestTxn(nested)) => collect_writes(nested, path, write_set),
+            Some(RequestTxn(nested)) => collect_writes(nested, path, write_set),
             Some(_) | None => quota::add_operation(write_set, operation),
         }
     }
@@ -264,28 +261,22 @@ fn run(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
     request: TxnRequest,
-    path: &mut impl Iterator<Item = bool>,
+    path: &mut Iter<'_, bool>,
     reads: &mut ResponseReads,
 ) -> Result<TxnResponse, ApplyError> {
-    let succeeded = path.next().expect("one entry for each transaction of the branches taken");
+    let succeeded = next_outcome(path);
     let operations = if succeeded { request.success } else { request.failure };
     let mut responses = Vec::with_capacity(operations.len());
     for operation in operations {
         let response = match operation.request {
-            Some(request_op::Request::RequestRange(range)) => {
-                response_op::Response::ResponseRange(reads.range(txn, validation::range_query(range)?))
-            }
-            Some(request_op::Request::RequestPut(request)) => {
-                response_op::Response::ResponsePut(put(txn, leases, request, reads)?)
-            }
-            Some(request_op::Request::RequestDeleteRange(request)) => {
-                response_op::Response::ResponseDeleteRange(delete_range(txn, leases, &request, reads))
-            }
-            Some(request_op::Request::RequestTxn(nested)) => {
+            Some(RequestRange(range)) => ResponseRange(reads.range(txn, validation::range_query(range)?)),
+            Some(RequestPut(request)) => ResponsePut(put(txn, leases, request, reads)?),
+            Some(RequestDeleteRange(request)) => ResponseDeleteRange(delete_range(txn, leases, &request, reads)),
+            Some(RequestTxn(nested)) => {
                 let mut response = run(txn, leases, nested, path, reads)?;
                 // The header of a nested response has no revision.
-                response.header = Some(kuorum_proto::etcdserverpb::ResponseHeader::default());
-                responses.push(respond(response_op::Response::ResponseTxn(response)));
+                response.header = Some(ResponseHeader::default());
+                responses.push(respond(ResponseTxn(response)));
                 continue;
             }
             None => return Err(Refusal::KeyNotFound.into()),
@@ -293,7 +284,7 @@ fn run(
         responses.push(respond(response));
         reads.next_operation();
     }
-    Ok(TxnResponse { header: header_in(txn), succeeded, responses })
+    Ok(TxnResponse { header: header(txn.revision()), succeeded, responses })
 }
 
 /// Applies a put that passed [`check_put`].
@@ -325,7 +316,7 @@ pub(super) fn put(
             txn.put(request.key, value, lease);
         }
     }
-    Ok(PutResponse { header: header_in(txn), prev_kv })
+    Ok(PutResponse { header: header(txn.revision()), prev_kv })
 }
 
 pub(super) fn delete_range(
@@ -340,14 +331,10 @@ pub(super) fn delete_range(
         leases.reattach(key, state.lease, 0);
     });
     let deleted = i64::try_from(deleted).expect("fewer keys than bytes of memory");
-    DeleteRangeResponse { header: header_in(txn), deleted, prev_kvs }
+    DeleteRangeResponse { header: header(txn.revision()), deleted, prev_kvs }
 }
 
-fn range_response(answer: RangeResult) -> RangeResponse {
-    RangeResponse { header: header(answer.revision), kvs: answer.kvs, more: answer.more, count: answer.count }
-}
-
-fn respond(response: response_op::Response) -> ResponseOp {
+fn respond(response: Response) -> ResponseOp {
     ResponseOp { response: Some(response) }
 }
 
@@ -375,7 +362,7 @@ mod tests {
         writer.commit(LastApplied::default()).unwrap();
         let read = |revision| {
             let range = RangeRequest { key: "a".into(), range_end: "z".into(), revision, ..RangeRequest::default() };
-            RequestOp { request: Some(request_op::Request::RequestRange(range)) }
+            RequestOp { request: Some(RequestRange(range)) }
         };
         let keys = |operations: [RequestOp; 2], keys_max: Option<usize>| {
             let small = |keys| ReadBudget { keys, allows_scans: false, ..ReadBudget::UNBOUNDED };
@@ -385,7 +372,7 @@ mod tests {
                 answer => answer.unwrap().responses,
             };
             let counts = responses.into_iter().map(|response| match response.response {
-                Some(response_op::Response::ResponseRange(range)) => range.count,
+                Some(ResponseRange(range)) => range.count,
                 other => panic!("{other:?}"),
             });
             Some(counts.collect::<Vec<_>>())

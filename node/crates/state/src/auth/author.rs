@@ -25,7 +25,6 @@ impl Author {
     }
 }
 
-/// The rights of a user on keys.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyRights<'a> {
     All,
@@ -64,7 +63,6 @@ impl AuthState {
         if user.is_root() { Ok(()) } else { Err(AuthError::Denied) }
     }
 
-    /// Requires an authenticated user.
     pub fn check_authenticated(&self, author: &Author) -> Result<(), AuthError> {
         if self.is_enabled && author.revision == 0 { Err(AuthError::NoName) } else { Ok(()) }
     }

@@ -16,9 +16,8 @@ use kuorum_proto::etcdserverpb::{
 
 use super::role::Role;
 use super::user::User;
-use super::{
-    AuthError, AuthState, Author, NAME_BYTES_MAX, ROLE_PREFIX, ROOT, RecordChange, STATE_KEY, USER_PREFIX, record_key,
-};
+use super::{AuthError, AuthState, Author, NAME_BYTES_MAX, ROLE_PREFIX, ROOT, STATE_KEY, USER_PREFIX, record_key};
+use crate::RecordChange;
 
 /// A change of users or roles, or a login. The messages are etcd's, and never hold a password in plain text.
 #[derive(Clone, PartialEq, Debug)]
@@ -39,25 +38,19 @@ pub enum AuthChange {
 }
 
 /// The tokens that a change invalidates.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub enum InvalidatedTokens {
+    #[default]
     Nobody,
     User(String),
     All,
 }
 
-/// The result of a change.
-#[derive(Clone, PartialEq, Debug)]
+/// The result of a change. The default changes nothing.
+#[derive(Clone, Default, PartialEq, Debug)]
 pub struct AuthOutcome {
     pub(crate) records: Vec<RecordChange>,
     pub(crate) invalidated: InvalidatedTokens,
-}
-
-impl AuthOutcome {
-    /// There was nothing to do.
-    fn nothing() -> Self {
-        Self { records: Vec::new(), invalidated: InvalidatedTokens::Nobody }
-    }
 }
 
 impl AuthChange {
@@ -137,7 +130,7 @@ impl AuthState {
             AuthChange::Enable => self.enable(),
             AuthChange::Disable => Ok(self.disable()),
             // A login only issues a token.
-            AuthChange::Authenticate(_) => Ok(AuthOutcome::nothing()),
+            AuthChange::Authenticate(_) => Ok(AuthOutcome::default()),
             AuthChange::AddUser(request) => self.add_user(request),
             AuthChange::DeleteUser(request) => self.delete_user(&request.name),
             AuthChange::SetPassword(request) => self.change_password(request),
@@ -172,7 +165,7 @@ impl AuthState {
 
     fn enable(&mut self) -> Result<AuthOutcome, AuthError> {
         if self.is_enabled {
-            return Ok(AuthOutcome::nothing());
+            return Ok(AuthOutcome::default());
         }
         let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
         if !root.is_root() {
@@ -180,15 +173,12 @@ impl AuthState {
         }
         self.is_enabled = true;
         // As in etcd, the auth revision is not raised.
-        Ok(AuthOutcome {
-            records: vec![(STATE_KEY.to_vec(), Some(self.state_record()))],
-            invalidated: InvalidatedTokens::Nobody,
-        })
+        Ok(AuthOutcome { records: vec![(STATE_KEY.to_vec(), Some(self.state_record()))], ..AuthOutcome::default() })
     }
 
     fn disable(&mut self) -> AuthOutcome {
         if !self.is_enabled {
-            return AuthOutcome::nothing();
+            return AuthOutcome::default();
         }
         self.is_enabled = false;
         self.raise_revision(Vec::new(), InvalidatedTokens::All)
@@ -230,7 +220,7 @@ impl AuthState {
             return Err(AuthError::NoRole);
         }
         if !Arc::make_mut(user).grant(role) {
-            return Ok(AuthOutcome::nothing());
+            return Ok(AuthOutcome::default());
         }
         self.link_roles([name.to_owned()]);
         Ok(self.raise_revision(vec![self.user_record(name)], InvalidatedTokens::Nobody))

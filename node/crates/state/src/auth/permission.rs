@@ -11,7 +11,6 @@ use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet};
 
 use super::role::Role;
 
-/// A kind of access to keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyAccess {
     Read,
@@ -62,16 +61,11 @@ impl RoleKeys {
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
             // As in etcd, an unknown permission type permits nothing.
-            let (reads, writes) = match permission::Type::try_from(permission.perm_type) {
-                Ok(permission::Type::Read) => (true, false),
-                Ok(permission::Type::Write) => (false, true),
-                Ok(permission::Type::Readwrite) => (true, true),
-                Err(_) => (false, false),
-            };
-            if reads {
+            let kind = permission::Type::try_from(permission.perm_type);
+            if matches!(kind, Ok(permission::Type::Read | permission::Type::Readwrite)) {
                 joined.read.insert(range);
             }
-            if writes {
+            if matches!(kind, Ok(permission::Type::Write | permission::Type::Readwrite)) {
                 joined.write.insert(range);
             }
         }

@@ -29,7 +29,6 @@ pub fn secret(random: [u32; SECRET_CHARS]) -> String {
     random.iter().map(|number| char::from(ALPHABET[*number as usize % ALPHABET.len()])).collect()
 }
 
-/// The result of a token lookup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TokenStatus {
     User(Arc<str>),
@@ -38,7 +37,6 @@ pub enum TokenStatus {
     Invalid,
 }
 
-/// The purpose for which a token is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenUse {
     /// A client sent the token, which refreshes its TTL.

@@ -68,13 +68,9 @@ impl User {
 
     /// Returns false if the user already had the role.
     pub(super) fn grant(&mut self, role: &str) -> bool {
-        match self.stored.roles.binary_search_by(|known| known.as_str().cmp(role)) {
-            Ok(_) => false,
-            Err(position) => {
-                self.stored.roles.insert(position, role.to_owned());
-                true
-            }
-        }
+        let Err(position) = self.stored.roles.binary_search_by(|known| known.as_str().cmp(role)) else { return false };
+        self.stored.roles.insert(position, role.to_owned());
+        true
     }
 
     pub(super) fn revoke(&mut self, role: &str) -> Result<(), AuthError> {

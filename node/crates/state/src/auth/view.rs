@@ -33,18 +33,7 @@ struct PublishedAuth {
 }
 
 /// A published state, held for one request.
-#[derive(Clone, Debug)]
-pub struct AuthView {
-    state: Arc<AuthState>,
-}
-
-impl std::ops::Deref for AuthView {
-    type Target = AuthState;
-
-    fn deref(&self) -> &AuthState {
-        &self.state
-    }
-}
+pub type AuthView = Arc<AuthState>;
 
 /// Changes users and roles, entry by entry. Apply owns the only writer.
 pub struct AuthWriter {
@@ -60,7 +49,7 @@ impl Auth {
     }
 
     pub fn view(&self) -> AuthView {
-        AuthView { state: Arc::clone(&self.0.state.read()) }
+        Arc::clone(&self.0.state.read())
     }
 
     /// Whether a state that was taken before a read is still the published one after it.
@@ -77,7 +66,7 @@ impl Auth {
 
     /// Makes apply's writer, starting from the published state.
     pub(crate) fn writer(&self) -> AuthWriter {
-        AuthWriter { published: self.clone(), state: self.view().state, is_changed: false }
+        AuthWriter { published: self.clone(), state: self.view(), is_changed: false }
     }
 
     fn publish(&self, state: Arc<AuthState>) {

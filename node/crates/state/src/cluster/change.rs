@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Member, MemberId, MemberList};
 
-/// A membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MemberChange {
     /// Adds a member that has not started yet. A learner is added only while there are fewer than `learners_max`.
@@ -80,7 +79,6 @@ struct ChangeContext {
 }
 
 impl MemberChange {
-    /// The member that the change is about.
     pub fn id(&self) -> MemberId {
         match self {
             Self::Add { id, .. } | Self::Promote(id) | Self::Remove(id) | Self::Update { id, .. } => *id,
@@ -98,12 +96,10 @@ impl MemberChange {
             }
             Self::Promote(_) => Some(ChangeContext { id, is_promote: true, ..ChangeContext::default() }),
             Self::Remove(_) => None,
-            Self::Update { peer_urls, .. } => Some(ChangeContext {
-                id,
-                peer_urls: Some(peer_urls.clone()),
-                is_update: true,
-                ..ChangeContext::default()
-            }),
+            Self::Update { peer_urls, .. } => {
+                let peer_urls = Some(peer_urls.clone());
+                Some(ChangeContext { id, peer_urls, is_update: true, ..ChangeContext::default() })
+            }
         };
         let kind = match context {
             Some(_) => ConfChangeType::ConfChangeAddNode,
@@ -215,10 +211,8 @@ impl MemberList {
     /// Two members at one URL could not be told apart.
     fn check_peer_urls(&self, id: MemberId, peer_urls: &[String]) -> Result<(), MembershipError> {
         let mut others = self.members.iter().filter(|member| member.id != id);
-        match others.any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url))) {
-            true => Err(MembershipError::PeerUrlExists),
-            false => Ok(()),
-        }
+        let is_taken = others.any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
+        if is_taken { Err(MembershipError::PeerUrlExists) } else { Ok(()) }
     }
 }
 

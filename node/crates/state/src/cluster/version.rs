@@ -27,9 +27,6 @@ impl EtcdVersion {
     }
 
     /// Reads `3.6` or `3.6.1`, as etcd does.
-    ///
-    /// # Errors
-    /// `NoVersion`.
     pub fn parse(text: &str) -> Result<Self, MembershipError> {
         let whole = |text: &str| {
             let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
@@ -95,7 +92,6 @@ impl VersionChange {
 }
 
 impl ClusterVersions {
-    /// Encodes the record.
     pub fn to_record(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("numbers are always JSON")
     }

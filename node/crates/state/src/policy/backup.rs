@@ -179,7 +179,6 @@ impl RetentionClock {
     }
 }
 
-/// The built-in schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BuiltinBackupSchedule {
     pub full_interval_ms: u64,
@@ -200,14 +199,10 @@ impl BuiltinBackupSchedule {
         let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
         let action = match tip(existing) {
             Some(_) if !has_changes => BackupAction::Nothing,
-            Some(tip) if ages.full_ms < self.full_interval_ms.max(pace_ms) => {
-                if ages.tip_ms < self.increment_interval_ms.max(pace_ms) {
-                    BackupAction::Nothing
-                } else {
-                    BackupAction::Increment(tip.id.clone())
-                }
-            }
-            _ => BackupAction::Full,
+            Some(_) if ages.full_ms >= self.full_interval_ms.max(pace_ms) => BackupAction::Full,
+            Some(_) if ages.tip_ms < self.increment_interval_ms.max(pace_ms) => BackupAction::Nothing,
+            Some(tip) => BackupAction::Increment(tip.id.clone()),
+            None => BackupAction::Full,
         };
         let old_ms = retention.time_ms.saturating_sub(self.keep_ms);
         let old = existing.iter().filter(|backup| backup.taken_ms < old_ms);

@@ -47,7 +47,6 @@ impl ScheduleFallback {
     }
 }
 
-/// The bounds of a compaction.
 #[derive(Clone, Copy, Debug)]
 pub struct CompactionBounds {
     pub compacted: Revision,
@@ -58,7 +57,6 @@ pub struct CompactionBounds {
     pub backup_floor: Option<Revision>,
 }
 
-/// A planned compaction after clamping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClampedCompaction {
     pub to: Option<Revision>,

@@ -70,12 +70,9 @@ pub const SIGNATURE_BYTES: usize = 64;
 
 /// The key of the component list in the `sys` keyspace.
 pub(crate) const COMPONENTS_KEY: &[u8] = b"plugin-components";
-/// The key prefix of plugin records.
 pub(crate) const PLUGIN_PREFIX: &[u8] = b"plugin-state/";
-/// The key prefix of chunk records.
 const CHUNK_PREFIX: &[u8] = b"plugin-chunk/";
 
-/// The key of a chunk's record.
 pub(crate) fn chunk_key(sha256: &[u8], number: u32) -> Vec<u8> {
     [CHUNK_PREFIX, sha256, &number.to_be_bytes()].concat()
 }
@@ -124,14 +121,9 @@ impl RegistryState {
     }
 
     /// Copies of all active revisions. A plugin has two while its candidate shadows the current revision.
-    fn active_cloned(&self) -> Vec<ActiveRevision> {
-        let active = self.active();
+    fn active(&self) -> Vec<ActiveRevision> {
+        let active = self.revisions().filter(|(_, revision)| revision.mode() != PluginMode::Off);
         active.map(|(name, revision)| ActiveRevision { name: name.to_owned(), revision: revision.clone() }).collect()
-    }
-
-    /// Every active revision, with its plugin's name.
-    fn active(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
-        self.revisions().filter(|(_, revision)| revision.mode() != PluginMode::Off)
     }
 
     fn chunk_bytes(&self) -> u64 {
@@ -213,10 +205,9 @@ impl PluginRegistry {
         (current.mode() == PluginMode::Enforce).then_some(current.number)
     }
 
-    /// Every active revision.
     #[cfg(test)]
     pub(crate) fn active(&self) -> Vec<ActiveRevision> {
-        self.state.read().active_cloned()
+        self.state.read().active()
     }
 
     /// Calls `observer` on each change of the active revisions, on the changing thread. There can be only one observer.
@@ -232,7 +223,7 @@ impl PluginRegistry {
 
     fn notify_observer_of(&self, state: &RegistryState) {
         if let Some(observer) = self.observer.get() {
-            observer(&state.active_cloned());
+            observer(&state.active());
         }
     }
 

@@ -39,7 +39,6 @@ impl Quota {
         Some(self.0.size_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
     }
 
-    /// Whether any prefix has a limit.
     #[inline]
     pub fn has_limits(&self) -> bool {
         self.0.has_limits.load(Ordering::Acquire)

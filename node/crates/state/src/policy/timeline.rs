@@ -43,13 +43,9 @@ impl Timeline {
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
     pub(crate) fn recover(&self, record: &[u8]) -> bool {
-        match Row::decode(record) {
-            Ok(record) => {
-                *self.0.write() = Marks(record.marks);
-                true
-            }
-            Err(_) => false,
-        }
+        let Ok(record) = Row::decode(record) else { return false };
+        *self.0.write() = Marks(record.marks);
+        true
     }
 
     /// All marks, ascending in revision and time.

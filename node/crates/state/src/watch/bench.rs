@@ -47,9 +47,9 @@ impl BenchWatchers {
         let stream = self.responses.0.len() as u64;
         let outbox = Outbox::default();
         self.responses.0.push(outbox.clone());
-        self.core.handle(WatchInput::Open { stream, outbox });
+        self.core.handle(WatchInput::Open(stream, outbox));
         let request = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
-        self.core.handle(WatchInput::Create { stream, request });
+        self.core.handle(WatchInput::Create(stream, request));
     }
 
     /// The responses to all watchers added so far.

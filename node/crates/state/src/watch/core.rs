@@ -47,7 +47,8 @@ const NOTIFICATIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 
 /// How many stalled streams one turn reclaims events from.
 const RECLAIMED_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 
-/// The core's input.
+type StreamId = u64;
+
 pub(super) enum WatchInput {
     /// The store committed these changes and is now at this revision.
     Published {
@@ -66,37 +67,23 @@ pub(super) enum WatchInput {
         revision: Revision,
         compacted: Revision,
     },
-    Open {
-        stream: u64,
-        outbox: Outbox,
-    },
-    Create {
-        stream: u64,
-        request: WatchCreateRequest,
-    },
+    Open(StreamId, Outbox),
+    Create(StreamId, WatchCreateRequest),
     /// A create request that the service refused.
     Refuse {
-        stream: u64,
+        stream: StreamId,
         reason: String,
     },
     Cancel {
-        stream: u64,
+        stream: StreamId,
         id: i64,
     },
-    Progress {
-        stream: u64,
-    },
+    Progress(StreamId),
     /// The client has half-closed the stream.
-    HalfClosed {
-        stream: u64,
-    },
+    HalfClosed(StreamId),
     /// A full outbox has drained, so the stream's unsynced watchers can catch up.
-    Drained {
-        stream: u64,
-    },
-    Close {
-        stream: u64,
-    },
+    Drained(StreamId),
+    Close(StreamId),
     Tick {
         now_ms: u64,
     },
@@ -110,7 +97,7 @@ pub(super) struct WatchCore {
     revision: Revision,
     compacted: Revision,
     recent: RecentChanges,
-    streams: HashMap<u64, WatchStream>,
+    streams: HashMap<StreamId, WatchStream>,
     /// All watchers, by numbers that the core gives them.
     watchers: HashMap<u64, Watcher>,
     next_watcher: u64,
@@ -122,11 +109,11 @@ pub(super) struct WatchCore {
     /// No stream's progress notifications are due before this time.
     progress_due_ms: u64,
     /// Streams whose progress notifications are being sent.
-    progress_queue: VecDeque<u64>,
+    progress_queue: VecDeque<StreamId>,
     /// Watchers of closed streams that the core must still forget.
     closing: Vec<Box<dyn Iterator<Item = u64>>>,
     /// Streams whose client may have stopped reading.
-    stalled: Vec<u64>,
+    stalled: Vec<StreamId>,
     /// The events that are being sent and are charged to the budget, by address and length.
     charged: HashMap<(usize, usize), Bytes>,
 }
@@ -170,20 +157,20 @@ impl WatchCore {
                 self.store = store;
                 self.skip(revision, compacted);
             }
-            WatchInput::Open { stream, outbox } => self.open(stream, outbox),
-            WatchInput::Create { stream, request } => self.create(stream, &request),
+            WatchInput::Open(stream, outbox) => self.open(stream, outbox),
+            WatchInput::Create(stream, request) => self.create(stream, &request),
             WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
             WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
-            WatchInput::Progress { stream } => self.answer_progress(stream),
-            WatchInput::HalfClosed { stream } => self.half_close(stream),
-            WatchInput::Drained { stream } => self.resume(stream),
-            WatchInput::Close { stream } => self.close(stream),
+            WatchInput::Progress(stream) => self.answer_progress(stream),
+            WatchInput::HalfClosed(stream) => self.half_close(stream),
+            WatchInput::Drained(stream) => self.resume(stream),
+            WatchInput::Close(stream) => self.close(stream),
             WatchInput::Tick { now_ms } => self.tick(now_ms),
         }
     }
 
     /// Tells a stream that its request of this size has been handled.
-    pub(super) fn finish_request(&self, stream: u64, bytes: usize) {
+    pub(super) fn finish_request(&self, stream: StreamId, bytes: usize) {
         if let Some(stream) = self.streams.get(&stream) {
             stream.outbox.remove_request(bytes);
         }
@@ -208,11 +195,8 @@ impl WatchCore {
     }
 
     pub(super) fn counts(&self) -> WatchCounts {
-        WatchCounts {
-            streams: self.streams.len(),
-            watchers: self.watchers.len(),
-            slow_watchers: self.watchers.len() - self.synced.len(),
-        }
+        let watchers = self.watchers.len();
+        WatchCounts { streams: self.streams.len(), watchers, slow_watchers: watchers - self.synced.len() }
     }
 
     /// The lowest revision that an unsynced watcher needs. Includes watchers whose client does not read.
@@ -243,8 +227,7 @@ impl WatchCore {
         }
         self.compacted = compacted;
         self.revision = revision;
-        let changes: Vec<Rc<CachedChange>> =
-            changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
+        let changes: Vec<_> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
         let excerpts = self.synced.changes_by_group(&changes);
         for change in changes {
             self.recent.push(change);
@@ -324,20 +307,20 @@ impl WatchCore {
 
     // ---- streams
 
-    fn open(&mut self, stream: u64, outbox: Outbox) {
+    fn open(&mut self, stream: StreamId, outbox: Outbox) {
         let next_progress_ms = self.now_ms.saturating_add(self.options.progress_interval_ms);
         self.progress_due_ms = self.progress_due_ms.min(next_progress_ms);
         self.streams.insert(stream, WatchStream::new(outbox, next_progress_ms));
     }
 
-    fn close(&mut self, stream: u64) {
+    fn close(&mut self, stream: StreamId) {
         let Some(closed) = self.streams.remove(&stream) else { return };
         self.sync_queue.remove(stream);
         closed.outbox.close();
         self.closing.push(Box::new(closed.into_watchers()));
     }
 
-    fn half_close(&mut self, id: u64) {
+    fn half_close(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.is_half_closed = true;
             self.end_if_over(id);
@@ -345,7 +328,7 @@ impl WatchCore {
     }
 
     /// Ends a stream on which nothing more can happen. Many clients wait for that before they close it.
-    fn end_if_over(&mut self, id: u64) {
+    fn end_if_over(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_over()) {
             stream.outbox.end();
             self.close(id);
@@ -369,7 +352,7 @@ impl WatchCore {
         !self.closing.is_empty()
     }
 
-    fn resume(&mut self, id: u64) {
+    fn resume(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.full = false;
         self.sync_queue.add(id, stream);
@@ -426,17 +409,15 @@ impl WatchCore {
 
     // ---- requests
 
-    fn create(&mut self, stream_id: u64, request: &WatchCreateRequest) {
+    fn create(&mut self, stream_id: StreamId, request: &WatchCreateRequest) {
         let header = Some(self.header_fields.header(self.revision.0));
         let share = WATCHED_BYTES_MAX / self.streams.len().max(1);
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let watched = WatchedKeys::from_wire(&request.key, &request.range_end);
         let bytes = watched.as_ref().map_or(0, WatchedKeys::bytes);
         if self.watched_bytes + bytes > WATCHED_BYTES_MAX && stream.watched_bytes + bytes > share {
-            return self.refuse(
-                stream_id,
-                "there are too many watchers, or their keys are too long; watch a prefix of them".to_owned(),
-            );
+            let reason = "there are too many watchers, or their keys are too long; watch a prefix of them";
+            return self.refuse(stream_id, reason.to_owned());
         }
         let id = match stream.choose_id(request, watched.is_some()) {
             Ok(id) => id,
@@ -466,7 +447,7 @@ impl WatchCore {
         self.watchers.insert(number, watcher);
     }
 
-    fn refuse(&mut self, stream: u64, cancel_reason: String) {
+    fn refuse(&mut self, stream: StreamId, cancel_reason: String) {
         let header = Some(self.header_fields.header(self.revision.0));
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         let (watch_id, created, canceled) = (WatchId::NONE.0, true, true);
@@ -474,7 +455,7 @@ impl WatchCore {
         stream.send_control(&refusal, &self.options);
     }
 
-    fn cancel(&mut self, stream_id: u64, id: WatchId) {
+    fn cancel(&mut self, stream_id: StreamId, id: WatchId) {
         let header = Some(self.header_fields.header(self.revision.0));
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         // An unknown id gets no answer, as in etcd.
@@ -488,7 +469,7 @@ impl WatchCore {
     }
 
     /// Sends one progress notification for the whole stream if all its watchers are synced. Otherwise sends none, as in etcd.
-    fn answer_progress(&mut self, stream: u64) {
+    fn answer_progress(&mut self, stream: StreamId) {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         if !stream.unsynced.is_empty() && !is_enabled(Failpoint::ProgressBeforeEvent) {
             // Newly created watchers catch up first. All progress requests until then get one notification.
@@ -594,9 +575,9 @@ mod tests {
         let puts = 3 * i64::try_from(REVISIONS_PER_TURN).unwrap();
         let (_dir, mut core) = core(puts);
         let outbox = Outbox::default();
-        core.handle(WatchInput::Open { stream: 1, outbox: outbox.clone() });
+        core.handle(WatchInput::Open(1, outbox.clone()));
         let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..WatchCreateRequest::default() };
-        core.handle(WatchInput::Create { stream: 1, request });
+        core.handle(WatchInput::Create(1, request));
         while core.sync_watchers() {}
         let mut headers = Vec::new();
         while let Some(response) = outbox.take().response {
@@ -613,10 +594,10 @@ mod tests {
     fn a_watcher_far_behind_blocks_no_other() {
         let puts = 3 * i64::try_from(RECORDS_PER_TURN).unwrap();
         let (_dir, mut core) = core(puts);
-        core.handle(WatchInput::Open { stream: 1, outbox: Outbox::default() });
+        core.handle(WatchInput::Open(1, Outbox::default()));
         for start_revision in [1, puts - 10] {
             let request = WatchCreateRequest { key: "other".into(), start_revision, ..WatchCreateRequest::default() };
-            core.handle(WatchInput::Create { stream: 1, request });
+            core.handle(WatchInput::Create(1, request));
         }
         assert_eq!(core.slowest(), Some(Revision(1)));
         assert!(core.sync_watchers());

@@ -35,7 +35,6 @@ pub(super) struct EncodedEvents {
     pub(super) rest: Option<Revision>,
 }
 
-/// The source of `prev_kv`.
 #[derive(Clone, Copy)]
 pub(super) struct PrevKvSource<'a> {
     pub(super) store: &'a Store,

@@ -377,7 +377,7 @@ impl ScriptRunner {
         let next = parts.streams.len() as u64;
         let (number, outbox) = parts.streams.entry(stream).or_insert_with(|| {
             let outbox = Outbox::default();
-            parts.watch.handle(WatchInput::Open { stream: next, outbox: outbox.clone() });
+            parts.watch.handle(WatchInput::Open(next, outbox.clone()));
             (next, outbox)
         });
         let stream = *number;
@@ -397,11 +397,11 @@ impl ScriptRunner {
                         .map(|(_, filter)| filter)
                         .collect(),
                 };
-                parts.watch.handle(WatchInput::Create { stream, request });
+                parts.watch.handle(WatchInput::Create(stream, request));
             }
             "cancel" => parts.watch.handle(WatchInput::Cancel { stream, id: args.number(1).unwrap_or(0) }),
-            "progress" => parts.watch.handle(WatchInput::Progress { stream }),
-            "asked-all" => parts.watch.handle(WatchInput::HalfClosed { stream }),
+            "progress" => parts.watch.handle(WatchInput::Progress(stream)),
+            "asked-all" => parts.watch.handle(WatchInput::HalfClosed(stream)),
             "ended" => return Ok(if outbox.has_ended() { "yes" } else { "no" }.to_owned()),
             "tick" => {
                 parts.watch.handle(WatchInput::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
@@ -412,10 +412,10 @@ impl ScriptRunner {
                 return Ok(if parts.watch.sync_watchers() { "more is to do" } else { "rests" }.to_owned());
             }
             "close" => {
-                parts.watch.handle(WatchInput::Close { stream });
+                parts.watch.handle(WatchInput::Close(stream));
                 while parts.watch.forget_some() {}
             }
-            "drained" => parts.watch.handle(WatchInput::Drained { stream }),
+            "drained" => parts.watch.handle(WatchInput::Drained(stream)),
             "look-for-memory" => {
                 parts.watch.free_memory();
                 while parts.watch.run_turn() {}

@@ -106,13 +106,11 @@ impl WatcherGroups {
 
     /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are reproducible.
     pub(super) fn changes_by_group(&self, changes: &[Rc<CachedChange>]) -> BTreeMap<u32, GroupChanges> {
-        let mut changes_by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
+        let mut by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
         for change in changes {
-            self.matching(change.key(), &mut |group| {
-                changes_by_group.entry(group).or_default().push(Rc::clone(change))
-            });
+            self.matching(change.key(), &mut |group| by_group.entry(group).or_default().push(Rc::clone(change)));
         }
-        changes_by_group
+        by_group
     }
 
     /// The watcher at this index of a group. `None` past the last.

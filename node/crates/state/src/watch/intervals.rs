@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 use bytes::Bytes;
 
-/// The end of a range. Exclusive, or unbounded.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+/// The end of a range. Exclusive, or unbounded. The derived order makes `Unbounded` the greatest.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum IntervalEnd {
     Before(Bytes),
     Unbounded,
@@ -20,20 +20,6 @@ impl IntervalEnd {
         match self {
             Self::Before(end) => key < end.as_ref(),
             Self::Unbounded => true,
-        }
-    }
-
-    fn max<'a>(&'a self, other: &'a Self) -> &'a Self {
-        match (self, other) {
-            (Self::Before(a), Self::Before(b)) => {
-                if a >= b {
-                    self
-                } else {
-                    other
-                }
-            }
-            (Self::Unbounded, _) => self,
-            (_, Self::Unbounded) => other,
         }
     }
 }
@@ -60,21 +46,15 @@ impl<T: Copy + Ord> TreapNode<T> {
 
     fn update_max_end(&mut self) {
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.max_end);
-        self.max_end = below.fold(&self.end, IntervalEnd::max).clone();
+        self.max_end = below.fold(&self.end, Ord::max).clone();
     }
 }
 
 /// Ranges, each with a value of its own.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub(super) struct IntervalTree<T> {
     root: Tree<T>,
     inserted: u64,
-}
-
-impl<T> Default for IntervalTree<T> {
-    fn default() -> Self {
-        Self { root: None, inserted: 0 }
-    }
 }
 
 impl<T: Copy + Ord> IntervalTree<T> {

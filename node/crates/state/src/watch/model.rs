@@ -98,7 +98,7 @@ impl WatchHarness {
     fn open(&mut self, stream: u64) {
         let outbox = Outbox::default();
         self.outboxes.insert(stream, outbox.clone());
-        self.core.handle(WatchInput::Open { stream, outbox });
+        self.core.handle(WatchInput::Open(stream, outbox));
     }
 
     /// Commits the writes. Passes the changes to the core, or tells it only that there were some.
@@ -127,7 +127,7 @@ impl WatchHarness {
         loop {
             let taken = self.outboxes[&stream].take();
             if taken.resumes {
-                self.core.handle(WatchInput::Drained { stream });
+                self.core.handle(WatchInput::Drained(stream));
             }
             if taken.response.is_some() || !taken.resumes {
                 return taken.response.map(|response| response.decode());
@@ -232,7 +232,7 @@ impl WatchModel {
         let watching =
             ModelWatcher { request: request.clone(), start: request.start_revision, seen: 0, fragments_open: false };
         self.requested.entry(stream).or_default().push(watching);
-        self.harness.core.handle(WatchInput::Create { stream, request });
+        self.harness.core.handle(WatchInput::Create(stream, request));
     }
 
     fn compact(&mut self) {
@@ -259,7 +259,7 @@ impl WatchModel {
             }
             55..60 => {
                 let stream = self.random.random_range(0..STREAMS);
-                self.harness.core.handle(WatchInput::Progress { stream });
+                self.harness.core.handle(WatchInput::Progress(stream));
             }
             60..65 => {
                 let now_ms = u64::try_from(self.revision).unwrap() * 300;

@@ -72,7 +72,6 @@ impl QueuedResponse {
     }
 }
 
-/// The result of polling the outbox.
 pub(super) struct PolledResponse {
     pub(super) response: Option<EncodedWatchResponse>,
     /// True when events were held back and there is capacity again. The caller must tell the watch thread.

@@ -101,10 +101,8 @@ impl RecentChanges {
             self.complete_after = oldest.revision();
         }
         // Drops the rest of a revision whose first part was dropped.
-        while self.changes.front().is_some_and(|first| first.revision() <= self.complete_after) {
-            if let Some(rest) = self.changes.pop_front() {
-                self.bytes -= rest.bytes();
-            }
+        while let Some(rest) = self.changes.pop_front_if(|first| first.revision() <= self.complete_after) {
+            self.bytes -= rest.bytes();
         }
     }
 

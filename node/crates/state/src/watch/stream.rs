@@ -32,7 +32,6 @@ pub(super) struct WatchStream {
     next_id: i64,
     /// The length of all watched keys.
     pub(super) watched_bytes: usize,
-    /// The unsynced watchers.
     pub(super) unsynced: BTreeSet<u64>,
     /// The number in `unsynced` at which the next sync begins, so that every watcher gets a turn.
     turn: u64,
@@ -40,7 +39,6 @@ pub(super) struct WatchStream {
     awaiting: BTreeSet<(Revision, u64)>,
     /// True when the client requested progress while watchers were unsynced.
     pub(super) progress_requested: bool,
-    /// True when the client has half-closed the stream.
     pub(super) is_half_closed: bool,
     pub(super) progress: ProgressNotifications,
     /// True when the outbox is full. The stream's watchers stay unsynced until the client has read.

@@ -23,7 +23,6 @@ impl WatchId {
 /// The approximate memory of a watcher, without its keys.
 const WATCHER_BYTES: usize = 256;
 
-/// The watched keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) enum WatchedKeys {
     One(Bytes),

@@ -15,19 +15,18 @@ use super::{
     SHA256_BYTES, SIGNATURE_BYTES, SOURCE_BYTES_MAX, UNUSED_COMPONENTS_MAX, UnreadyVoter, chunk_count, chunk_key,
     is_complete, plugin_key, revisions_of,
 };
+use crate::RecordChange;
 use crate::cluster::Member;
 
-/// A key in the `sys` keyspace, and its new value. `None` deletes the record.
-type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
+type Result<T, E = PluginChangeError> = std::result::Result<T, E>;
 
-/// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AppliedChange {
     pub(crate) outcome: ChangeOutcome,
     /// The policy epoch from now on.
     pub(crate) epoch: u64,
     /// The records to write, in order.
-    pub(crate) records: Vec<RecordWrite>,
+    pub(crate) records: Vec<RecordChange>,
     /// Whether a plugin changed. False if only chunks of a component did.
     pub(crate) concerns_revisions: bool,
     /// The change history entry, which the next `put` adds to the plugin.
@@ -55,7 +54,7 @@ pub enum ChangeOutcome {
 }
 
 /// Checks that a plugin can have this name. See [`NAME_BYTES_MAX`].
-pub fn check_name(name: &str) -> Result<(), PluginChangeError> {
+pub fn check_name(name: &str) -> Result<()> {
     let begins = name.starts_with(|character: char| character.is_ascii_lowercase());
     let allowed = |character: u8| character.is_ascii_lowercase() || character.is_ascii_digit() || character == b'-';
     if begins && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
@@ -72,7 +71,7 @@ pub fn check_json(config: &str) -> Result<(), String> {
 }
 
 /// Checks the parts of a load that do not depend on the state.
-pub fn check_load(load: &PluginLoad) -> Result<(), PluginChangeError> {
+pub fn check_load(load: &PluginLoad) -> Result<()> {
     check_name(&load.name)?;
     if load.sha256.len() != SHA256_BYTES {
         return Err(PluginChangeError::BadHash);
@@ -95,22 +94,14 @@ pub fn check_load(load: &PluginLoad) -> Result<(), PluginChangeError> {
     let Some(outside) = &load.outside else { return Ok(()) };
     let texts = outside.http.iter().flat_map(|grant| [&grant.name, &grant.url, &grant.credentials]);
     let mut texts = texts.chain(outside.files.iter().flat_map(|grant| [&grant.name, &grant.directory]));
-    match outside.http.len().max(outside.files.len()) > EXTERNAL_GRANTS_MAX
-        || texts.any(|text| text.len() > GRANT_BYTES_MAX)
-    {
-        true => Err(PluginChangeError::OutsideTooLarge),
-        false => Ok(()),
-    }
+    let too_many = outside.http.len().max(outside.files.len()) > EXTERNAL_GRANTS_MAX;
+    let too_long = texts.any(|text| text.len() > GRANT_BYTES_MAX);
+    if too_many || too_long { Err(PluginChangeError::OutsideTooLarge) } else { Ok(()) }
 }
 
 impl RegistryState {
     /// Applies a change. `epoch` and `members` are as of its entry.
-    pub(super) fn change(
-        &mut self,
-        command: &PluginCommand,
-        epoch: u64,
-        members: &[Member],
-    ) -> Result<AppliedChange, PluginChangeError> {
+    pub(super) fn change(&mut self, command: &PluginCommand, epoch: u64, members: &[Member]) -> Result<AppliedChange> {
         use plugin_command::Change;
         let note = command.note.clone();
         let mut changed =
@@ -132,7 +123,7 @@ impl RegistryState {
 
     // ---- components
 
-    fn add_chunk(&mut self, chunk: &PluginChunk, changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
+    fn add_chunk(&mut self, chunk: &PluginChunk, changed: &mut AppliedChange) -> Result<()> {
         check_chunk(chunk)?;
         let known = self.components.iter().position(|component| component.sha256 == chunk.sha256);
         if known.is_some_and(|position| is_complete(&self.components[position])) {
@@ -163,7 +154,7 @@ impl RegistryState {
     }
 
     /// Checks that another component fits next to the referenced ones.
-    fn check_capacity(&self, bytes: u64) -> Result<(), PluginChangeError> {
+    fn check_capacity(&self, bytes: u64) -> Result<()> {
         let used = self.components.iter().filter(|component| self.is_used(&component.sha256));
         let used_bytes: u64 = used.map(|component| component.bytes).sum();
         if used_bytes + bytes > COMPONENTS_BYTES_MAX { Err(PluginChangeError::ComponentsTooLarge) } else { Ok(()) }
@@ -179,10 +170,8 @@ impl RegistryState {
                 return;
             }
             let oldest = self.components.iter().position(|component| !self.is_used(&component.sha256));
-            self.drop_component(
-                oldest.expect("referenced components leave enough space, so an unreferenced one exists"),
-                changed,
-            );
+            let oldest = oldest.expect("referenced components leave enough space, so an unreferenced one exists");
+            self.drop_component(oldest, changed);
         }
     }
 
@@ -202,12 +191,7 @@ impl RegistryState {
 
     // ---- revisions
 
-    fn load(
-        &mut self,
-        load: &PluginLoad,
-        members: &[Member],
-        changed: &mut AppliedChange,
-    ) -> Result<(), PluginChangeError> {
+    fn load(&mut self, load: &PluginLoad, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
         check_load(load)?;
         let component_bytes = self.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
         let known = self.plugins.get(&load.name);
@@ -253,7 +237,7 @@ impl RegistryState {
         acknowledge: &PluginAcknowledge,
         members: &[Member],
         changed: &mut AppliedChange,
-    ) -> Result<(), PluginChangeError> {
+    ) -> Result<()> {
         let PluginAcknowledge { name, revision: number, identity, ack } = acknowledge;
         let ack = ack.as_ref().ok_or(PluginChangeError::Empty)?;
         if ack.failure.len().max(ack.unusable.len()) > FAILURE_BYTES_MAX {
@@ -275,12 +259,7 @@ impl RegistryState {
         Ok(())
     }
 
-    fn set_mode(
-        &mut self,
-        set_mode: &PluginSetMode,
-        members: &[Member],
-        changed: &mut AppliedChange,
-    ) -> Result<(), PluginChangeError> {
+    fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
         let mode = PluginMode::try_from(set_mode.mode).map_err(|_| PluginChangeError::UnknownMode(set_mode.mode))?;
         let mut plugin = self.plugin(&set_mode.name)?;
         check_epoch(set_mode.expected_policy_epoch, changed.epoch)?;
@@ -307,12 +286,7 @@ impl RegistryState {
         Ok(())
     }
 
-    fn roll_back(
-        &mut self,
-        rollback: &PluginRollback,
-        members: &[Member],
-        changed: &mut AppliedChange,
-    ) -> Result<(), PluginChangeError> {
+    fn roll_back(&mut self, rollback: &PluginRollback, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
         let name = &rollback.name;
         let mut plugin = self.plugin(name)?;
         check_epoch(rollback.expected_policy_epoch, changed.epoch)?;
@@ -330,7 +304,7 @@ impl RegistryState {
         Ok(())
     }
 
-    fn remove(&mut self, remove: &PluginRemove, changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
+    fn remove(&mut self, remove: &PluginRemove, changed: &mut AppliedChange) -> Result<()> {
         let plugin = self.plugin(&remove.name)?;
         let is_off = |revision: &PluginRevision| revision.mode() == PluginMode::Off;
         if ![&plugin.current, &plugin.candidate].into_iter().flatten().all(is_off) {
@@ -343,7 +317,7 @@ impl RegistryState {
     }
 
     /// Returns a copy of a plugin to change, so that a refusal half way leaves nothing behind.
-    fn plugin(&self, name: &str) -> Result<Plugin, PluginChangeError> {
+    fn plugin(&self, name: &str) -> Result<Plugin> {
         check_name(name)?;
         self.plugins.get(name).cloned().ok_or_else(|| PluginChangeError::NoPlugin(name.to_owned()))
     }
@@ -380,7 +354,7 @@ impl RegistryState {
     }
 }
 
-fn check_chunk(chunk: &PluginChunk) -> Result<(), PluginChangeError> {
+fn check_chunk(chunk: &PluginChunk) -> Result<()> {
     let PluginChunk { sha256, component_bytes, number, data, .. } = chunk;
     if sha256.len() != SHA256_BYTES {
         return Err(PluginChangeError::BadHash);
@@ -442,7 +416,7 @@ fn enforced(plugin: &Plugin) -> Option<&Bytes> {
 }
 
 /// The revision that a mode change targets, and whether it is the candidate. 0 means the candidate if any, else the current one.
-fn target_revision(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision), PluginChangeError> {
+fn target_revision(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision)> {
     let name = plugin.name.clone();
     let is = |revision: &PluginRevision| number == 0 || revision.number == number;
     if let Some(previous) = &plugin.previous
@@ -459,7 +433,7 @@ fn target_revision(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut Plugi
     }
 }
 
-fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<(), PluginChangeError> {
+fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<()> {
     match expected {
         Some(expected) if expected != epoch => Err(PluginChangeError::EpochMoved { expected, epoch }),
         Some(_) | None => Ok(()),
@@ -467,12 +441,7 @@ fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<(), PluginChangeErro
 }
 
 /// Checks that every voter has prepared the revision. With `allow_missing` one voter is enough.
-fn check_ready(
-    name: &str,
-    revision: &PluginRevision,
-    members: &[Member],
-    allow_missing: bool,
-) -> Result<(), PluginChangeError> {
+fn check_ready(name: &str, revision: &PluginRevision, members: &[Member], allow_missing: bool) -> Result<()> {
     let voters = || members.iter().filter(|member| !member.is_learner);
     if let Some(ack) = voters().filter_map(|voter| ack_of(revision, voter)).find(|ack| !ack.unusable.is_empty()) {
         return Err(PluginChangeError::Unusable(ack.unusable.clone()));
@@ -502,11 +471,7 @@ mod tests {
         vec![character; SHA256_BYTES].into()
     }
 
-    fn execute(
-        state: &mut RegistryState,
-        change: plugin_command::Change,
-        members: &[Member],
-    ) -> Result<AppliedChange, PluginChangeError> {
+    fn execute(state: &mut RegistryState, change: plugin_command::Change, members: &[Member]) -> Result<AppliedChange> {
         state.change(&PluginCommand { change: Some(change), note: None }, 0, members)
     }
 
@@ -577,7 +542,7 @@ mod tests {
             let load = PluginLoad { name: "a".to_owned(), sha256: hash(b'a'), ..PluginLoad::default() };
             plugin_command::Change::Load(load)
         };
-        let existed = |loaded: Result<AppliedChange, PluginChangeError>| {
+        let existed = |loaded: Result<AppliedChange>| {
             matches!(loaded, Ok(AppliedChange { outcome: ChangeOutcome::Revision { existed: true, .. }, .. }))
         };
         let unusable = execute(&mut state, enforce(), &[1, 2, 3].map(member));

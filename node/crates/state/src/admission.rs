@@ -2,7 +2,7 @@
 //!
 //! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their order is
 //! etcd's: space, then validity, then size. A write that admission plugins must check waits in between as [`CheckedWrite`], and is
-//! admitted with a [`AdmissionStamp`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
+//! admitted with an [`AdmissionStamp`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
 //! entries proposed by other members have not passed through here.
 
 pub mod permission;
@@ -75,7 +75,7 @@ impl Admitted {
         self.0.name()
     }
 
-    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it.
+    /// Encodes the Raft entry. The proposer recognises it by `request_id`.
     pub fn into_entry(self, request_id: u64) -> (EntryKind, Bytes) {
         (self.0.kind(), self.0.encode(request_id, self.1))
     }
@@ -94,15 +94,15 @@ pub struct RequestLimits {
 #[derive(Clone)]
 pub struct Admitter {
     limits: RequestLimits,
-    sizes: DiskUsage,
+    disk_usage: DiskUsage,
     free_space: FreeSpace,
     epoch: PolicyEpoch,
     quota: Quota,
 }
 
 impl Admitter {
-    pub fn new(limits: RequestLimits, sizes: DiskUsage, free_space: FreeSpace, registry: &PluginRegistry) -> Self {
-        Self { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
+    pub fn new(limits: RequestLimits, disk_usage: DiskUsage, free_space: FreeSpace, registry: &PluginRegistry) -> Self {
+        Self { limits, disk_usage, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
     /// Checks the space for a write, then validates it. See [`Admitter::read_only_txn`] for a transaction that only reads.
@@ -181,8 +181,8 @@ impl Admitter {
             return Err(Refusal::TooManyOperations);
         }
         let decoded = command::decode_txn(bytes.clone()).or_else(|error| {
-            let mended = kuorum_proto::mended::<TxnRequest>(&bytes).ok_or(error)?;
-            command::decode_txn(mended)
+            let repaired = kuorum_proto::mended::<TxnRequest>(&bytes).ok_or(error)?;
+            command::decode_txn(repaired)
         });
         decoded.map_err(|error| Refusal::Internal(error.to_string()))
     }
@@ -266,7 +266,7 @@ impl Admitter {
 
     /// The last known size of the store and its quota, in bytes. A quota of 0 means none.
     pub fn space(&self) -> (u64, u64) {
-        (self.sizes.allocated_bytes(), self.quota_bytes().unwrap_or(0))
+        (self.disk_usage.allocated_bytes(), self.quota_bytes().unwrap_or(0))
     }
 
     /// The size of the store past which writes are refused. `None` when the quota is off.
@@ -276,7 +276,7 @@ impl Admitter {
 
     /// The last known free space of the store's disk, in bytes.
     pub fn disk_free_bytes(&self) -> u64 {
-        self.sizes.disk_free_bytes()
+        self.disk_usage.disk_free_bytes()
     }
 
     /// Whether the WAL can take an alarm entry at all.
@@ -291,7 +291,7 @@ impl Admitter {
 
     /// Whether this member's store has reached the quota.
     pub fn is_over_quota(&self) -> bool {
-        self.quota_bytes().is_some_and(|quota| self.sizes.allocated_bytes() >= quota)
+        self.quota_bytes().is_some_and(|quota| self.disk_usage.allocated_bytes() >= quota)
     }
 
     /// Whether to query the other members' free space now. True once per disk measurement.
@@ -307,7 +307,7 @@ impl Admitter {
             return Err(Refusal::DiskFull);
         }
         match self.quota_bytes() {
-            Some(quota) if self.sizes.allocated_bytes() + cost_bytes >= quota => Err(Refusal::NoSpace),
+            Some(quota) if self.disk_usage.allocated_bytes() + cost_bytes >= quota => Err(Refusal::NoSpace),
             _ => Ok(()),
         }
     }

@@ -191,7 +191,7 @@ impl Applier {
         self.writer.sys_put(name, record);
     }
 
-    /// See [`StoreWriter::raise`].
+    /// See [`StoreWriter::bump_revision`].
     pub fn raise_revision(&mut self, to: Revision) {
         self.writer.bump_revision(to);
     }
@@ -267,14 +267,14 @@ impl Applier {
     pub fn apply(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
         let applied = LastApplied { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
-        let answer = self.apply_entry(entry, origin)?;
+        let result = self.apply_entry(entry, origin)?;
         let (index, new_revision, new_epoch) = (applied.index, self.writer.revision(), self.registry.epoch().get());
         let is_valid = new_revision == revision || new_revision == revision.next();
         assert!(is_valid, "entry {index} moved the revision from {} to {}", revision.0, new_revision.0);
         let is_valid = new_epoch == epoch || new_epoch == epoch + 1;
         assert!(is_valid, "entry {index} moved the policy epoch from {epoch} to {new_epoch}");
         self.applied = applied;
-        Ok(answer)
+        Ok(result)
     }
 
     fn apply_entry(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
@@ -297,11 +297,11 @@ impl Applier {
         if let Err(refusal) = self.check(&command, &header) {
             return Ok(Err(refusal));
         }
-        let done = match command {
+        let result = match command {
             Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
             command => self.execute(command, entry_bytes, ResponseReads::new(origin)),
         };
-        match done {
+        match result {
             Ok(reply) => Ok(Ok(reply)),
             Err(ApplyError::Refused(refusal)) => Ok(Err(refusal)),
             Err(ApplyError::Fatal(error)) => Err(error),

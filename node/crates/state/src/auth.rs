@@ -5,7 +5,7 @@
 //! authentication is enabled.
 //!
 //! ```text
-//! apply -> Writer -> State, after each commit -> Auth -> the API layer
+//! apply -> AuthWriter -> AuthState, after each commit -> Auth -> the API layer
 //! ```
 //!
 //! Apply owns the [`AuthState`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as of the last
@@ -128,7 +128,7 @@ impl AuthState {
     /// Whether both states have authentication enabled and the same password for `user`.
     pub(crate) fn has_same_password(&self, other: &Self, user: &str) -> bool {
         let password = |state: &Self| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
-        password(self).is_some_and(|own| password(other) == Some(own))
+        password(self).is_some_and(|hash| password(other) == Some(hash))
     }
 
     /// Loads the state from the records whose keys begin with [`RECORD_PREFIX`]. `None` if one is corrupt.

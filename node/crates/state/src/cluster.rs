@@ -93,7 +93,7 @@ impl ClusterId {
         Self(id_of(&bytes))
     }
 
-    /// The id of a cluster restored from a snapshot, which `fingerprint` identify. A member restored from another snapshot, or from
+    /// The id of a cluster restored from a snapshot, which `fingerprint` identifies. A member restored from another snapshot, or from
     /// none, gets another cluster id and is refused.
     pub fn restored(self, fingerprint: [u64; 3]) -> Self {
         let bytes: Vec<u8> = [self.0].into_iter().chain(fingerprint).flat_map(u64::to_be_bytes).collect();
@@ -162,17 +162,17 @@ impl Members {
     }
 
     pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Self {
-        let found = Self::new(members);
-        found.0.write().removed = removed.into_iter().collect();
-        found
+        let list = Self::new(members);
+        list.0.write().removed = removed.into_iter().collect();
+        list
     }
 
     pub fn from_records(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Self> {
-        let found = Self::new(serde_json::from_slice(members)?);
+        let list = Self::new(serde_json::from_slice(members)?);
         if let Some(record) = removed {
-            found.0.write().removed = serde_json::from_slice(record)?;
+            list.0.write().removed = serde_json::from_slice(record)?;
         }
-        Ok(found)
+        Ok(list)
     }
 
     /// Loads the versions from their record, if there is one.
@@ -241,9 +241,9 @@ impl Members {
     /// Removes all other members and makes this one the only voter. Returns false when there was no other.
     pub fn keep_only(&self, id: MemberId) -> bool {
         let mut list = self.0.write();
-        let (own, others): (Vec<_>, Vec<_>) =
+        let (this_member, others): (Vec<_>, Vec<_>) =
             std::mem::take(&mut list.members).into_iter().partition(|member| member.id == id);
-        list.members = own;
+        list.members = this_member;
         list.members.iter_mut().for_each(|member| member.is_learner = false);
         list.removed.extend(others.iter().map(|member| member.id));
         !others.is_empty()

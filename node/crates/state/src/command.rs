@@ -37,7 +37,7 @@ pub const TXN_STACK_BYTES: usize = 16 << 20;
 const TXN_TAG: u32 = 6;
 /// The field number of `header` in `InternalRaftRequest`. In an entry with a transaction it is the last field.
 const HEADER_TAG: u32 = 100;
-/// The first byte of an entry with an `ID_PREFIX`, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
+/// The first byte of an entry with a request id, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
 /// in the order of their numbers.
 const ID_KEY: u8 = 1 << 3;
 
@@ -115,7 +115,7 @@ impl From<prost::DecodeError> for DecodeError {
 }
 
 impl Command {
-    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it. 0 for none.
+    /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
         let AdmissionStamp { epoch: policy_epoch, read_set, author } = stamp;
         let Author { user: username, revision: auth_revision } = author;

@@ -209,8 +209,8 @@ impl Leases {
 
     /// Loads a lease from its record. Returns false if the record is not a lease.
     pub(crate) fn recover_record(&self, name: &[u8], value: &[u8]) -> bool {
-        let Some(granted) = StoredLease::from_record(name, value) else { return false };
-        self.0.lock().insert(granted.id, granted.ttl_seconds, granted.remaining_ttl_seconds);
+        let Some(stored) = StoredLease::from_record(name, value) else { return false };
+        self.0.lock().insert(stored.id, stored.ttl_seconds, stored.remaining_ttl_seconds);
         true
     }
 

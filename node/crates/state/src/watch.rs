@@ -77,8 +77,8 @@ pub struct WatchOptions {
 }
 
 struct WatchQueue {
-    events: Inbox<WatchMessage>,
-    /// Bytes of the changes that wait in `events`.
+    inbox: Inbox<WatchMessage>,
+    /// Bytes of the changes that wait in `inbox`.
     waiting_bytes: AtomicUsize,
     next_stream: AtomicU64,
     /// The lowest revision that an unsynced watcher needs, as last measured. 0 when all are synced.
@@ -86,7 +86,7 @@ struct WatchQueue {
 }
 
 enum WatchMessage {
-    Event(WatchInput),
+    Input(WatchInput),
     StreamRequest(StreamRequest),
     Changes(CommittedBatch, usize),
     Stop,
@@ -97,13 +97,13 @@ struct StreamRequest {
     stream: u64,
     /// Bytes of memory that the request holds.
     bytes: usize,
-    event: WatchInput,
+    input: WatchInput,
 }
 
 impl WatchQueue {
     fn new() -> Self {
         Self {
-            events: Inbox::new(),
+            inbox: Inbox::new(),
             waiting_bytes: AtomicUsize::new(0),
             next_stream: AtomicU64::new(0),
             slowest: AtomicI64::new(0),
@@ -133,7 +133,7 @@ pub struct WatchThread {
 impl WatchThread {
     /// Closes every stream and ends the thread.
     pub fn stop(self) {
-        self.queue.events.push(WatchMessage::Stop);
+        self.queue.inbox.push(WatchMessage::Stop);
         self.thread.join().expect("the watch thread does not panic: it has no input that it trusts");
     }
 }
@@ -145,19 +145,19 @@ pub fn start(
     started: Instant,
 ) -> std::io::Result<(WatchHub, WatchFeed, WatchThread)> {
     let (hub, feed, queue) = channels(&options);
-    let (made, is_made) = crossbeam_channel::bounded::<()>(0);
+    let (ready_tx, ready_rx) = crossbeam_channel::bounded::<()>(0);
     let thread = std::thread::Builder::new().name("watch".into()).spawn({
         let queue = Arc::clone(&queue);
         move || {
             let mut watch_loop = WatchLoop::new(queue, WatchCore::new(store, header_fields, options));
-            drop(made);
+            drop(ready_tx);
             while watch_loop.run_turn(TICK, || now_ms(started)) {
                 set_gauges(watch_loop.core.counts());
             }
         }
     })?;
     // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is dropped.
-    is_made.recv().ok();
+    ready_rx.recv().ok();
     Ok((hub, feed, WatchThread { queue, thread }))
 }
 
@@ -199,11 +199,11 @@ impl WatchLoop {
     /// false after a stop.
     pub fn run_turn(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
         let mut messages = Vec::new();
-        self.queue.events.take(&mut messages, if self.has_work { Duration::ZERO } else { wait });
+        self.queue.inbox.take(&mut messages, if self.has_work { Duration::ZERO } else { wait });
         let mut handled = 0;
         for message in messages {
             match message {
-                WatchMessage::Event(event) => self.core.handle(event),
+                WatchMessage::Input(input) => self.core.handle(input),
                 WatchMessage::StreamRequest(request) => {
                     self.requests.push_back(request);
                     handled += usize::from(handled < REQUESTS_PER_TURN && self.handle_next());
@@ -238,11 +238,11 @@ impl WatchLoop {
     /// Handles the oldest request. Returns false if there is none. A request of a closed stream costs next to
     /// nothing.
     fn handle_next(&mut self) -> bool {
-        let Some(StreamRequest { stream, bytes, event }) = self.requests.pop_front() else {
+        let Some(StreamRequest { stream, bytes, input }) = self.requests.pop_front() else {
             self.requests.shrink_to(REQUESTS_PER_TURN);
             return false;
         };
-        self.core.handle(event);
+        self.core.handle(input);
         self.core.finish_request(stream, bytes);
         true
     }
@@ -250,7 +250,7 @@ impl WatchLoop {
     /// Returns true when a turn would find work, whatever the time.
     #[cfg(any(test, feature = "testing"))]
     pub fn is_due(&self) -> bool {
-        self.has_work || !self.queue.events.is_empty()
+        self.has_work || !self.queue.inbox.is_empty()
     }
 }
 
@@ -271,17 +271,17 @@ impl WatchFeed {
         // A batch without changes costs no memory, so it always passes. Above all, a compaction must not unsync every watcher.
         if bytes > 0 && waiting > 0 && waiting + bytes > self.bytes_max {
             let CommittedBatch { revision, compacted, .. } = committed;
-            self.queue.events.push(WatchMessage::Event(WatchInput::Skipped { revision, compacted }));
+            self.queue.inbox.push(WatchMessage::Input(WatchInput::Skipped { revision, compacted }));
             return;
         }
         self.queue.waiting_bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.queue.events.push(WatchMessage::Changes(committed, bytes));
+        self.queue.inbox.push(WatchMessage::Changes(committed, bytes));
     }
 
     /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
     pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
-        self.queue.events.push(WatchMessage::Event(WatchInput::Replaced { store, revision, compacted }));
+        self.queue.inbox.push(WatchMessage::Input(WatchInput::Replaced { store, revision, compacted }));
     }
 }
 
@@ -296,7 +296,7 @@ impl WatchHub {
     pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
-        self.queue.events.push(WatchMessage::Event(WatchInput::Open(stream, outbox.clone())));
+        self.queue.inbox.push(WatchMessage::Input(WatchInput::Open(stream, outbox.clone())));
         let (queue, unread_bytes_max) = (Arc::clone(&self.queue), self.unread_bytes_max);
         let requests = WatchRequests { queue, stream, outbox: outbox.clone(), unread_bytes_max };
         (requests, WatchResponses { queue: Arc::clone(&self.queue), stream, outbox })
@@ -343,10 +343,10 @@ impl WatchRequests {
         self.send(WatchInput::HalfClosed(self.stream), 0);
     }
 
-    fn send(&self, event: WatchInput, more_bytes: usize) {
+    fn send(&self, input: WatchInput, more_bytes: usize) {
         let bytes = size_of::<WatchMessage>() + more_bytes;
         self.outbox.add_request(bytes);
-        self.queue.events.push(WatchMessage::StreamRequest(StreamRequest { stream: self.stream, bytes, event }));
+        self.queue.inbox.push(WatchMessage::StreamRequest(StreamRequest { stream: self.stream, bytes, input }));
     }
 }
 
@@ -361,8 +361,8 @@ impl WatchResponses {
     /// Waits for the next response. Returns `None` when the stream has ended or the node stops.
     pub async fn next(&mut self) -> Option<EncodedWatchResponse> {
         loop {
-            let taken = self.outbox.next().await?;
-            if let Some(response) = self.unpack(taken) {
+            let polled = self.outbox.next().await?;
+            if let Some(response) = self.unpack(polled) {
                 return Some(response);
             }
         }
@@ -375,22 +375,22 @@ impl WatchResponses {
 
     /// Returns the next response if there is one already.
     pub fn next_now(&mut self) -> Option<EncodedWatchResponse> {
-        let taken = self.outbox.take();
-        self.unpack(taken)
+        let polled = self.outbox.take();
+        self.unpack(polled)
     }
 
-    fn unpack(&self, taken: PolledResponse) -> Option<EncodedWatchResponse> {
-        if taken.resumes {
-            self.queue.events.push(WatchMessage::Event(WatchInput::Drained(self.stream)));
+    fn unpack(&self, polled: PolledResponse) -> Option<EncodedWatchResponse> {
+        if polled.resumes {
+            self.queue.inbox.push(WatchMessage::Input(WatchInput::Drained(self.stream)));
         }
-        taken.response
+        polled.response
     }
 }
 
 impl Drop for WatchResponses {
     fn drop(&mut self) {
         self.outbox.abandon();
-        self.queue.events.push(WatchMessage::Event(WatchInput::Close(self.stream)));
+        self.queue.inbox.push(WatchMessage::Input(WatchInput::Close(self.stream)));
     }
 }
 
@@ -426,10 +426,10 @@ mod tests {
             feed.publish(committed(revision, bytes));
         }
         let mut messages = Vec::new();
-        queue.events.take(&mut messages, Duration::ZERO);
+        queue.inbox.take(&mut messages, Duration::ZERO);
         let [
             WatchMessage::Changes(first, bytes),
-            WatchMessage::Event(WatchInput::Skipped { revision, .. }),
+            WatchMessage::Input(WatchInput::Skipped { revision, .. }),
             WatchMessage::Changes(last, 0),
         ] = &messages[..]
         else {
@@ -439,7 +439,7 @@ mod tests {
         queue.waiting_bytes.fetch_sub(*bytes, Ordering::AcqRel);
         feed.publish(committed(4, 10));
         let mut messages = Vec::new();
-        queue.events.take(&mut messages, Duration::ZERO);
+        queue.inbox.take(&mut messages, Duration::ZERO);
         assert!(matches!(messages[..], [WatchMessage::Changes(..)]));
     }
 

@@ -114,7 +114,7 @@ fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
 #[derive(Default)]
 struct TxnWrites<'a> {
     puts: HashSet<&'a [u8]>,
-    deletes: HashSet<&'a [u8]>,
+    deleted_keys: HashSet<&'a [u8]>,
     deleted_ranges: KeyRanges,
 }
 
@@ -122,21 +122,21 @@ impl<'a> TxnWrites<'a> {
     fn delete(&mut self, delete: &'a DeleteRangeRequest) {
         match KeyRange::from_wire(&delete.key, &delete.range_end) {
             KeyRange::One(key) => {
-                self.deletes.insert(key);
+                self.deleted_keys.insert(key);
             }
             range => self.deleted_ranges.insert(range),
         }
     }
 
     fn deletes_key(&self, key: &[u8]) -> bool {
-        self.deletes.contains(key) || self.deleted_ranges.contains(key)
+        self.deleted_keys.contains(key) || self.deleted_ranges.contains(key)
     }
 
     /// Adds the keys of a nested transaction. Moves the smaller set into the larger one, because otherwise each level
     /// would cost as much as all levels below it.
     fn append(&mut self, nested: Self) {
         append(&mut self.puts, nested.puts);
-        append(&mut self.deletes, nested.deletes);
+        append(&mut self.deleted_keys, nested.deleted_keys);
         self.deleted_ranges.append(nested.deleted_ranges);
     }
 }

@@ -93,16 +93,16 @@ fn holds_for_each(
     budget: &mut CompareBudget,
 ) -> Result<bool, ApplyError> {
     let mut scan = CompareScan::new(compare);
-    let mut refused = Ok(());
-    txn.visit(keys, scan.by_value, &mut |found| {
-        refused = budget.charge_key();
-        if scan.by_value && refused.is_ok() {
-            refused = budget.charge_value(found.value.len());
+    let mut charged = Ok(());
+    txn.visit(keys, scan.by_value, &mut |kv| {
+        charged = budget.charge_key();
+        if scan.by_value && charged.is_ok() {
+            charged = budget.charge_value(kv.value.len());
         }
-        let flow = scan.push(found);
-        if refused.is_ok() { flow } else { ControlFlow::Break(()) }
+        let flow = scan.push(kv);
+        if charged.is_ok() { flow } else { ControlFlow::Break(()) }
     })?;
-    refused?;
+    charged?;
     Ok(scan.holds())
 }
 
@@ -133,32 +133,32 @@ impl RangeSink for CompareScan<'_> {
     }
 
     /// Stops the scan once the compare fails.
-    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
+    fn push(&mut self, kv: KeyValueRef<'_>) -> ControlFlow<()> {
         self.has_keys = true;
-        self.all_hold = self.all_hold && key_holds(self.compare, &found);
+        self.all_hold = self.all_hold && key_holds(self.compare, &kv);
         if self.all_hold { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 }
 
-fn key_holds(compare: &Compare, found: &KeyValueRef<'_>) -> bool {
-    is_met(compare, order(compare, found))
+fn key_holds(compare: &Compare, kv: &KeyValueRef<'_>) -> bool {
+    is_met(compare, order(compare, kv))
 }
 
 /// Orders a key's field against the operand of the compare.
-fn order(compare: &Compare, found: &KeyValueRef<'_>) -> Ordering {
-    let (created, modified) = (found.created.0, found.modified.0);
+fn order(compare: &Compare, kv: &KeyValueRef<'_>) -> Ordering {
+    let (created, modified) = (kv.created.0, kv.modified.0);
     // An operand that does not match the target counts as unset: zero or empty.
     match (CompareTarget::try_from(compare.target), &compare.target_union) {
-        (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => found.value.cmp(value),
-        (Ok(CompareTarget::Value), _) => found.value.cmp(&[]),
+        (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => kv.value.cmp(value),
+        (Ok(CompareTarget::Value), _) => kv.value.cmp(&[]),
         (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(revision))) => created.cmp(revision),
         (Ok(CompareTarget::Create), _) => created.cmp(&0),
         (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(revision))) => modified.cmp(revision),
         (Ok(CompareTarget::Mod), _) => modified.cmp(&0),
-        (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => found.version.cmp(version),
-        (Ok(CompareTarget::Version), _) => found.version.cmp(&0),
-        (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => found.lease.cmp(lease),
-        (Ok(CompareTarget::Lease), _) => found.lease.cmp(&0),
+        (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => kv.version.cmp(version),
+        (Ok(CompareTarget::Version), _) => kv.version.cmp(&0),
+        (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => kv.lease.cmp(lease),
+        (Ok(CompareTarget::Lease), _) => kv.lease.cmp(&0),
         // etcd treats an unknown target as equal.
         (Err(_), _) => Ordering::Equal,
     }

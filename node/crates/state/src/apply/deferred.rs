@@ -2,7 +2,7 @@
 //!
 //! These results are not replicated state, so only the proposing member computes them. Its apply thread fills in what is in
 //! memory. It records every other read, with the change as of which to read. The waiting request runs those reads after the
-//! commit, see [`Unread::read`].
+//! commit, see [`DeferredReply::read`].
 
 use std::iter::Peekable;
 use std::slice::Iter;
@@ -60,13 +60,13 @@ impl ResponseReads {
     /// The response to a range inside a transaction.
     pub(super) fn range(&mut self, txn: &WriteTxn<'_>, query: RangeQuery) -> RangeResponse {
         let mut response = RangeResponse { header: header(txn.revision()), ..RangeResponse::default() };
-        let is_one = query.range_end.is_empty() && query.is_plain() && query.wants_values() && !query.count_only;
-        if is_one && query.revision <= 0 {
+        let is_single_key = query.range_end.is_empty() && query.is_plain() && query.wants_values() && !query.count_only;
+        if is_single_key && query.revision <= 0 {
             response.kvs = self.previous(txn, &query.key).into_iter().collect();
             response.count = i64::from(!response.kvs.is_empty());
         } else {
-            let named = ChangeId::end_of(Revision(query.revision));
-            self.defer(if query.revision > 0 { named } else { txn.last_change() }, query);
+            let requested = ChangeId::end_of(Revision(query.revision));
+            self.defer(if query.revision > 0 { requested } else { txn.last_change() }, query);
         }
         response
     }
@@ -132,10 +132,10 @@ impl DeferredReply {
     /// Runs the deferred reads, each as of its change, whatever was written since.
     ///
     /// # Errors
-    /// `OverBudget` or `ResultTooLarge` when the reads exceed the meter.
-    pub fn read(&self, meter: &mut ReadBudget) -> Result<Reply, ReadError> {
+    /// `OverBudget` or `ResultTooLarge` when the reads exceed the budget.
+    pub fn read(&self, budget: &mut ReadBudget) -> Result<Reply, ReadError> {
         let reads = self.reads.iter().peekable();
-        let mut reader = DeferredReader { view: &self.view, reads, operation: 0, meter };
+        let mut reader = DeferredReader { view: &self.view, reads, operation: 0, budget };
         let mut reply = self.reply.clone();
         match &mut reply {
             Reply::Put(put) => reader.complete_put(put)?,
@@ -152,7 +152,7 @@ struct DeferredReader<'a> {
     reads: Peekable<Iter<'a, PendingRead>>,
     /// The operation whose response is next.
     operation: usize,
-    meter: &'a mut ReadBudget,
+    budget: &'a mut ReadBudget,
 }
 
 impl DeferredReader<'_> {
@@ -174,15 +174,15 @@ impl DeferredReader<'_> {
     }
 
     fn complete_put(&mut self, put: &mut PutResponse) -> Result<(), ReadError> {
-        if let Some(mut answer) = self.next()? {
-            put.prev_kv = answer.kvs.pop();
+        if let Some(mut result) = self.next()? {
+            put.prev_kv = result.kvs.pop();
         }
         Ok(())
     }
 
     fn complete_delete(&mut self, delete: &mut DeleteRangeResponse) -> Result<(), ReadError> {
-        if let Some(answer) = self.next()? {
-            delete.prev_kvs = answer.kvs;
+        if let Some(result) = self.next()? {
+            delete.prev_kvs = result.kvs;
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl DeferredReader<'_> {
         let operation = self.operation;
         self.operation += 1;
         let Some(read) = self.reads.next_if(|read| read.operation == operation) else { return Ok(None) };
-        self.view.range(&read.query, read.at, self.meter).map(Some)
+        self.view.range(&read.query, read.at, self.budget).map(Some)
     }
 }
 

@@ -39,8 +39,8 @@ impl Applier {
 
     /// Drops the decision of a plugin that is no longer enforced. Call it before the entry writes anything.
     pub(super) fn drop_stale_decision(&mut self) -> Result<(), StorageError> {
-        let is_over = |decision: QuotaDecision| self.registry.enforced_revision(&decision.plugin).is_none();
-        if self.registry.quota().decision().is_some_and(is_over) { self.decide(None) } else { Ok(()) }
+        let is_stale = |decision: QuotaDecision| self.registry.enforced_revision(&decision.plugin).is_none();
+        if self.registry.quota().decision().is_some_and(is_stale) { self.decide(None) } else { Ok(()) }
     }
 
     /// The alarm changes only when the decision does. So a disarmed alarm stays off until the plugin's decision changes.
@@ -71,7 +71,7 @@ impl Applier {
     }
 }
 
-/// Whether a transaction deletes a range in any branch. With prefix limits, the open batch must be settled before it.
+/// Whether a transaction deletes a range in any branch. With prefix limits, the open batch must be committed before it.
 pub(super) fn deletes_ranges(request: &TxnRequest) -> bool {
     let deletes = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
@@ -81,7 +81,7 @@ pub(super) fn deletes_ranges(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(deletes)
 }
 
-/// Adds an operation's puts and deletes to the outline. Ignores nested transactions.
+/// Adds an operation's puts and deletes to the write set. Ignores nested transactions.
 pub(super) fn add_operation<'a>(write_set: &mut WriteSet<'a>, operation: &'a RequestOp) {
     match &operation.request {
         // With `ignore_value` the usage does not grow.

@@ -134,9 +134,9 @@ impl BackupTap {
     }
 
     /// Buffers the batch's current entry if it took effect, or else records its refusal.
-    pub fn finish_entry(&self, batch: &mut TapBatch, answer: &ProposalResult) {
+    pub fn finish_entry(&self, batch: &mut TapBatch, result: &ProposalResult) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
-        if answer.is_ok() {
+        if result.is_ok() {
             applied.entries.push((index, data));
         } else {
             self.0.refused.add(index);
@@ -180,8 +180,8 @@ impl RunBuffer {
 impl TapBatch {
     /// Remembers an entry before it is applied.
     pub fn begin_entry(&mut self, entry: &LogEntry) {
-        let is_kept = self.applied.is_some() && is_command(entry);
-        self.entry = is_kept.then(|| (entry.index, entry.data.clone()));
+        let is_buffered = self.applied.is_some() && is_command(entry);
+        self.entry = is_buffered.then(|| (entry.index, entry.data.clone()));
     }
 }
 

@@ -89,13 +89,13 @@ pub(super) fn would_delete(txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> 
 /// Runs a read-only transaction at one revision.
 ///
 /// # Errors
-/// `OverBudget` or `TooLarge` when its reads exceed the meter.
-pub fn read_only(store: &Store, request: &TxnRequest, meter: &mut ReadBudget) -> Result<TxnResponse, ReadError> {
+/// `OverBudget` or `ResultTooLarge` when its reads exceed the budget.
+pub fn read_only(store: &Store, request: &TxnRequest, budget: &mut ReadBudget) -> Result<TxnResponse, ReadError> {
     let mut refused = None;
     for _ in 0..READ_ATTEMPTS_MAX {
         let at = store.revision();
-        let mut left = *meter;
-        match read_only_at(store, request, at, &mut left) {
+        let mut remaining = *budget;
+        match read_only_at(store, request, at, &mut remaining) {
             // Starting over helps only when the compaction overtook `at`, not when a range names an old revision.
             Err(ReadError::Refused(query::BadRevision::Compacted { compacted })) => {
                 refused = Some(query::BadRevision::Compacted { compacted });
@@ -103,9 +103,9 @@ pub fn read_only(store: &Store, request: &TxnRequest, meter: &mut ReadBudget) ->
                     break;
                 }
             }
-            answer => {
-                *meter = left;
-                return answer;
+            result => {
+                *budget = remaining;
+                return result;
             }
         }
     }
@@ -116,10 +116,10 @@ fn read_only_at(
     store: &Store,
     request: &TxnRequest,
     at: Revision,
-    meter: &mut ReadBudget,
+    budget: &mut ReadBudget,
 ) -> Result<TxnResponse, ReadError> {
     let mut path = BranchPath::new();
-    compare_all(&mut |compare| holds_at(store, compare, at, meter), request, &mut path)?;
+    compare_all(&mut |compare| holds_at(store, compare, at, budget), request, &mut path)?;
     let mut pinned = |query: &RangeQuery| {
         let compacted = store.compacted();
         if query.revision < 0 && query.revision < compacted.0 {
@@ -129,7 +129,7 @@ fn read_only_at(
         if revision > at.0 {
             return Err(ReadError::Refused(query::BadRevision::Future { current: at }));
         }
-        store.range_within(&RangeQuery { revision, ..query.clone() }, meter)
+        store.range_within(&RangeQuery { revision, ..query.clone() }, budget)
     };
     let succeeded = path[0];
     let mut responses = Vec::new();
@@ -145,11 +145,11 @@ fn read_only_at(
 }
 
 /// Whether a compare holds at a revision.
-fn holds_at(store: &Store, compare: &Compare, at: Revision, meter: &mut ReadBudget) -> Result<bool, ReadError> {
+fn holds_at(store: &Store, compare: &Compare, at: Revision, budget: &mut ReadBudget) -> Result<bool, ReadError> {
     let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
     let query = RangeQuery { key, range_end, revision: at.0, ..RangeQuery::default() };
     let mut scan = CompareScan::new(compare);
-    store.visit_within(&query, meter, &mut scan)?;
+    store.visit_within(&query, budget, &mut scan)?;
     Ok(scan.holds())
 }
 

@@ -57,19 +57,19 @@ impl KeySet for PermittedKeys<'_> {
 
 impl RoleKeys {
     pub(super) fn of(permissions: &[Permission]) -> Self {
-        let mut joined = Self::default();
+        let mut keys = Self::default();
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
             // As in etcd, an unknown permission type permits nothing.
             let kind = permission::Type::try_from(permission.perm_type);
             if matches!(kind, Ok(permission::Type::Read | permission::Type::Readwrite)) {
-                joined.read.insert(range);
+                keys.read.insert(range);
             }
             if matches!(kind, Ok(permission::Type::Write | permission::Type::Readwrite)) {
-                joined.write.insert(range);
+                keys.write.insert(range);
             }
         }
-        joined
+        keys
     }
 
     fn for_access(&self, access: KeyAccess) -> &KeyRanges {

@@ -90,9 +90,9 @@ impl SimpleTokens {
         }
     }
 
-    /// Invalidates the tokens of every user for whom `stays` is false.
-    pub(crate) fn retain_users(&self, stays: impl Fn(&str) -> bool) {
-        self.0.write().tokens.retain(|_, token| stays(&token.user));
+    /// Invalidates the tokens of every user for whom `keep` is false.
+    pub(crate) fn retain_users(&self, keep: impl Fn(&str) -> bool) {
+        self.0.write().tokens.retain(|_, token| keep(&token.user));
     }
 
     // ---- requests

@@ -2,7 +2,7 @@
 //!
 //! Permissions and data must be read as of the same commit, or a reader could see new data under old permissions. No lock spans
 //! a commit and a read. So, as with a seqlock, the writer marks the state as changing before the commit and publishes the new
-//! state after it. A reader takes the published state, reads, and then checks that it is [still valid](Auth::still_counts).
+//! state after it. A reader takes the published state, reads, and then checks that it is [still current](Auth::is_current).
 //!
 //! While authentication is off, a request costs two atomic loads.
 

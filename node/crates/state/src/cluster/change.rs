@@ -85,7 +85,7 @@ impl MemberChange {
         }
     }
 
-    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it.
+    /// Encodes the Raft entry. The proposer recognises it by `request_id`.
     pub fn encode(&self, request_id: u64) -> Bytes {
         let id = self.id().0;
         let context = match self {
@@ -191,8 +191,8 @@ impl MemberList {
             }
             MemberChange::Remove(_) => {
                 let at = known.ok_or(MembershipError::MemberNotFound)?;
-                let votes = |member: &&Member| !member.is_learner && member.id != id;
-                if !self.members[at].is_learner && self.members.iter().filter(votes).count() == 0 {
+                let is_other_voter = |member: &&Member| !member.is_learner && member.id != id;
+                if !self.members[at].is_learner && self.members.iter().filter(is_other_voter).count() == 0 {
                     return Err(MembershipError::LastVoter);
                 }
                 self.members.remove(at);

@@ -195,8 +195,9 @@ impl BuiltinBackupSchedule {
         has_changes: bool,
         existing: &[ExistingBackup],
     ) -> BackupPlan {
-        let is_full = existing.len() >= BACKUPS_MAX;
-        let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
+        let is_at_limit = existing.len() >= BACKUPS_MAX;
+        let pace_ms =
+            if is_at_limit { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
         let action = match tip(existing) {
             Some(_) if !has_changes => BackupAction::Nothing,
             Some(_) if ages.full_ms >= self.full_interval_ms.max(pace_ms) => BackupAction::Full,
@@ -232,8 +233,8 @@ pub fn deletable(existing: &[ExistingBackup], delete: &[String]) -> Vec<String> 
             }
         }
     }
-    let gone = existing.iter().rev().filter(|backup| !needed.contains(backup.id.as_str()));
-    gone.map(|backup| backup.id.clone()).collect()
+    let unneeded = existing.iter().rev().filter(|backup| !needed.contains(backup.id.as_str()));
+    unneeded.map(|backup| backup.id.clone()).collect()
 }
 
 /// The backups from a full one to this one. `None` if one of them is missing. Here and below, `existing` is sorted by id.
@@ -251,12 +252,12 @@ pub fn tip(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
 /// A full backup and the increments that follow it.
 pub fn chain_from<'a>(existing: &'a [ExistingBackup], full: &'a ExistingBackup) -> Vec<&'a ExistingBackup> {
     let later = &existing[existing.partition_point(|backup| backup.id <= full.id)..];
-    let followers = later.iter().filter_map(|backup| Some((backup.base.as_deref()?, backup)));
+    let increments = later.iter().filter_map(|backup| Some((backup.base.as_deref()?, backup)));
     // Of several increments with one base, the newest wins.
-    let follower_of: BTreeMap<&str, &ExistingBackup> = followers.collect();
+    let increment_of: BTreeMap<&str, &ExistingBackup> = increments.collect();
     let mut chain = vec![full];
     let mut last = full;
-    while let Some(next) = follower_of.get(last.id.as_str()).filter(|next| next.id > last.id) {
+    while let Some(next) = increment_of.get(last.id.as_str()).filter(|next| next.id > last.id) {
         chain.push(next);
         last = next;
     }

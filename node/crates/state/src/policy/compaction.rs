@@ -79,12 +79,12 @@ impl CompactionSchedule {
         let sample_ms = (interval_ms / SAMPLES_PER_INTERVAL).max(1);
         self.next_ms = now_ms + sample_ms;
         self.samples.push_back(current);
-        let kept = retention_ms / sample_ms + 1;
-        while self.samples.len() as u64 > kept {
+        let samples_max = retention_ms / sample_ms + 1;
+        while self.samples.len() as u64 > samples_max {
             self.samples.pop_front();
         }
         // Until the window has filled once, there is nothing older than the retention.
-        let filled = self.samples.len() as u64 == kept;
+        let filled = self.samples.len() as u64 == samples_max;
         let due = now_ms - self.last_compaction_ms >= interval_ms;
         if filled && due { self.samples.front().copied() } else { None }
     }

@@ -107,17 +107,17 @@ pub fn defrag_order(
     leader: MemberId,
     check: impl Fn(MemberId) -> Result<(), &'static str>,
 ) -> DefragOrder {
-    let mut defrag_order = DefragOrder { members: Vec::new(), skipped: Vec::new() };
+    let mut order = DefragOrder { members: Vec::new(), skipped: Vec::new() };
     for member in requested {
         match check(member) {
-            _ if defrag_order.members.contains(&member) => {}
-            Ok(()) => defrag_order.members.push(member),
-            Err(reason) => defrag_order.skipped.push((member, reason)),
+            _ if order.members.contains(&member) => {}
+            Ok(()) => order.members.push(member),
+            Err(reason) => order.skipped.push((member, reason)),
         }
     }
     // The sort is stable, so all others stay in the plan's order.
-    defrag_order.members.sort_by_key(|member| *member == leader);
-    defrag_order
+    order.members.sort_by_key(|member| *member == leader);
+    order
 }
 
 /// The rate of change of a number, over a sliding window.

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use kuorum_proto::kuorum::v1::{Timeline as Row, TimelineMark};
+use kuorum_proto::kuorum::v1::{Timeline as TimelineRecord, TimelineMark};
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -38,12 +38,12 @@ impl Timeline {
     /// Adds a mark. Returns the new record if anything changed.
     pub(crate) fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
         let mut marks = self.0.write();
-        marks.add(mark, current, compacted).then(|| Row { marks: marks.0.clone() }.encode_to_vec())
+        marks.add(mark, current, compacted).then(|| TimelineRecord { marks: marks.0.clone() }.encode_to_vec())
     }
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
     pub(crate) fn recover(&self, record: &[u8]) -> bool {
-        let Ok(record) = Row::decode(record) else { return false };
+        let Ok(record) = TimelineRecord::decode(record) else { return false };
         *self.0.write() = Marks(record.marks);
         true
     }

@@ -1,4 +1,4 @@
-//! The watch core knows all watchers and their progress, and decides what is sent. It is synchronous. Events come in,
+//! The watch core knows all watchers and their progress, and decides what is sent. It is synchronous. Inputs come in,
 //! and responses go into outboxes.
 //!
 //! All responses of a stream go through its one outbox, in the order in which this core puts them there. So a progress
@@ -143,8 +143,8 @@ impl WatchCore {
         }
     }
 
-    pub(super) fn handle(&mut self, event: WatchInput) {
-        match event {
+    pub(super) fn handle(&mut self, input: WatchInput) {
+        match input {
             // The revision went up without changes, because they were too many to pass on.
             WatchInput::Published { revision, compacted, changes }
                 if changes.is_empty() && revision > self.revision =>
@@ -161,7 +161,7 @@ impl WatchCore {
             WatchInput::Create(stream, request) => self.create(stream, &request),
             WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
             WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
-            WatchInput::Progress(stream) => self.answer_progress(stream),
+            WatchInput::Progress(stream) => self.handle_progress_request(stream),
             WatchInput::HalfClosed(stream) => self.half_close(stream),
             WatchInput::Drained(stream) => self.resume(stream),
             WatchInput::Close(stream) => self.close(stream),
@@ -228,33 +228,33 @@ impl WatchCore {
         self.compacted = compacted;
         self.revision = revision;
         let changes: Vec<_> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
-        let excerpts = self.synced.changes_by_group(&changes);
+        let by_group = self.synced.changes_by_group(&changes);
         for change in changes {
             self.recent.push(change);
         }
-        for (group, mut excerpt) in excerpts {
+        for (group, mut changes) in by_group {
             let mut at = 0;
             while let Some(number) = self.synced.watcher(group, at) {
                 // Stays at this index when a watcher becomes unsynced, because another one has moved there.
-                at += usize::from(self.notify(number, &mut excerpt));
+                at += usize::from(self.notify(number, &mut changes));
             }
         }
         self.charged = HashMap::new();
     }
 
     /// Sends new changes to a synced watcher, or makes it unsynced. Returns true if it is still synced.
-    fn notify(&mut self, number: u64, excerpt: &mut GroupChanges) -> bool {
+    fn notify(&mut self, number: u64, changes: &mut GroupChanges) -> bool {
         let watcher = &self.watchers[&number];
         // Skips the watchers of closed streams, which leave in turns.
         let Some(stream) = self.streams.get(&watcher.stream) else { return true };
-        let Some(first) = excerpt.first_from(watcher.start) else { return true };
+        let Some(first) = changes.first_from(watcher.start) else { return true };
         if stream.full {
-            self.mark_unsynced(number, excerpt.revision(first));
+            self.mark_unsynced(number, changes.revision(first));
             return false;
         }
         // gRPC clients accept messages of up to 4 MiB by default.
         let next = self.revision.next();
-        let Some(rest) = self.send_events(number, excerpt, (first, next), BYTES_PER_TURN) else { return true };
+        let Some(rest) = self.send_events(number, changes, (first, next), BYTES_PER_TURN) else { return true };
         self.mark_unsynced(number, rest);
         false
     }
@@ -264,13 +264,13 @@ impl WatchCore {
     fn send_events(
         &mut self,
         number: u64,
-        excerpt: &mut GroupChanges,
+        changes: &mut GroupChanges,
         (first, next): (usize, Revision),
         bytes_max: usize,
     ) -> Option<Revision> {
         let watcher = &self.watchers[&number];
-        let past = PrevKvSource { store: &self.store, compacted: self.compacted };
-        let events = excerpt.events(first, watcher.wants, bytes_max, past);
+        let source = PrevKvSource { store: &self.store, compacted: self.compacted };
+        let events = changes.events(first, watcher.options, bytes_max, source);
         if events.bytes.is_empty() {
             return events.rest;
         }
@@ -280,12 +280,12 @@ impl WatchCore {
         // Some clients resume after the header's revision when they reconnect, so nothing up to it may be missing.
         let header = self.header_fields.header(events.rest.unwrap_or(next).0 - 1);
         // No message can be longer than 2 GiB, whatever the client wants.
-        let is_split = watcher.wants.fragments || i32::try_from(bytes.len()).is_err();
+        let is_split = watcher.options.fragments || i32::try_from(bytes.len()).is_err();
         let fragment_bytes = is_split.then_some(self.options.fragment_bytes);
-        let mut of = EventOrigin { watcher: number, from: excerpt.revision(first), continues: false };
+        let mut origin = EventOrigin { watcher: number, from: changes.revision(first), continues: false };
         encode::with_events(header, watcher.id.0, bytes, fragment_bytes, &mut |response| {
-            stream.push(response, Some(of), &self.options);
-            of.continues = true;
+            stream.push(response, Some(origin), &self.options);
+            origin.continues = true;
         });
         events.rest
     }
@@ -441,9 +441,9 @@ impl WatchCore {
             self.sync_queue.add(stream_id, stream);
             SyncState::Unsynced { next: start }
         };
-        let wants = WatcherOptions::from_wire(request);
+        let options = WatcherOptions::from_wire(request);
         let watcher =
-            Watcher { stream: stream_id, id, watched, wants, created: self.revision, start, requested, state };
+            Watcher { stream: stream_id, id, watched, options, created: self.revision, start, requested, state };
         self.watchers.insert(number, watcher);
     }
 
@@ -469,7 +469,7 @@ impl WatchCore {
     }
 
     /// Sends one progress notification for the whole stream if all its watchers are synced. Otherwise sends none, as in etcd.
-    fn answer_progress(&mut self, stream: StreamId) {
+    fn handle_progress_request(&mut self, stream: StreamId) {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         if !stream.unsynced.is_empty() && !is_enabled(Failpoint::ProgressBeforeEvent) {
             // Newly created watchers catch up first. All progress requests until then get one notification.

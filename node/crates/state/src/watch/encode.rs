@@ -96,12 +96,12 @@ pub(super) fn with_events(
         let fragment = head(true);
         let bytes_max = limit.saturating_sub(fragment.encoded_len());
         loop {
-            let now = rest.split_to(fitting_len(&rest, bytes_max));
+            let part = rest.split_to(fitting_len(&rest, bytes_max));
             if rest.is_empty() {
-                rest = now;
+                rest = part;
                 break;
             }
-            send(EncodedWatchResponse::with_events(&fragment, now));
+            send(EncodedWatchResponse::with_events(&fragment, part));
         }
     }
     send(EncodedWatchResponse::with_events(&whole, rest));

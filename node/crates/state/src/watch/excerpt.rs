@@ -61,32 +61,41 @@ impl GroupChanges {
     pub(super) fn events(
         &mut self,
         first: usize,
-        wants: WatcherOptions,
+        options: WatcherOptions,
         bytes_max: usize,
-        past: PrevKvSource<'_>,
+        source: PrevKvSource<'_>,
     ) -> EncodedEvents {
-        let wants = WatcherOptions { fragments: false, ..wants };
-        let mut lately = self.encoded.iter().rev().take(ENCODED_MAX);
-        if let Some((_, events)) = lately.find(|(of, _)| *of == (first, wants)) {
+        let options = WatcherOptions { fragments: false, ..options };
+        let mut latest = self.encoded.iter().rev().take(ENCODED_MAX);
+        if let Some((_, events)) = latest.find(|(key, _)| *key == (first, options)) {
             return events.clone();
         }
-        let events = self.encode(first, wants, bytes_max, past);
+        let events = self.encode(first, options, bytes_max, source);
         self.encoded_bytes += events.bytes.len();
-        self.encoded.push(((first, wants), events.clone()));
+        self.encoded.push(((first, options), events.clone()));
         events
     }
 
-    fn encode(&self, first: usize, wants: WatcherOptions, bytes_max: usize, past: PrevKvSource<'_>) -> EncodedEvents {
+    fn encode(
+        &self,
+        first: usize,
+        options: WatcherOptions,
+        bytes_max: usize,
+        source: PrevKvSource<'_>,
+    ) -> EncodedEvents {
         let mut events: Vec<&Bytes> = Vec::new();
         let (mut bytes, mut last, mut rest) = (0, Revision(0), None);
-        for change in self.changes[first..].iter().filter(|change| wants.accepts(change)) {
+        for change in self.changes[first..].iter().filter(|change| options.accepts(change)) {
             if bytes > 0 && bytes >= bytes_max && change.revision() != last {
                 rest = Some(change.revision());
                 break;
             }
             // Deleting all keys puts every old value into one message, which must stay below 4 GiB.
-            let event =
-                if wants.previous && bytes < PREVIOUS_BYTES_MAX { change.with_previous(past) } else { change.plain() };
+            let event = if options.prev_kv && bytes < PREVIOUS_BYTES_MAX {
+                change.with_previous(source)
+            } else {
+                change.plain()
+            };
             bytes += event.len();
             last = change.revision();
             events.push(event);

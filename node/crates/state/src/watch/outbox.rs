@@ -105,19 +105,20 @@ impl Outbox {
         if std::mem::take(&mut state.was_read) {
             return Vec::new();
         }
-        let mut kept = state.responses.iter().rposition(|queued| queued.events.is_none()).map_or(0, |last| last + 1);
+        let mut keep_len =
+            state.responses.iter().rposition(|queued| queued.events.is_none()).map_or(0, |last| last + 1);
         // The client may have read the beginning of a fragmented response already, so its other fragments stay.
         let continues = |queued: &QueuedResponse| queued.events.is_some_and(|events| events.continues);
-        while state.responses.get(kept).is_some_and(continues) {
-            kept += 1;
+        while state.responses.get(keep_len).is_some_and(continues) {
+            keep_len += 1;
         }
-        let back = state.responses.split_off(kept);
+        let reclaimed = state.responses.split_off(keep_len);
         state.responses.shrink_to_fit();
-        state.bytes -= back.iter().map(QueuedResponse::bytes).sum::<usize>();
+        state.bytes -= reclaimed.iter().map(QueuedResponse::bytes).sum::<usize>();
         let reservation = state.spare_reservation();
         drop(state);
         drop(reservation);
-        back.iter().filter_map(|queued| queued.events.map(|events| (events.watcher, events.from))).collect()
+        reclaimed.iter().filter_map(|queued| queued.events.map(|events| (events.watcher, events.from))).collect()
     }
 
     /// Counts a request that waits for the watch thread.
@@ -181,8 +182,8 @@ impl Outbox {
     pub(super) async fn next(&self) -> Option<PolledResponse> {
         poll_fn(|context| {
             let mut state = self.0.lock();
-            let (taken, reservation) = state.take();
-            if taken.response.is_none() && !taken.resumes {
+            let (polled, reservation) = state.take();
+            if polled.response.is_none() && !polled.resumes {
                 if state.closed {
                     return Poll::Ready(None);
                 }
@@ -191,15 +192,15 @@ impl Outbox {
             }
             drop(state);
             drop(reservation);
-            Poll::Ready(Some(taken))
+            Poll::Ready(Some(polled))
         })
         .await
     }
 
     /// Returns the next response if there is one already.
     pub(super) fn take(&self) -> PolledResponse {
-        let (taken, _room) = self.0.lock().take();
-        taken
+        let (polled, _reservation) = self.0.lock().take();
+        polled
     }
 }
 

@@ -46,11 +46,11 @@ impl CachedChange {
     }
 
     /// Encodes the change with `prev_kv`. Omits it if there was no previous version or that is compacted.
-    pub(super) fn with_previous(&self, past: PrevKvSource<'_>) -> &Bytes {
-        if self.revision().0 - 1 < past.compacted.0 {
+    pub(super) fn with_previous(&self, source: PrevKvSource<'_>) -> &Bytes {
+        if self.revision().0 - 1 < source.compacted.0 {
             return self.plain();
         }
-        self.with_previous.get_or_init(|| match self.previous(past.store) {
+        self.with_previous.get_or_init(|| match self.previous(source.store) {
             None => self.plain().clone(),
             previous => encode::event(self.change.kind, &self.change.kv, previous.as_ref()),
         })

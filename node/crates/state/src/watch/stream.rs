@@ -19,7 +19,7 @@ pub(super) struct ProgressNotifications {
     /// Watchers that want notifications. The value is false after an event, which shows progress too.
     wanted: BTreeMap<WatchId, bool>,
     /// Set during a round of notifications. All ids from this one on have not had their turn yet.
-    sent_below: Option<WatchId>,
+    round_from: Option<WatchId>,
 }
 
 pub(super) struct WatchStream {
@@ -48,9 +48,9 @@ pub(super) struct WatchStream {
 impl ProgressNotifications {
     /// Starts a round of notifications. Returns false if there is nothing to send or a round is still running.
     pub(super) fn begin(&mut self) -> bool {
-        let begins = self.sent_below.is_none() && !self.wanted.is_empty();
+        let begins = self.round_from.is_none() && !self.wanted.is_empty();
         if begins {
-            self.sent_below = Some(WatchId(i64::MIN));
+            self.round_from = Some(WatchId(i64::MIN));
         }
         begins
     }
@@ -58,11 +58,11 @@ impl ProgressNotifications {
     /// The next watchers of this round, up to `count_max`, and whether each is due a notification. Fewer than `count_max` means that
     /// the round is over.
     pub(super) fn next(&mut self, count_max: usize) -> Vec<(WatchId, bool)> {
-        let Some(from) = self.sent_below.take() else { return Vec::new() };
+        let Some(from) = self.round_from.take() else { return Vec::new() };
         let wanted = self.wanted.range_mut(from..).take(count_max);
         let next: Vec<(WatchId, bool)> = wanted.map(|(id, due)| (*id, std::mem::replace(due, true))).collect();
         if next.len() == count_max {
-            self.sent_below = next.last().map(|(id, _)| WatchId(id.0.saturating_add(1)));
+            self.round_from = next.last().map(|(id, _)| WatchId(id.0.saturating_add(1)));
         }
         next
     }
@@ -81,7 +81,7 @@ impl WatchStream {
             awaiting: BTreeSet::new(),
             progress_requested: false,
             is_half_closed: false,
-            progress: ProgressNotifications { next_ms: next_progress_ms, wanted: BTreeMap::new(), sent_below: None },
+            progress: ProgressNotifications { next_ms: next_progress_ms, wanted: BTreeMap::new(), round_from: None },
             full: false,
         }
     }

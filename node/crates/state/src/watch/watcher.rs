@@ -60,7 +60,7 @@ impl WatchedKeys {
 pub(super) struct WatcherOptions {
     pub(super) no_puts: bool,
     pub(super) no_deletes: bool,
-    pub(super) previous: bool,
+    pub(super) prev_kv: bool,
     pub(super) fragments: bool,
 }
 
@@ -70,7 +70,7 @@ impl WatcherOptions {
         Self {
             no_puts: has(watch_create_request::FilterType::Noput),
             no_deletes: has(watch_create_request::FilterType::Nodelete),
-            previous: request.prev_kv,
+            prev_kv: request.prev_kv,
             fragments: request.fragment,
         }
     }
@@ -96,7 +96,7 @@ pub(super) struct Watcher {
     pub(super) stream: u64,
     pub(super) id: WatchId,
     pub(super) watched: WatchedKeys,
-    pub(super) wants: WatcherOptions,
+    pub(super) options: WatcherOptions,
     /// The store's revision when the watcher was created.
     pub(super) created: Revision,
     /// The first revision that the watcher gets.

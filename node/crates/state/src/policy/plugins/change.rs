@@ -42,7 +42,7 @@ impl AppliedChange {
     }
 }
 
-/// The answer to the caller.
+/// The result that the caller gets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChangeOutcome {
     Done,
@@ -199,8 +199,8 @@ impl RegistryState {
             return Err(PluginChangeError::TooManyPlugins);
         }
         let mut plugin = known.cloned().unwrap_or(Plugin { name: load.name.clone(), ..Plugin::default() });
-        let kept = [&plugin.candidate, &plugin.current];
-        let same = kept.into_iter().flatten().find(|revision| is_same(revision, load, members));
+        let slots = [&plugin.candidate, &plugin.current];
+        let same = slots.into_iter().flatten().find(|revision| is_same(revision, load, members));
         if let Some(number) = same.map(|same| same.number) {
             changed.outcome = ChangeOutcome::Revision { number, existed: true };
             let is_current = plugin.current.as_ref().is_some_and(|current| current.number == number);
@@ -249,9 +249,8 @@ impl RegistryState {
         }
         let mut plugin = self.plugin(name)?;
         let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous];
-        let target_revision = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
-        let revision =
-            target_revision.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
+        let found = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
+        let revision = found.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
         revision.acks.retain(|known| known.member_id != ack.member_id && is_member(known.member_id));
         revision.acks.push(ack.clone());
         revision.acks.sort_by_key(|ack| ack.member_id);
@@ -325,8 +324,8 @@ impl RegistryState {
     /// Replaces a plugin by its changed copy, which gets the note of the change. Raises the epoch if another revision is enforced now.
     fn put(&mut self, mut plugin: Plugin, changed: &mut AppliedChange) {
         plugin.changes.extend(changed.note.take());
-        let forgotten = plugin.changes.len().saturating_sub(CHANGES_MAX);
-        plugin.changes.drain(..forgotten);
+        let excess = plugin.changes.len().saturating_sub(CHANGES_MAX);
+        plugin.changes.drain(..excess);
         changed.records.push((plugin_key(&plugin.name), Some(plugin.encode_to_vec())));
         let now = enforced(&plugin).cloned();
         let before = self.plugins.insert(plugin.name.clone(), plugin);
@@ -342,8 +341,8 @@ impl RegistryState {
     fn drop_unreferenced(&mut self, before: &Plugin, changed: &mut AppliedChange) {
         let mut dropped = false;
         for (_, revision) in revisions_of(before) {
-            let left = self.components.iter().position(|component| component.sha256 == revision.sha256);
-            if let Some(position) = left.filter(|_| !self.is_used(&revision.sha256)) {
+            let position = self.components.iter().position(|component| component.sha256 == revision.sha256);
+            if let Some(position) = position.filter(|_| !self.is_used(&revision.sha256)) {
                 self.drop_component(position, changed);
                 dropped = true;
             }
@@ -363,8 +362,12 @@ fn check_chunk(chunk: &PluginChunk) -> Result<()> {
         return Err(PluginChangeError::BadComponentSize(*component_bytes));
     }
     let before = u64::from(*number) * CHUNK_BYTES as u64;
-    let due = component_bytes.saturating_sub(before).min(CHUNK_BYTES as u64);
-    if due == 0 || data.len() as u64 != due { Err(PluginChangeError::BadChunk(*number)) } else { Ok(()) }
+    let expected_bytes = component_bytes.saturating_sub(before).min(CHUNK_BYTES as u64);
+    if expected_bytes == 0 || data.len() as u64 != expected_bytes {
+        Err(PluginChangeError::BadChunk(*number))
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether a chunk is the next one of the same upload.

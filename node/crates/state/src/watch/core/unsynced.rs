@@ -117,7 +117,7 @@ impl WatchCore {
             self.sync_queue.remove(id);
         }
         if std::mem::take(&mut stream.progress_requested) && is_synced {
-            self.answer_progress(id);
+            self.handle_progress_request(id);
         }
         self.end_if_over(id);
     }
@@ -180,26 +180,27 @@ impl WatchCore {
         let budget = &self.options.budget;
         let has_budget = budget.reserved_bytes() < budget.limit(BudgetUse::Events);
         let mut left = if has_budget { ENCODED_BYTES_PER_TURN } else { 0 };
-        let mut excerpts = groups.changes_by_group(changes);
+        let mut by_group = groups.changes_by_group(changes);
         for (group, watchers) in groups.all() {
-            let mut excerpt = excerpts.remove(&group).unwrap_or_default();
+            let mut group_changes = by_group.remove(&group).unwrap_or_default();
             for number in watchers {
-                let bytes_max = left.saturating_sub(excerpt.encoded_bytes).clamp(GUARANTEED_BYTES, BYTES_PER_TURN);
-                self.advance_watcher(*number, &mut excerpt, bytes_max, next);
+                let bytes_max =
+                    left.saturating_sub(group_changes.encoded_bytes).clamp(GUARANTEED_BYTES, BYTES_PER_TURN);
+                self.advance_watcher(*number, &mut group_changes, bytes_max, next);
             }
-            left = left.saturating_sub(excerpt.encoded_bytes);
+            left = left.saturating_sub(group_changes.encoded_bytes);
         }
         self.charged = HashMap::new();
     }
 
-    fn advance_watcher(&mut self, number: u64, excerpt: &mut GroupChanges, bytes_max: usize, next: Revision) {
+    fn advance_watcher(&mut self, number: u64, group_changes: &mut GroupChanges, bytes_max: usize, next: Revision) {
         let watcher = &self.watchers[&number];
         let SyncState::Unsynced { next: wanted } = watcher.state else { return };
         if self.streams[&watcher.stream].full {
             return;
         }
-        let rest = excerpt.first_from(wanted);
-        let rest = rest.and_then(|first| self.send_events(number, excerpt, (first, next), bytes_max));
+        let rest = group_changes.first_from(wanted);
+        let rest = rest.and_then(|first| self.send_events(number, group_changes, (first, next), bytes_max));
         let next = rest.unwrap_or(next).max(wanted);
         let watcher = self.watchers.get_mut(&number).expect("looked up above");
         if next <= self.revision {

@@ -63,7 +63,7 @@ pub(super) fn node(
         range_lengths: service::RangeLengths::default(),
         pools: service::ThreadPools::start(cores)?,
         snapshots: service::Snapshots::new(handles.member_dir.clone()),
-        admission_pool: service::admission_pool(cores)?,
+        admission_pool: service::AdmissionPool::start(cores)?,
         large_writes: service::LargeWrites::new(),
         trusted_keys,
         plugins_changed,

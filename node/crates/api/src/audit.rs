@@ -61,7 +61,6 @@ pub struct AuditEntry<'a> {
     pub(crate) certificate: Option<&'a str>,
     /// The encoded request, or the first message of a stream. May be truncated.
     pub(crate) request: &'a [u8],
-    /// Whether `request` is truncated.
     pub(crate) is_truncated: bool,
     /// The name of a gRPC code.
     pub(crate) code: &'a str,

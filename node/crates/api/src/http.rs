@@ -77,7 +77,6 @@ fn add_client_layers(routes: Router, members: Members, access: &HttpAccess) -> R
     routes.layer(middleware::from_fn_with_state(Arc::new(access.clone()), check_access))
 }
 
-/// The routes of a metrics URL.
 pub(crate) fn metrics_routes(node: Arc<Node>) -> Router {
     routes(node).layer(middleware::from_fn(redirect_to_clean_path))
 }
@@ -103,9 +102,7 @@ fn routes(node: Arc<Node>) -> Router {
 fn version(members: &Members) -> Response<Body> {
     let cluster = members.versions().cluster;
     let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#);
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    response
+    typed(JSON, body)
 }
 
 /// A member in etcd's JSON format for peers, which omits empty fields.
@@ -131,10 +128,8 @@ async fn members(State(node): State<Arc<Node>>) -> Response<Body> {
         client_urls: member.client_urls,
     });
     let text = serde_json::to_string(&members.collect::<Vec<_>>()).expect("numbers and texts are always JSON");
-    let mut response = Response::new(format!("{text}\n").into());
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    let cluster = HeaderValue::from_str(&node.facts.cluster_id.to_string()).expect("hexadecimal digits are a header");
-    response.headers_mut().insert(CLUSTER_ID, cluster);
+    let mut response = typed(JSON, format!("{text}\n"));
+    response.headers_mut().insert(CLUSTER_ID, peer::cluster_id(&node));
     response
 }
 
@@ -183,7 +178,6 @@ fn clean(path: &str) -> String {
     format!("/{}{end}", parts.join("/"))
 }
 
-/// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
 pub struct OverTls;
 
@@ -235,9 +229,15 @@ fn error(code: StatusCode, text: &str) -> Response<Body> {
     response
 }
 
+/// A 200 response with this content type.
+fn typed(content_type: HeaderValue, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}
+
 fn plain_text(text: String) -> Response<Body> {
-    let mut response = Response::new(text.into());
-    response.headers_mut().insert(CONTENT_TYPE, TEXT);
+    let mut response = typed(TEXT, text);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
 }

@@ -73,7 +73,10 @@ pub use self::snapshot::Snapshots;
 use self::stream_slots::StreamSlots;
 pub use self::thread_pool::ThreadPools;
 pub(crate) use self::wait_queue::wait_for_cleanups;
-use self::writes::AdmissionPool;
+pub use self::writes::AdmissionPool;
+
+/// The result of a handler.
+type Result<T, E = Refusal> = std::result::Result<T, E>;
 
 /// The state that handlers share. There is one per process.
 pub struct Node {
@@ -93,7 +96,6 @@ pub struct Node {
     pub peer_rpcs: peer_rpc::PeerRpcs,
     pub plugins: PluginRegistry,
     pub backups: kuorum_maintenance::backup::BackupHandle,
-    /// The plugins that are loaded on this member.
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
@@ -103,7 +105,6 @@ pub struct Node {
     /// Thread pools for long reads, hashes and passwords.
     pub pools: ThreadPools,
     pub snapshots: Snapshots,
-    /// Thread pool for slow admission checks.
     pub admission_pool: AdmissionPool,
     pub large_writes: LargeWrites,
     /// The keys whose plugin signatures this member trusts.
@@ -121,17 +122,8 @@ const UPLOADS_MAX: usize = 16;
 /// How long a learner waits for the leader to confirm that it still is one. A promotion needs two disk writes to arrive.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Creates the slots for plugin uploads.
 pub fn upload_slots() -> StreamSlots {
     StreamSlots::new(UPLOADS_MAX)
-}
-
-/// Starts the thread pool for slow admission checks. It checks one request per core at a time.
-///
-/// # Errors
-/// When the OS cannot start a thread.
-pub fn admission_pool(cores: u16) -> std::io::Result<AdmissionPool> {
-    AdmissionPool::start(cores.into())
 }
 
 impl Node {
@@ -141,13 +133,12 @@ impl Node {
     }
 
     /// Waits until the budget has capacity for a response, at most for the request timeout.
-    pub(crate) async fn wait_for_budget(&self, of: BudgetUse) -> Result<(), Refusal> {
+    pub(crate) async fn wait_for_budget(&self, of: BudgetUse) -> Result<()> {
         if !self.budget.is_full(of) {
             return Ok(());
         }
-        tokio::time::timeout(self.request_timeout, self.budget.wait_for_capacity(of))
-            .await
-            .map_err(|_| Refusal::BudgetExhausted)
+        let capacity = self.budget.wait_for_capacity(of);
+        tokio::time::timeout(self.request_timeout, capacity).await.map_err(|_| Refusal::BudgetExhausted)
     }
 
     /// A header at the current revision.
@@ -182,7 +173,7 @@ impl Node {
     }
 
     /// HashKV for peers. It shares the hash thread fairly with clients.
-    pub(crate) async fn hash_for_members(&self, revision: i64) -> Result<Result<KvHash, ReadError>, Refusal> {
+    pub(crate) async fn hash_for_members(&self, revision: i64) -> Result<Result<KvHash, ReadError>> {
         let store = self.store.get();
         self.pools.hashes.run(thread_pool::PEER_CLIENT, move || store.hash(revision)).await
     }

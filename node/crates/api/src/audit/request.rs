@@ -95,13 +95,11 @@ impl RequestSummary {
             let Some(field) = part.message.get_field(number) else { continue };
             let is_logged = LOGGED_FIELDS.contains(&field.name());
             let text = if let (WireValue::Bytes(text), true) = (value, is_logged) { text } else { &[] };
-            match left.checked_sub(FIELD_BYTES + text.len()) {
-                Some(less) => *left = less,
-                None => {
-                    self.is_truncated = true;
-                    break;
-                }
-            }
+            let Some(less) = left.checked_sub(FIELD_BYTES + text.len()) else {
+                self.is_truncated = true;
+                break;
+            };
+            *left = less;
             match (field.kind(), value) {
                 // The server ignores a field with the wrong wire type.
                 (Kind::Bytes | Kind::String, WireValue::Number(_)) | (_, WireValue::Other) => continue,

@@ -13,10 +13,8 @@ use kuorum_base::{error, logging};
 
 use super::AuditCounts;
 
-/// The size of a write batch.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// A message to the thread.
 pub(super) enum WriterMessage {
     Line(Vec<u8>),
     Reopen,
@@ -24,7 +22,6 @@ pub(super) enum WriterMessage {
     Finish(Sender<()>),
 }
 
-/// Where the lines go.
 pub(super) enum AuditOutput {
     Stdout,
     File(PathBuf, File),

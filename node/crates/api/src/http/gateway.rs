@@ -22,7 +22,7 @@ use kuorum_base::method::Method;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use serde::Serialize;
 
-use super::{CONTENT_TYPE, JSON, error};
+use super::{JSON, error, typed};
 
 /// The method behind each path, without `/v3/`.
 const ROUTES: [(&str, Method); 51] = [
@@ -104,7 +104,6 @@ fn descriptor(method: Method) -> Option<MethodDescriptor> {
     service.methods().find(|known| known.name() == method.name())
 }
 
-/// The JSON body of an error.
 #[derive(Serialize)]
 pub struct ErrorBody<'a> {
     /// A gRPC status code.
@@ -138,7 +137,6 @@ impl ErrorBody<'_> {
         response
     }
 
-    /// The HTTP status for the gRPC code.
     pub(crate) fn status(&self) -> StatusCode {
         let status = match self.code {
             0 => 200,
@@ -165,10 +163,8 @@ pub(crate) fn refuse_certificate() -> Response<Body> {
     error(StatusCode::BAD_REQUEST, message)
 }
 
-/// A response with a JSON body.
 pub(crate) fn json_response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
-    let mut response = Response::new(body.into());
+    let mut response = typed(JSON, body);
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
     response
 }

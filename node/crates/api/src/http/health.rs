@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
-use axum::http::{Response, StatusCode, header::CONTENT_TYPE};
+use axum::http::{Response, StatusCode};
 use axum::routing::any;
 use bytes::Bytes;
 use kuorum_base::{error, metrics, warn};
@@ -14,7 +14,8 @@ use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 
-use super::{TEXT, error, not_found, plain_text, query_values};
+use self::HealthProbe::{DataCorruption, LinearizableRead, NonLearner, SerializableRead};
+use super::{TEXT, error, not_found, plain_text, query_values, typed};
 use crate::service::{Node, status};
 
 /// An arbitrary key. The probe only checks that a read succeeds.
@@ -28,13 +29,8 @@ enum HealthProbe {
     NonLearner,
 }
 
-const LIVEZ: &[HealthProbe] = &[HealthProbe::SerializableRead];
-const READYZ: &[HealthProbe] = &[
-    HealthProbe::DataCorruption,
-    HealthProbe::SerializableRead,
-    HealthProbe::LinearizableRead,
-    HealthProbe::NonLearner,
-];
+const LIVEZ: &[HealthProbe] = &[SerializableRead];
+const READYZ: &[HealthProbe] = &[DataCorruption, SerializableRead, LinearizableRead, NonLearner];
 
 impl HealthProbe {
     fn name(self) -> &'static str {
@@ -160,9 +156,7 @@ fn describe_health(failure: Option<&str>) -> Response<Body> {
         return error(StatusCode::SERVICE_UNAVAILABLE, &body);
     }
     health.successes.increment(1);
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, TEXT);
-    response
+    typed(TEXT, body)
 }
 
 /// Tries a read, and returns the error text if it fails.
@@ -180,7 +174,7 @@ async fn read(node: &Node, serializable: bool) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::header::X_CONTENT_TYPE_OPTIONS;
+    use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 
     use super::*;
 

@@ -23,7 +23,6 @@ const QUOTED_BYTES_MAX: usize = 256;
 #[derive(Clone, Debug)]
 pub(super) struct Origins(BTreeSet<String>);
 
-/// The error for a request from a disallowed origin.
 #[derive(PartialEq, Eq, Debug)]
 pub struct ForeignOrigin {
     origin: String,

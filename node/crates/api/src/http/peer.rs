@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use axum::middleware;
 use axum::routing::{any, post};
@@ -14,7 +13,7 @@ use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::BadRevision;
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER_ID, JSON, error, only_get, plain_text};
+use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
 use crate::service::{self, Node, ReplaceError, status};
 
 /// Returns the hash of a member's KV data.
@@ -93,9 +92,7 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
                 compact_revision: hash.compact_revision,
                 hash_revision: hash.hash_revision,
             };
-            let text = serde_json::to_string(&answer).expect("numbers are always JSON");
-            let mut response = Response::new(text.into());
-            response.headers_mut().insert(CONTENT_TYPE, JSON);
+            let mut response = typed(JSON, serde_json::to_string(&answer).expect("numbers are always JSON"));
             response.headers_mut().insert(CLUSTER_ID, cluster_id(&node));
             response
         }
@@ -136,7 +133,7 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
     }
 }
 
-fn cluster_id(node: &Node) -> HeaderValue {
+pub(super) fn cluster_id(node: &Node) -> HeaderValue {
     HeaderValue::from_str(&node.facts.cluster_id.to_string()).expect("hexadecimal digits are a header")
 }
 

@@ -20,7 +20,6 @@ use crate::service::caller::Caller;
 
 /// The allowed sampling durations. The shortest is the default.
 const SECONDS: RangeInclusive<u64> = 1..=60;
-/// Concurrent profiles.
 const PROFILES_MAX: usize = 4;
 const NOT_GO: &str = "there are no profiles of Go here; /debug/pprof/ shows what each thread does";
 

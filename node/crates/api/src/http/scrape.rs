@@ -5,14 +5,13 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
 use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::MemberId;
 
-use super::error;
+use super::{error, typed};
 use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::encoded::counted;
@@ -34,10 +33,7 @@ pub(super) async fn metrics(
     // Rendering takes some milliseconds.
     let budget = node.budget.clone();
     let body = node.pools.medium.run(caller.peer, move || counted(metrics::get().render().into(), &budget));
-    let Ok(body) = body.await else { return busy() };
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, FORMAT);
-    response
+    body.await.map_or_else(|_| busy(), |body| typed(FORMAT, body))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floats; revisions and sizes beyond 2^53 don't occur")]
@@ -45,7 +41,7 @@ fn sample(node: &Node) {
     let metrics = metrics::get();
     let raft = node.consensus.status();
     let server = &metrics.server;
-    server.has_leader.set(flag(raft.leader.is_some()));
+    server.has_leader.set(f64::from(raft.leader.is_some()));
     let epoch = node.plugins.epoch().get();
     if epoch > 0 || node.loaded_plugins.has_plugins() {
         metrics.policies().epoch.set(epoch as f64);
@@ -54,8 +50,8 @@ fn sample(node: &Node) {
         node.loaded_plugins.update_quarantine_gauges();
     }
     server.quota_backend_bytes.set(node.quota_bytes() as f64);
-    server.is_leader.set(flag(raft.is_leader));
-    server.is_learner.set(flag(node.is_learner()));
+    server.is_leader.set(f64::from(raft.is_leader));
+    server.is_learner.set(f64::from(node.is_learner()));
     server.auth_revision.set(node.users.auth.view().revision() as f64);
     server.leader_changes_seen.absolute(raft.leader_changes);
     server.proposals_pending.set(raft.pending as f64);
@@ -78,8 +74,4 @@ fn sample(node: &Node) {
     mvcc.current_revision.set(node.store.get().revision().0 as f64);
     let compacted = node.store.get().compacted().0;
     mvcc.compact_revision.set(if compacted <= 0 { NEVER_COMPACTED } else { compacted } as f64);
-}
-
-fn flag(is_so: bool) -> f64 {
-    if is_so { 1.0 } else { 0.0 }
 }

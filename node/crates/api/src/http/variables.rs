@@ -6,11 +6,10 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::Response;
-use axum::http::header::CONTENT_TYPE;
 use kuorum_base::files;
 use serde_json::json;
 
-use super::JSON;
+use super::{JSON, typed};
 use crate::service::Node;
 
 pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
@@ -31,7 +30,5 @@ pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
             "applied": status.applied.get(),
         },
     });
-    let mut response = Response::new(format!("{body}\n").into());
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    response
+    typed(JSON, format!("{body}\n"))
 }

@@ -17,7 +17,6 @@ use crate::service::users::name_of;
 /// Bytes of a long-running call's request that are kept until it ends.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// The audit state of a call in flight.
 pub(super) struct AuditedCall {
     audit: AuditLog,
     api: Arc<ApiContext>,

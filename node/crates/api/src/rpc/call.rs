@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::metrics::Counter;
+use futures::future::BoxFuture;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::metrics;
@@ -29,6 +30,8 @@ const VERSION_BYTES_MAX: usize = 32;
 const OTHER_VERSION: &str = "other";
 /// The size of the longest valid token.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
+
+pub(super) type AbortFuture = BoxFuture<'static, RpcError>;
 
 /// A call in flight, as its headers describe it.
 pub(super) struct Call {
@@ -99,18 +102,17 @@ impl Call {
     }
 
     /// Resolves when a stream must be aborted: at shutdown, on loss of a required leader, or at the deadline.
-    pub(super) async fn aborted(api: Arc<ApiContext>, requires_leader: bool, deadline: Option<Instant>) -> RpcError {
-        tokio::select! {
-            () = becomes_true(api.stopping.clone()) => Refusal::Stopped.into(),
-            () = loses_leader(&api), if requires_leader => Refusal::NoLeader.into(),
-            () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                RpcError::DeadlineExceeded
+    pub(super) fn aborted(&self) -> AbortFuture {
+        let (api, requires_leader, deadline) = (Arc::clone(&self.api), self.requires_leader, self.deadline);
+        Box::pin(async move {
+            tokio::select! {
+                () = becomes_true(api.stopping.clone()) => Refusal::Stopped.into(),
+                () = loses_leader(&api), if requires_leader => Refusal::NoLeader.into(),
+                () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    RpcError::DeadlineExceeded
+                }
             }
-        }
-    }
-
-    pub(super) fn requires_leader(&self) -> bool {
-        self.requires_leader
+        })
     }
 }
 
@@ -149,8 +151,7 @@ fn encoding(headers: &HeaderMap, api: &ApiContext, client: &ClientState) -> Resu
 
 fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, RpcError> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
-    let timeout = value.to_str().ok().and_then(parse_timeout);
-    match timeout {
+    match value.to_str().ok().and_then(parse_timeout) {
         Some(timeout) => Ok(Instant::now().checked_add(timeout)),
         None => Err(RpcError::MalformedTimeout(String::from_utf8_lossy(value.as_bytes()).into_owned())),
     }
@@ -217,7 +218,6 @@ impl CallRecorder {
         metrics::get().methods.count_received(self.method);
     }
 
-    /// The call's audit state, if the audit log is on.
     pub(super) fn audited(&self) -> Option<&AuditedCall> {
         self.audited.as_deref()
     }

@@ -52,7 +52,6 @@ pub(super) struct ClientState {
     pub(super) address: SocketAddr,
     /// Set by the TLS handshake or the first request.
     caller: OnceLock<Arc<Caller>>,
-    /// The role of the listener that accepted it.
     pub(super) role: ListenerRole,
     has_request: AtomicBool,
     /// Response bytes that the client has yet to read, and those that it has read.
@@ -87,21 +86,19 @@ impl Drop for ClientState {
 
 impl ClientState {
     pub(super) fn new(address: SocketAddr, role: ListenerRole, budget: Budget) -> Self {
-        let [unread_bytes, read_bytes, calls, drains, counted_bytes] = [const { AtomicUsize::new(0) }; 5];
-        let (caller, has_request, unconsumed_bytes) = (OnceLock::new(), AtomicBool::new(false), AtomicIsize::new(0));
         Self {
             address,
-            caller,
+            caller: OnceLock::new(),
             role,
-            has_request,
-            unread_bytes,
-            read_bytes,
-            calls,
-            drains,
+            has_request: AtomicBool::new(false),
+            unread_bytes: AtomicUsize::new(0),
+            read_bytes: AtomicUsize::new(0),
+            calls: AtomicUsize::new(0),
+            drains: AtomicUsize::new(0),
             budget,
             small: Mutex::default(),
-            unconsumed_bytes,
-            counted_bytes,
+            unconsumed_bytes: AtomicIsize::new(0),
+            counted_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -173,7 +170,6 @@ impl ClientState {
         self.caller.get_or_init(|| Arc::new(Caller::anonymous(self.address)))
     }
 
-    /// Records that a request has arrived.
     pub(super) fn record_request(&self) {
         self.has_request.store(true, Ordering::Relaxed);
     }
@@ -196,7 +192,6 @@ impl ClientState {
     }
 }
 
-/// A permit to drain one request body.
 pub(super) struct DrainPermit(Arc<ClientState>);
 
 impl Drop for DrainPermit {
@@ -245,7 +240,6 @@ impl Drop for OpenCall {
     }
 }
 
-/// The connections of one I/O worker.
 #[derive(Default)]
 pub(super) struct WorkerConnections {
     open: HashMap<Id, TrackedConnection>,

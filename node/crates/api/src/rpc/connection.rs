@@ -31,13 +31,12 @@ use tokio::time::Instant;
 use tower::Service as _;
 
 use super::client::{ClientState, OpenCall};
-use super::connection_slots::ConnectionSlot;
 use super::error::RpcError;
 use super::establish::{Established, HttpSocket, establish};
 use super::gateway::UpgradeTask;
 use super::inbound::{CountedBody, InboundSocket, PollCounter};
-use super::io_workers::{ApiContext, becomes_true};
-use super::listen::{ListenEndpoint, ListenerRole};
+use super::io_workers::{AcceptedSocket, ApiContext, becomes_true};
+use super::listen::ListenerRole;
 use super::reply::{self, OpenReply, ReplyBody};
 use super::{gateway, grpc};
 use crate::http::{self, ForeignOrigin};
@@ -51,7 +50,6 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 const GRPC: &[u8] = b"application/grpc";
 /// The flow control window of a stream. It fits the largest message at the default limit, which saves a round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The flow control window of a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
 const SEND_BUFFER_BYTES: usize = 64 << 10;
@@ -89,13 +87,9 @@ impl Routers {
 }
 
 /// Serves a connection until either side closes it.
-pub(super) async fn serve(
-    api: Arc<ApiContext>,
-    routes: Routers,
-    (socket, endpoint): (TcpStream, ListenEndpoint),
-    client: Arc<ClientState>,
-    slot: ConnectionSlot,
-) {
+pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<ClientState>, accepted: AcceptedSocket) {
+    let AcceptedSocket { socket, endpoint, slot, .. } = accepted;
+    let Ok(socket) = TcpStream::from_std(socket) else { return };
     let mut idle = slot.idle();
     let established = tokio::select! {
         established = establish(socket, &endpoint, &client) => established,
@@ -109,11 +103,11 @@ pub(super) async fn serve(
             api.node.peers.accept(socket, slot);
         }
         Some(Established::Http(socket)) => {
-            let evicted = poll_fn(|context| {
+            let evicted = poll_fn(|cx| {
                 if client.is_active() {
                     idle.disarm();
                 }
-                Pin::new(&mut idle).poll(context)
+                Pin::new(&mut idle).poll(cx)
             });
             tokio::select! {
                 () = serve_http(&api, routes, socket, &client) => {}
@@ -170,15 +164,15 @@ where
 {
     Box::pin(async move {
         let mut connection = pin!(connection);
-        let poll = |connection: Pin<&mut C>, context: &mut Context<'_>| {
+        let poll = |connection: Pin<&mut C>, cx: &mut Context<'_>| {
             polls.next();
-            connection.poll(context)
+            connection.poll(cx)
         };
         let closed = tokio::select! {
-            closed = poll_fn(|context| poll(connection.as_mut(), context)) => closed,
+            closed = poll_fn(|cx| poll(connection.as_mut(), cx)) => closed,
             () = becomes_true(api.stopping.clone()) => {
                 connection.as_mut().graceful_shutdown();
-                poll_fn(|context| poll(connection.as_mut(), context)).await
+                poll_fn(|cx| poll(connection.as_mut(), cx)).await
             }
         };
         if let Err(error) = closed {

@@ -125,9 +125,9 @@ impl Drop for Eviction {
 impl Future for Eviction {
     type Output = ();
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let Some(ended) = &mut self.ended else { return Poll::Pending };
-        Pin::new(ended).poll(context).map(drop)
+        Pin::new(ended).poll(cx).map(drop)
     }
 }
 

@@ -3,7 +3,6 @@
 //! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::status`] has the texts
 //! for the handlers' refusals.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::io;
 
@@ -58,69 +57,59 @@ impl From<Refusal> for RpcError {
 
 impl fmt::Display for RpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.describe().1)
+        f.write_str(self.status().message())
     }
 }
 
 impl RpcError {
-    pub(crate) fn status(&self) -> Status {
-        let (code, text) = self.describe();
-        Status::new(code, text)
-    }
-
     /// The status for a streaming call. grpc-go uses another code there for a truncated message.
     pub(crate) fn stream_status(&self) -> Status {
-        let (code, text) = self.describe();
-        Status::new(if matches!(self, Self::Truncated) { Code::Internal } else { code }, text)
+        let status = self.status();
+        if matches!(self, Self::Truncated) { Status::new(Code::Internal, status.message()) } else { status }
     }
 
-    fn describe(&self) -> (Code, Cow<'static, str>) {
+    pub(crate) fn status(&self) -> Status {
         match self {
-            Self::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
-            Self::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
+            Self::ForeignOrigin(foreign) => Status::permission_denied(format!("kuorum: {foreign}")),
+            Self::NoMethod(no_method) => Status::unimplemented(no_method.to_string()),
             Self::NotGrpc { content_type } => {
-                (Code::InvalidArgument, format!("invalid gRPC request content-type {content_type:?}").into())
+                Status::invalid_argument(format!("invalid gRPC request content-type {content_type:?}"))
             }
-            Self::NotPost { method } => (
-                Code::Internal,
-                format!("received a HEADERS frame with :method {method:?} which should be POST").into(),
-            ),
-            Self::MalformedTimeout(text) => (Code::Internal, format!("malformed grpc-timeout: {text:?}").into()),
-            Self::UnknownEncoding(encoding) => (
-                Code::Unimplemented,
-                format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}").into(),
-            ),
+            Self::NotPost { method } => {
+                Status::internal(format!("received a HEADERS frame with :method {method:?} which should be POST"))
+            }
+            Self::MalformedTimeout(text) => Status::internal(format!("malformed grpc-timeout: {text:?}")),
+            Self::UnknownEncoding(encoding) => {
+                Status::unimplemented(format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}"))
+            }
             Self::CompressedWithoutEncoding => {
-                (Code::Internal, "grpc: compressed flag set with identity or empty encoding".into())
+                Status::internal("grpc: compressed flag set with identity or empty encoding")
             }
-            Self::UnknownFlag(flag) => {
-                (Code::Internal, format!("grpc: received unexpected payload format {flag}").into())
-            }
+            Self::UnknownFlag(flag) => Status::internal(format!("grpc: received unexpected payload format {flag}")),
             Self::Inflate(error) => {
-                (Code::Internal, format!("grpc: failed to decompress the received message: {error}").into())
+                Status::internal(format!("grpc: failed to decompress the received message: {error}"))
             }
-            Self::InflatedTooLarge { bytes_max } => (
-                Code::ResourceExhausted,
-                format!("grpc: received message after decompression larger than max {bytes_max}").into(),
+            Self::InflatedTooLarge { bytes_max } => Status::resource_exhausted(format!(
+                "grpc: received message after decompression larger than max {bytes_max}"
+            )),
+            Self::MessageTooLarge { bytes, bytes_max } => {
+                Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
+            }
+            Self::Truncated => Status::unknown("unexpected EOF"),
+            Self::NoMessage => Status::unknown("EOF"),
+            Self::UndecodableRequest => {
+                Status::internal("grpc: error unmarshalling request: proto: cannot parse invalid wire-format data")
+            }
+            Self::UndecodableMessage => Status::internal(
+                "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data",
             ),
-            Self::MessageTooLarge { bytes, bytes_max } => (
-                Code::ResourceExhausted,
-                format!("grpc: received message larger than max ({bytes} vs. {bytes_max})").into(),
-            ),
-            Self::Truncated => (Code::Unknown, "unexpected EOF".into()),
-            Self::NoMessage => (Code::Unknown, "EOF".into()),
-            Self::UndecodableRequest => (
-                Code::Internal,
-                "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data".into(),
-            ),
-            Self::UndecodableMessage => (
-                Code::Internal,
-                "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data".into(),
-            ),
-            Self::InvalidClientVersion => (Code::InvalidArgument, "etcdserver: invalid client api version".into()),
-            Self::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded".into()),
-            Self::Canceled => (Code::Cancelled, "context canceled".into()),
-            Self::Refused(refusal) => status::describe(refusal),
+            Self::InvalidClientVersion => Status::invalid_argument("etcdserver: invalid client api version"),
+            Self::DeadlineExceeded => Status::deadline_exceeded("context deadline exceeded"),
+            Self::Canceled => Status::cancelled("context canceled"),
+            Self::Refused(refusal) => {
+                let (code, text) = status::describe(refusal);
+                Status::new(code, text)
+            }
         }
     }
 }

@@ -27,6 +27,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::client::ClientState;
+use super::inbound::PREFACE;
 use super::listen::{ListenEndpoint, ListenerRole};
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
@@ -34,16 +35,12 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of a TLS handshake. On a TLS-only listener it also limits the wait for the first byte (etcd:
 /// tlsHandshakeTimeout).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for the preface of a plaintext connection.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first bytes of every HTTP/2 connection.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 /// Log lines about rejected connections, per I/O worker and second.
 const LOG_LINES_MAX: u32 = 20;
 
-/// A connection that carries HTTP.
 pub(super) enum HttpSocket {
     Plain(TcpStream),
     Secure(Box<TlsStream<TcpStream>>),
@@ -66,26 +63,14 @@ pub(super) async fn establish(
     if tokio::time::timeout(timeout, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
         return None;
     }
-    match (first == [TLS_HANDSHAKE], &endpoint.credentials) {
-        (true, Some(credentials)) => establish_tls(socket, credentials, client).await,
-        (true, None) => {
-            log_rejection(
-                client,
-                &HandshakeDetails::default(),
-                "client uses TLS, but this URL begins with http://: call http://, or serve https://",
-            );
-            None
-        }
-        (false, _) if !endpoint.allows_plain => {
-            log_rejection(
-                client,
-                &HandshakeDetails::default(),
-                "client uses no TLS, but this URL begins with https://: call https://",
-            );
-            None
-        }
-        (false, _) => establish_plain(socket, client.role).await,
-    }
+    let error = match (first == [TLS_HANDSHAKE], &endpoint.credentials) {
+        (true, Some(credentials)) => return establish_tls(socket, credentials, client).await,
+        (false, _) if endpoint.allows_plain => return establish_plain(socket, client.role).await,
+        (true, None) => "client uses TLS, but this URL begins with http://: call http://, or serve https://",
+        (false, _) => "client uses no TLS, but this URL begins with https://: call https://",
+    };
+    log_rejection(client, &HandshakeDetails::default(), error);
+    None
 }
 
 /// Tells peers from HTTP clients by the preface. `None` if it does not arrive in time.
@@ -201,7 +186,7 @@ async fn one_poll_at_a_time<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
         let permit = permits.acquire().await.expect("the semaphore is never closed");
-        let polled = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
+        let polled = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await;
         drop(permit);
         if let Poll::Ready(done) = polled {
             return done;
@@ -249,30 +234,30 @@ fn log_rejection(client: &ClientState, details: &HandshakeDetails, error: &str) 
 }
 
 impl AsyncRead for HttpSocket {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
-            Self::Secure(socket) => Pin::new(socket).poll_read(context, buffer),
+            Self::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
+            Self::Secure(socket) => Pin::new(socket).poll_read(cx, buffer),
         }
     }
 }
 
 impl AsyncWrite for HttpSocket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
-            Self::Secure(socket) => Pin::new(socket).poll_write(context, bytes),
+            Self::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
+            Self::Secure(socket) => Pin::new(socket).poll_write(cx, bytes),
         }
     }
 
     fn poll_write_vectored(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-            Self::Secure(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            Self::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, slices),
+            Self::Secure(socket) => Pin::new(socket).poll_write_vectored(cx, slices),
         }
     }
 
@@ -283,17 +268,17 @@ impl AsyncWrite for HttpSocket {
         }
     }
 
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket).poll_flush(context),
-            Self::Secure(socket) => Pin::new(socket).poll_flush(context),
+            Self::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            Self::Secure(socket) => Pin::new(socket).poll_flush(cx),
         }
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket).poll_shutdown(context),
-            Self::Secure(socket) => Pin::new(socket).poll_shutdown(context),
+            Self::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            Self::Secure(socket) => Pin::new(socket).poll_shutdown(cx),
         }
     }
 }

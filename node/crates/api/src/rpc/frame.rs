@@ -21,10 +21,9 @@ use hyper::body::{Body, Frame};
 use super::error::RpcError;
 use super::inbound;
 use super::partial::{PartialRequest, PartialRequests};
+use super::reply::HEADER_BYTES;
 use crate::service::thread_pool::ThreadPool;
 
-/// A flag byte and a length.
-const HEADER_BYTES: usize = 5;
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
 const INLINE_INFLATE_BYTES_MAX: usize = 32 << 10;
 
@@ -39,15 +38,10 @@ impl Body for RequestStream {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            Self::Grpc(body) => Pin::new(body).poll_frame(context),
-            Self::Json(messages) => {
-                messages.poll_next_unpin(context).map(|next| next.map(|data| Ok(Frame::data(data))))
-            }
+            Self::Grpc(body) => Pin::new(body).poll_frame(cx),
+            Self::Json(messages) => messages.poll_next_unpin(cx).map(|next| next.map(|data| Ok(Frame::data(data)))),
         }
     }
 }
@@ -72,10 +66,7 @@ pub(crate) struct MessageDecoder<B> {
     partial: Option<PartialRequest>,
 }
 
-impl<B> MessageDecoder<B>
-where
-    B: Body<Data = Bytes> + Unpin,
-{
+impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
     pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> Self {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
         Self { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
@@ -111,7 +102,7 @@ where
     /// Receives another piece of the body; false at its end.
     async fn receive(&mut self) -> Result<bool, RpcError> {
         loop {
-            match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
+            match poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
                 Some(Ok(frame)) => {
                     // gRPC ignores client trailers. Empty frames are skipped too: many clients end a stream with one.
                     if let Ok(data) = frame.into_data()

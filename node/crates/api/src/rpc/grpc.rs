@@ -6,12 +6,11 @@
 mod keep_alive;
 mod streams;
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
@@ -27,7 +26,7 @@ use super::call::{Call, CallRecorder};
 use super::client::ClientState;
 use super::error::RpcError;
 use super::frame::{MessageDecoder, RequestStream};
-use super::inbound;
+use super::inbound::CountedBody;
 use super::io_workers::{ApiContext, becomes_true};
 use super::reply::{self, ReplyBody};
 use crate::service::caller::Caller;
@@ -38,16 +37,12 @@ use crate::service::snapshot::SnapshotStream;
 use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota};
 
 /// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
-pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response<ReplyBody>> + Send>>;
+pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 type Body = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
-pub(super) fn answer(
-    api: Arc<ApiContext>,
-    client: Arc<ClientState>,
-    request: Request<inbound::CountedBody>,
-) -> ResponseFuture {
+pub(super) fn answer(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
     let (head, body) = request.into_parts();
     if let Err((code, fault)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
         return immediate(reply::not_grpc(code, &fault.status()));

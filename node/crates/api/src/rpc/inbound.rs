@@ -30,8 +30,8 @@ use super::io_workers::{ApiContext, becomes_true};
 const POLL_BYTES_MAX: usize = 64 << 10;
 /// The same limit in frames. [`POLL_BYTES_MAX`] alone could start hundreds of calls, which takes milliseconds.
 const POLL_FRAMES_MAX: usize = 64;
-/// The HTTP/2 connection preface.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The first bytes of every HTTP/2 connection.
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The frame header: length, type, flags and stream id.
 const HEAD_BYTES: usize = 9;
 /// The frame type that carries messages.
@@ -103,12 +103,9 @@ impl hyper::body::Body for CountedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(body).poll_frame(context));
+        let frame = ready!(Pin::new(body).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) => self.client.count_inbound(-bytes_of(frame)),
             Some(Err(_)) | None => self.body = None,
@@ -143,30 +140,23 @@ pub(super) struct InboundSocket<S> {
 
 impl<S> InboundSocket<S> {
     pub(super) fn new(socket: S, polls: PollCounter, client: Arc<ClientState>) -> Self {
-        let frames = FrameParser::Preface { seen: 0 };
-        let headers = HeaderBlock::Untouched;
-        let (poll_number, read_bytes, read_frames, settings) = (0, 0, 0, 0);
         Self {
             socket,
             client,
-            frames,
-            headers,
+            frames: FrameParser::Preface { seen: 0 },
+            headers: HeaderBlock::Untouched,
             polls,
-            poll_number,
-            read_bytes,
-            read_frames,
-            settings,
+            poll_number: 0,
+            read_bytes: 0,
+            read_frames: 0,
+            settings: 0,
             has_written: false,
         }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let poll_number = self.polls.0.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.poll_number, poll_number) != poll_number {
             (self.read_bytes, self.read_frames) = (0, 0);
@@ -176,7 +166,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
                 // HTTP/1.1 reads once per poll, and a WebSocket does not count polls.
                 (self.read_bytes, self.read_frames) = (0, 0);
             }
-            context.waker().wake_by_ref();
+            cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         if self.client.is_flooding() {
@@ -184,7 +174,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
         let start = buffer.filled().len();
-        let Poll::Ready(outcome) = Pin::new(&mut self.socket).poll_read(context, buffer) else {
+        let Poll::Ready(outcome) = Pin::new(&mut self.socket).poll_read(cx, buffer) else {
             (self.read_bytes, self.read_frames) = (0, 0);
             return Poll::Pending;
         };
@@ -204,18 +194,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for InboundSocket<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.has_written = true;
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.has_written = true;
-        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+        Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
     }
 
     /// Returns false before the first write, so that small responses share a write. h2 asks once before it writes. After true it
@@ -225,12 +215,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for InboundSocket<S> {
         self.has_written && self.socket.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
@@ -247,7 +237,6 @@ enum FrameParser {
     NotHttp2,
 }
 
-/// The outcome of [`FrameParser::coalesce`].
 struct Coalesced {
     /// Bytes that remain after coalescing.
     kept: usize,
@@ -255,7 +244,6 @@ struct Coalesced {
     frames: usize,
     /// Payload bytes of DATA frames.
     data_bytes: usize,
-    /// SETTINGS frames.
     settings: usize,
 }
 
@@ -487,11 +475,11 @@ mod tests {
         let (mut read, mut polls) = (0, 0);
         while read < sent.len() {
             let mut reading = std::pin::pin!(inbound.read(&mut buffer));
-            read += std::future::poll_fn(|context| {
-                let polled = reading.as_mut().poll(context);
+            read += std::future::poll_fn(|cx| {
+                let polled = reading.as_mut().poll(cx);
                 if polled.is_pending() {
                     if sent.starts_with(PREFACE) {
-                        assert!(reading.as_mut().poll(context).is_pending(), "it reads on in the same turn");
+                        assert!(reading.as_mut().poll(cx).is_pending(), "it reads on in the same turn");
                     }
                     pace.next();
                     polls += 1;

@@ -12,11 +12,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use kuorum_base::metrics;
-use kuorum_base::{files, info, warn};
+use kuorum_base::{files, info, metrics, warn};
 use kuorum_raft::consensus::pending::Mailboxes;
 use kuorum_state::command::TXN_STACK_BYTES;
-use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -54,19 +52,20 @@ pub(super) struct ApiContext {
     pub(super) stopping: watch::Receiver<bool>,
     /// True while there has been no leader for some time.
     pub(super) leaderless: watch::Receiver<bool>,
-    /// Permits for calls through the JSON gateway.
     pub(super) gateway_permits: Arc<Semaphore>,
     pub(super) partials: PartialRequests,
     pub(super) calls: Arc<CallCounter>,
 }
 
 /// An accepted socket, queued for an I/O worker.
-struct AcceptedSocket {
-    socket: std::net::TcpStream,
+pub(super) struct AcceptedSocket {
+    pub(super) socket: std::net::TcpStream,
     address: SocketAddr,
-    endpoint: ListenEndpoint,
-    slot: ConnectionSlot,
+    pub(super) endpoint: ListenEndpoint,
+    pub(super) slot: ConnectionSlot,
 }
+
+type SocketQueue = mpsc::Sender<AcceptedSocket>;
 
 /// The number of I/O workers: one per core.
 pub fn workers() -> u16 {
@@ -97,9 +96,9 @@ pub fn serve(
     let (leaderless_sender, leaderless) = watch::channel(false);
     let gateway_permits = gateway::permits(options);
     let partials = PartialRequests::new(node.budget.clone(), options.message_bytes_max);
-    let (audit, options, stopping_seen) = (options.audit.clone(), options.clone(), stop.clone());
+    let (audit, options) = (options.audit.clone(), options.clone());
     let calls = Arc::new(CallCounter::within(&node.budget));
-    let api = ApiContext { node, options, stopping: stopping_seen, leaderless, gateway_permits, partials, calls };
+    let api = ApiContext { node, options, stopping: stop.clone(), leaderless, gateway_permits, partials, calls };
     let mut leaderless_sender = Some(leaderless_sender);
     let mut queues = Vec::new();
     let mut threads = Vec::new();
@@ -155,7 +154,7 @@ impl ApiServer {
 
 fn accept_all(
     bound: BoundListeners,
-    queues: Vec<mpsc::Sender<AcceptedSocket>>,
+    queues: Vec<SocketQueue>,
     stop: watch::Receiver<bool>,
     opened: watch::Receiver<bool>,
 ) {
@@ -186,12 +185,7 @@ fn accept_all(
     });
 }
 
-async fn accept(
-    listener: Listener,
-    endpoint: ListenEndpoint,
-    queues: Vec<mpsc::Sender<AcceptedSocket>>,
-    slots: ConnectionSlots,
-) {
+async fn accept(listener: Listener, endpoint: ListenEndpoint, queues: Vec<SocketQueue>, slots: ConnectionSlots) {
     for queue in queues.iter().cycle() {
         let (socket, address) = loop {
             match listener.accept().await {
@@ -250,7 +244,7 @@ impl IoWorker {
                 accepted = sockets.recv() => {
                     let Some(accepted) = accepted else { break };
                     let client = Arc::new(ClientState::new(accepted.address, accepted.endpoint.role, self.api.node.budget.clone()));
-                    let served = serve_one(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
+                    let served = connection::serve(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
                     connections.opened(client, tasks.spawn(served));
                     // Yields after each connection. Otherwise a client that opens many, with a thousand calls each, would make
                     // all others wait for the whole burst.
@@ -265,18 +259,6 @@ impl IoWorker {
         };
         // Tasks that outlast the grace period are aborted with the set.
         drop(tokio::time::timeout(STOP_GRACE, drained).await);
-    }
-}
-
-async fn serve_one(
-    api: Arc<ApiContext>,
-    routes: connection::Routers,
-    client: Arc<ClientState>,
-    accepted: AcceptedSocket,
-) {
-    let AcceptedSocket { socket, endpoint, slot, .. } = accepted;
-    if let Ok(socket) = TcpStream::from_std(socket) {
-        connection::serve(api, routes, (socket, endpoint), client, slot).await;
     }
 }
 

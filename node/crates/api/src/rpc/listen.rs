@@ -36,11 +36,9 @@ pub(crate) enum ListenerRole {
     Peer,
 }
 
-/// The role and TLS settings of one listener.
 #[derive(Clone)]
 pub(super) struct ListenEndpoint {
     pub(super) role: ListenerRole,
-    /// Plaintext connections are accepted.
     pub(super) allows_plain: bool,
     /// The TLS credentials. `None` if the listener is plaintext only.
     pub(super) credentials: Option<TlsCredentials>,
@@ -116,10 +114,8 @@ pub fn bind(listen: &ListenConfig, security: &MemberTls) -> Result<BoundListener
                 endpoint.credentials = endpoint.credentials.take().or(credentials);
             }
             None => {
-                listeners.push((
-                    bind_when_free(&url, is_ipv4_only)?,
-                    ListenEndpoint { role, allows_plain: !is_secure, credentials },
-                ));
+                let endpoint = ListenEndpoint { role, allows_plain: !is_secure, credentials };
+                listeners.push((bind_when_free(&url, is_ipv4_only)?, endpoint));
                 urls.push(url);
             }
         }

@@ -30,7 +30,6 @@ impl Drop for SocketFile {
     }
 }
 
-/// Enables TCP keepalive.
 fn enable_keepalive(socket: &TcpStream) -> rustix::io::Result<()> {
     set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
     set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;

@@ -88,7 +88,6 @@ impl PartialTable {
     }
 }
 
-/// One partially received request.
 pub(super) struct PartialRequest {
     partials: PartialRequests,
     begun: Instant,
@@ -161,7 +160,6 @@ impl Drop for PartialRequest {
     }
 }
 
-/// The timeout for a message of this length.
 fn timeout_for(length: Option<usize>) -> Duration {
     MESSAGE_TIMEOUT + Duration::from_secs((length.unwrap_or(0) / SLOW_LINK_BYTES_PER_SECOND) as u64)
 }

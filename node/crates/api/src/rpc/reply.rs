@@ -46,7 +46,6 @@ pub(crate) enum ReplyBody {
     Http(axum::body::Body, Arc<ClientState>),
 }
 
-/// The response to a unary call.
 pub(crate) trait UnaryResponse {
     /// Whether the handler has already waited for capacity in the budget.
     const HAS_CAPACITY: bool;
@@ -206,14 +205,14 @@ impl Body for ReplyBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
         let (frame, last) = match &mut *self {
             Self::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
                 Some(piece) => (Frame::data(piece), false),
                 None => (ok_trailers(), true),
             },
-            Self::Stream(messages) => match ready!(messages.poll_next_unpin(context)) {
+            Self::Stream(messages) => match ready!(messages.poll_next_unpin(cx)) {
                 Some(Ok(chunk)) => (Frame::data(chunk), false),
                 Some(Err(status)) => {
                     let mut trailers = HeaderMap::with_capacity(2);
@@ -224,7 +223,7 @@ impl Body for ReplyBody {
             },
             Self::Done => return Poll::Ready(None),
             Self::Http(body, client) => {
-                let frame = ready!(Pin::new(body).poll_frame(context));
+                let frame = ready!(Pin::new(body).poll_frame(cx));
                 let whole = |data| BodyChunk::Whole(tracked(data, client));
                 return Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(whole))));
             }
@@ -261,11 +260,8 @@ impl Body for OpenReply {
     type Data = BodyChunk;
     type Error = axum::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
-        Pin::new(&mut self.reply).poll_frame(context)
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
+        Pin::new(&mut self.get_mut().reply).poll_frame(cx)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -362,8 +358,8 @@ pub(crate) struct MessageBatch {
     pieces: VecDeque<Bytes>,
     /// The bytes that follow the pieces.
     last: Vec<u8>,
-    count: usize,
-    bytes: usize,
+    pub(super) count: usize,
+    pub(super) bytes: usize,
 }
 
 impl MessageBatch {
@@ -380,14 +376,6 @@ impl MessageBatch {
         }
         self.count += 1;
         self.bytes += bytes;
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.count
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
     }
 
     /// Pieces at even indexes belong to this stream, and those at odd indexes are shared.
@@ -502,7 +490,7 @@ mod tests {
                 messages.add(b"own", second);
                 expected.extend([&header(3 + second.len())[..], b"own", second].concat());
             }
-            assert_eq!((messages.count(), messages.bytes()), (4, expected.len() - 4 * HEADER_BYTES));
+            assert_eq!((messages.count, messages.bytes), (4, expected.len() - 4 * HEADER_BYTES));
             let mut chunk = messages.into_chunk();
             let mut written = Vec::new();
             while chunk.has_remaining() {

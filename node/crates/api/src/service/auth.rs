@@ -24,9 +24,8 @@ use kuorum_state::auth::{AuthError, AuthState, AuthView, Author, NAME_BYTES_MAX,
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::users::TokenProvider;
-use super::users::permit;
-use super::{Node, unexpected};
+use super::users::{TokenProvider, permit};
+use super::{Node, Result, unexpected};
 
 /// Attempts of one login. It is retried if users or roles change while its password is verified.
 const LOGIN_ATTEMPTS_MAX: usize = 8;
@@ -34,7 +33,7 @@ const LOGIN_ATTEMPTS_MAX: usize = 8;
 const PASSWORD_BYTES_MAX: usize = 1 << 10;
 
 /// Proposes a change, if the caller is root.
-async fn change(node: &Node, caller: &Caller, change: AuthChange) -> Result<(), Refusal> {
+async fn change(node: &Node, caller: &Caller, change: AuthChange) -> Result<()> {
     let author = permit(node, caller, AuthState::check_root).await?.author;
     match node.consensus.propose(node.admitter.auth_change(change)?.with_author(author)).await? {
         Reply::Auth(_) => Ok(()),
@@ -47,7 +46,7 @@ async fn read_latest(
     node: &Node,
     caller: &Caller,
     check: impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
-) -> Result<AuthView, Refusal> {
+) -> Result<AuthView> {
     node.consensus.read_barrier().await?;
     permit(node, caller, check).await?;
     Ok(node.users.auth.view())
@@ -60,7 +59,7 @@ macro_rules! changes {
             node: Arc<Node>,
             caller: Arc<Caller>,
             request: $request,
-        ) -> Result<$response, Refusal> {
+        ) -> Result<$response> {
             let make: fn($request) -> AuthChange = $change;
             change(&node, &caller, make(request)).await?;
             Ok($response { header: Some(node.header()) })
@@ -80,11 +79,7 @@ changes! {
     role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, AuthChange::RevokePermission;
 }
 
-pub(crate) async fn status(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    _request: AuthStatusRequest,
-) -> Result<AuthStatusResponse, Refusal> {
+pub(crate) async fn status(node: Arc<Node>, caller: Arc<Caller>, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
     let users = read_latest(&node, &caller, |_, _| Ok(())).await?;
     let (enabled, auth_revision) = (users.is_enabled(), users.revision());
     Ok(AuthStatusResponse { header: Some(node.header()), enabled, auth_revision })
@@ -96,7 +91,7 @@ pub(crate) async fn user_add(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut request: AuthUserAddRequest,
-) -> Result<AuthUserAddResponse, Refusal> {
+) -> Result<AuthUserAddResponse> {
     let password = std::mem::take(&mut request.password);
     if !request.options.is_some_and(|options| options.no_password) {
         request.hashed_password = hash(&node, &caller, password).await?;
@@ -109,7 +104,7 @@ pub(crate) async fn user_change_password(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut request: AuthUserChangePasswordRequest,
-) -> Result<AuthUserChangePasswordResponse, Refusal> {
+) -> Result<AuthUserChangePasswordResponse> {
     let password = std::mem::take(&mut request.password);
     // Without a password the client sends a hash, or an empty one that matches no password.
     if !password.is_empty() {
@@ -119,7 +114,7 @@ pub(crate) async fn user_change_password(
     Ok(AuthUserChangePasswordResponse { header: Some(node.header()) })
 }
 
-async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String, Refusal> {
+async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String> {
     let (cost, salt) = (node.users.bcrypt_cost, rand::random());
     let hash = node.pools.passwords(caller).run(caller.peer, move || password::hash(&password, cost, salt));
     let hash = with_timeout(node, hash).await??;
@@ -127,7 +122,7 @@ async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String, 
 }
 
 /// Applies the request timeout, since the password pool may be backed up.
-async fn with_timeout<T>(node: &Node, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+async fn with_timeout<T>(node: &Node, work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(node.request_timeout, work).await.map_err(|_| Refusal::Timeout)?
 }
 
@@ -135,7 +130,7 @@ pub(crate) async fn authenticate(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: AuthenticateRequest,
-) -> Result<AuthenticateResponse, Refusal> {
+) -> Result<AuthenticateResponse> {
     let AuthenticateRequest { mut name, mut password } = request;
     if name.len() > NAME_BYTES_MAX || password.len() > PASSWORD_BYTES_MAX {
         // No user has such credentials, and many queued requests would hold them in memory.
@@ -166,7 +161,7 @@ pub(crate) async fn authenticate(
 }
 
 /// Issues a token to a user whose password is verified.
-async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String, Refusal> {
+async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String> {
     match &node.users.logins {
         TokenProvider::None => Err(AuthError::WrongPassword.into()),
         TokenProvider::Signed(jwt) => {
@@ -192,7 +187,7 @@ pub(crate) async fn user_get(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: AuthUserGetRequest,
-) -> Result<AuthUserGetResponse, Refusal> {
+) -> Result<AuthUserGetResponse> {
     let users = read_latest(&node, &caller, |users, author| users.check_sees_user(author, &request.name)).await?;
     let roles = users.roles_of(&request.name)?.to_vec();
     Ok(AuthUserGetResponse { header: Some(node.header()), roles })
@@ -201,8 +196,8 @@ pub(crate) async fn user_get(
 pub(crate) async fn user_list(
     node: Arc<Node>,
     caller: Arc<Caller>,
-    _request: AuthUserListRequest,
-) -> Result<AuthUserListResponse, Refusal> {
+    _: AuthUserListRequest,
+) -> Result<AuthUserListResponse> {
     let users = read_latest(&node, &caller, AuthState::check_root).await?;
     Ok(AuthUserListResponse { header: Some(node.header()), users: users.users().cloned().collect() })
 }
@@ -211,7 +206,7 @@ pub(crate) async fn role_get(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: AuthRoleGetRequest,
-) -> Result<AuthRoleGetResponse, Refusal> {
+) -> Result<AuthRoleGetResponse> {
     let users = read_latest(&node, &caller, |users, author| users.check_sees_role(author, &request.role)).await?;
     let perm = users.permissions_of(&request.role)?;
     Ok(AuthRoleGetResponse { header: Some(node.header()), perm })
@@ -220,8 +215,8 @@ pub(crate) async fn role_get(
 pub(crate) async fn role_list(
     node: Arc<Node>,
     caller: Arc<Caller>,
-    _request: AuthRoleListRequest,
-) -> Result<AuthRoleListResponse, Refusal> {
+    _: AuthRoleListRequest,
+) -> Result<AuthRoleListResponse> {
     let users = read_latest(&node, &caller, AuthState::check_root).await?;
     Ok(AuthRoleListResponse { header: Some(node.header()), roles: users.roles().cloned().collect() })
 }

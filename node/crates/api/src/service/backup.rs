@@ -9,18 +9,14 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
-use super::Node;
 use super::caller::Caller;
+use super::{Node, Result};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Takes a backup. It continues if the caller cancels.
-pub(crate) async fn take(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: BackupTakeRequest,
-) -> Result<BackupTakeResponse, Refusal> {
+pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
     if node.consensus.status().leader.is_some() {
         // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has.
         node.consensus.read_barrier().await?;
@@ -37,11 +33,7 @@ pub(crate) async fn take(
     Ok(BackupTakeResponse { backup: Some(backup), location })
 }
 
-pub(crate) async fn list(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    _request: BackupListRequest,
-) -> Result<BackupListResponse, Refusal> {
+pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
     let (listed, is_listed) = oneshot::channel();
     // The caller may have gone.
     node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));

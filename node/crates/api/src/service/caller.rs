@@ -25,7 +25,6 @@ pub struct Caller {
     pub(crate) peer: SocketAddr,
     /// The name of the user; `None` for a request without one.
     pub(crate) user: Option<String>,
-    /// The roles of the user.
     pub(crate) roles: Vec<String>,
     /// The request's auth token. It is resolved to a user only when needed.
     pub(crate) token: Option<String>,

@@ -22,7 +22,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::peer_rpc::{self, PeerMethod};
-use super::{Node, status, unexpected};
+use super::{Node, Result, status, unexpected};
 
 pub(crate) use self::replacement::{ReplaceError, replace_member};
 
@@ -34,7 +34,6 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 const PENDING_POLLS_MAX: u32 = 80;
 const PENDING_POLL: Duration = Duration::from_millis(50);
 
-/// The settings for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub struct MembershipRules {
     /// Refuses changes that would lose the quorum (etcd: --strict-reconfig-check).
@@ -45,9 +44,9 @@ pub struct MembershipRules {
 
 pub(crate) async fn member_list(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MemberListRequest,
-) -> Result<MemberListResponse, Refusal> {
+) -> Result<MemberListResponse> {
     if request.linearizable {
         node.consensus.read_barrier().await?;
     }
@@ -58,9 +57,9 @@ pub(crate) async fn member_list(
 
 pub(crate) async fn member_add(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MemberAddRequest,
-) -> Result<MemberAddResponse, Refusal> {
+) -> Result<MemberAddResponse> {
     let mut peer_urls = checked_urls(&request.peer_ur_ls)?;
     // etcd sorts them on add, but not on update.
     peer_urls.sort();
@@ -78,9 +77,9 @@ pub(crate) async fn member_add(
 
 pub(crate) async fn member_remove(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MemberRemoveRequest,
-) -> Result<MemberRemoveResponse, Refusal> {
+) -> Result<MemberRemoveResponse> {
     let id = MemberId(request.id);
     let members = propose_change(&node, MemberChange::Remove(id), |node| check_remove(node, id)).await?;
     Ok(MemberRemoveResponse { header: Some(node.facts.header(0)), members })
@@ -88,9 +87,9 @@ pub(crate) async fn member_remove(
 
 pub(crate) async fn member_update(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MemberUpdateRequest,
-) -> Result<MemberUpdateResponse, Refusal> {
+) -> Result<MemberUpdateResponse> {
     let id = MemberId(request.id);
     let peer_urls = match checked_urls(&request.peer_ur_ls) {
         Ok(peer_urls) => peer_urls,
@@ -107,20 +106,16 @@ pub(crate) async fn member_update(
 /// Promotes a learner to a voter. Only the leader knows a learner's progress, so other members forward the request.
 pub(crate) async fn member_promote(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MemberPromoteRequest,
-) -> Result<MemberPromoteResponse, Refusal> {
-    let mut response: MemberPromoteResponse =
-        peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
+) -> Result<MemberPromoteResponse> {
+    let mut response = peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
     response.header = Some(node.facts.header(0));
     Ok(response)
 }
 
 /// The leader's part of [`member_promote`].
-pub(super) async fn promote_on_leader(
-    node: &Node,
-    request: &MemberPromoteRequest,
-) -> Result<MemberPromoteResponse, Refusal> {
+pub(super) async fn promote_on_leader(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPromoteResponse> {
     let promoted = promote(node, request).await;
     match &promoted {
         Ok(_) => metrics::get().server.learner_promotions.increment(1),
@@ -136,7 +131,7 @@ pub(super) async fn promote_on_leader(
     promoted
 }
 
-async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPromoteResponse, Refusal> {
+async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPromoteResponse> {
     let id = MemberId(request.id);
     node.consensus.check_caught_up(id).await?;
     // The learner counts as started, since it has caught up with the leader.
@@ -150,11 +145,7 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
 
 /// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one waits
 /// and is checked again.
-async fn propose_change(
-    node: &Node,
-    change: MemberChange,
-    check: impl Fn(&Node) -> Result<(), Refusal>,
-) -> Result<Vec<Member>, Refusal> {
+async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node) -> Result<()>) -> Result<Vec<Member>> {
     for _ in 0..PENDING_POLLS_MAX {
         check(node)?;
         // No member has the id 0, and a conf change cannot name it.
@@ -174,7 +165,7 @@ async fn propose_change(
     Err(Refusal::ReconfigurationPending)
 }
 
-fn check_add(node: &Node, is_learner: bool) -> Result<(), Refusal> {
+fn check_add(node: &Node, is_learner: bool) -> Result<()> {
     if !node.rules.strict {
         return Ok(());
     }
@@ -192,7 +183,7 @@ fn check_add(node: &Node, is_learner: bool) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
+fn check_remove(node: &Node, id: MemberId) -> Result<()> {
     let members = node.members.list();
     let is_learner = members.iter().any(|member| member.id == id && member.is_learner);
     if !node.rules.strict || is_learner {
@@ -215,12 +206,8 @@ fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
 /// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them started.
 fn keeps_quorum(members: &[cluster::Member], without: Option<MemberId>, more: usize, more_started: usize) -> bool {
     let voters = members.iter().filter(|member| !member.is_learner && Some(member.id) != without);
-    let (mut count, mut started) = (more, more_started);
-    for voter in voters {
-        count += 1;
-        started += usize::from(voter.has_started());
-    }
-    started >= quorum(count)
+    let started = voters.clone().filter(|voter| voter.has_started()).count();
+    started + more_started >= quorum(voters.count() + more)
 }
 
 fn quorum(voters: usize) -> usize {
@@ -246,12 +233,9 @@ pub fn others_are_quorum(node: &Node) -> bool {
 }
 
 /// Validates a non-empty list of URLs.
-fn checked_urls(texts: &[String]) -> Result<Vec<String>, Refusal> {
+fn checked_urls(texts: &[String]) -> Result<Vec<String>> {
     let urls = texts.iter().map(|text| Url::parse(text)).collect::<Result<Vec<Url>, String>>();
-    let Ok(urls) = urls else { return Err(Refusal::BadMemberUrls) };
-    if urls.is_empty() {
-        return Err(Refusal::BadMemberUrls);
-    }
+    let urls = urls.ok().filter(|urls| !urls.is_empty()).ok_or(Refusal::BadMemberUrls)?;
     Ok(urls.into_iter().map(|url| url.text().to_owned()).collect())
 }
 

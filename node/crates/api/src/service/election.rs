@@ -13,16 +13,16 @@ use kuorum_proto::v3electionpb::{
 };
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
-use super::Node;
 use super::caller::Caller;
 use super::wait_queue::{LocalClient, LocalWatch, QueueKey, WaitQueue, created_at, found, get, one, put};
+use super::{Node, Result};
 
 /// Responds once the caller is the leader.
 pub(crate) async fn campaign(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: CampaignRequest,
-) -> Result<CampaignResponse, Refusal> {
+) -> Result<CampaignResponse> {
     let CampaignRequest { name, lease, value } = request;
     // A field keeps the buffer of the whole message alive, which may be much larger.
     let [name, value] = [name, value].map(|part| Bytes::copy_from_slice(&part));
@@ -60,7 +60,7 @@ async fn set_value(
     candidate: &QueueKey,
     value: Bytes,
     lease: i64,
-) -> Result<Option<ResponseHeader>, Refusal> {
+) -> Result<Option<ResponseHeader>> {
     let compare = vec![created_at(&candidate.key, candidate.create_revision)];
     let success = vec![put(&candidate.key, value, lease)];
     let response = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
@@ -71,7 +71,7 @@ pub(crate) async fn proclaim(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: ProclaimRequest,
-) -> Result<ProclaimResponse, Refusal> {
+) -> Result<ProclaimResponse> {
     let LeaderKey { key, rev, lease, .. } =
         request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
     let client = LocalClient { node, caller };
@@ -80,21 +80,13 @@ pub(crate) async fn proclaim(
     Ok(ProclaimResponse { header })
 }
 
-pub(crate) async fn resign(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: ResignRequest,
-) -> Result<ResignResponse, Refusal> {
+pub(crate) async fn resign(node: Arc<Node>, caller: Arc<Caller>, request: ResignRequest) -> Result<ResignResponse> {
     let LeaderKey { key, rev, .. } = request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
     let response = LocalClient { node, caller }.leave(&QueueKey { key, create_revision: rev }).await?;
     Ok(ResignResponse { header: response.header })
 }
 
-pub(crate) async fn leader(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: LeaderRequest,
-) -> Result<LeaderResponse, Refusal> {
+pub(crate) async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse> {
     let mut response = LocalClient { node, caller }.range(WaitQueue::of(&request.name).oldest()).await?;
     let kv = response.kvs.pop().ok_or(Refusal::Concurrency(ConcurrencyError::NoLeader))?;
     Ok(LeaderResponse { header: response.header, kv: Some(kv) })
@@ -111,7 +103,7 @@ pub struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Self, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Self> {
         if request.name.len() > KEY_BYTES_MAX {
             // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);
@@ -120,7 +112,7 @@ impl ElectionObserver {
         Ok(Self { client, queue, events: None, waiting: VecDeque::new() })
     }
 
-    pub(crate) async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<LeaderResponse> {
         loop {
             if let Some(response) = self.waiting.pop_front() {
                 return Ok(response);
@@ -148,7 +140,7 @@ impl ElectionObserver {
     }
 
     /// Returns the leader, or waits for the first candidate. `None` means that the caller has to retry.
-    async fn find_leader(&self) -> Result<Option<(ResponseHeader, KeyValue)>, Refusal> {
+    async fn find_leader(&self) -> Result<Option<(ResponseHeader, KeyValue)>> {
         let mut response = self.client.range(self.queue.oldest()).await?;
         let mut header = response.header.unwrap_or_default();
         if let Some(kv) = response.kvs.pop() {

@@ -18,7 +18,6 @@ pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// show how far the client has read.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
-/// An encoded message.
 pub(crate) struct EncodedResponse {
     /// The length of the whole message.
     pub(crate) bytes: usize,
@@ -58,7 +57,6 @@ impl EncodedResponse {
         Ok(Self { bytes, first, rest: Vec::new(), is_counted: false, lazy_rest: Some(lazy_rest) })
     }
 
-    /// Makes a message of pieces.
     pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> Self {
         let is_counted = bytes >= COUNTED_BYTES_MIN;
         if is_counted {

@@ -10,7 +10,7 @@ use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
-use super::{Node, member_space};
+use super::{Node, Result, member_space};
 
 /// How often a member checks whether its full disk affects the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_mins(1);
 
 /// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that the
 /// refused client finds it raised.
-pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>) -> Result<T, Refusal> {
+pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Result<T> {
     match checked {
         Err(Refusal::NoSpace) => raise_alarm(node).await?,
         Err(Refusal::DiskFull)
@@ -79,7 +79,7 @@ async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
     false
 }
 
-async fn raise_alarm(node: &Node) -> Result<(), Refusal> {
+async fn raise_alarm(node: &Node) -> Result<()> {
     if node.alarms.no_space() || !node.admitter.can_raise_alarms() {
         return Ok(());
     }

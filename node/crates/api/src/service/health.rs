@@ -6,8 +6,8 @@ use std::sync::Arc;
 use kuorum_state::refusal::Refusal;
 use prost::{Message, Name};
 
-use super::Node;
 use super::caller::Caller;
+use super::{Node, Result};
 
 const PACKAGE: &str = "grpc.health.v1";
 /// `ServingStatus.SERVING`.
@@ -48,30 +48,18 @@ pub struct HealthListResponse {
 
 /// # Errors
 /// For any service name but the empty one.
-pub(crate) async fn check(
-    _node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: HealthCheckRequest,
-) -> Result<HealthCheckResponse, Refusal> {
+pub(crate) async fn check(_: Arc<Node>, _: Arc<Caller>, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
     serving(&request).ok_or(Refusal::UnknownHealthService)
 }
 
-pub(crate) async fn list(
-    _node: Arc<Node>,
-    _caller: Arc<Caller>,
-    _request: HealthListRequest,
-) -> Result<HealthListResponse, Refusal> {
+pub(crate) async fn list(_: Arc<Node>, _: Arc<Caller>, _: HealthListRequest) -> Result<HealthListResponse> {
     Ok(HealthListResponse { statuses: [(String::new(), HealthCheckResponse { status: SERVING })].into() })
 }
 
 /// Streams a service's health. It never changes while the server runs, so the stream has one message.
 pub struct HealthWatch(Option<HealthCheckResponse>);
 
-pub(crate) async fn watch(
-    _node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: HealthCheckRequest,
-) -> Result<HealthWatch, Refusal> {
+pub(crate) async fn watch(_: Arc<Node>, _: Arc<Caller>, request: HealthCheckRequest) -> Result<HealthWatch> {
     Ok(HealthWatch(Some(serving(&request).unwrap_or(HealthCheckResponse { status: SERVICE_UNKNOWN }))))
 }
 

@@ -85,7 +85,6 @@ impl Jwt {
         Ok(Self { method: method.to_owned(), keys, ttl_seconds, verified: Cache::new(CACHED_MAX) })
     }
 
-    /// Issues a token.
     pub(crate) fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, AuthError> {
         let sign = self.keys.sign.as_ref().ok_or(AuthError::CannotSign)?;
         let exp = now_unix_s.saturating_add(self.ttl_seconds);
@@ -98,7 +97,6 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Whether a token is in the cache of verified tokens.
     pub(crate) fn is_cached(&self, token: &str) -> bool {
         self.verified.get(token).is_some()
     }

@@ -8,8 +8,7 @@ use kuorum_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
 };
 use kuorum_state::admission::{WriteRequest, validation};
-use kuorum_state::apply::ProposalResult;
-use kuorum_state::apply::{self, DeferredReply, Reply};
+use kuorum_state::apply::{self, DeferredReply, ProposalResult, Reply};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::revision::Revision;
@@ -21,20 +20,16 @@ use super::caller::Caller;
 use super::encoded::EncodedResponse;
 use super::range_encoding::{EncodedKvs, RangeEncoder};
 use super::reads::{self, StoreRead};
-use super::{Node, large_range, unexpected, users, writes};
+use super::{Node, Result, large_range, unexpected, users, writes};
 
-pub(crate) async fn range(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: RangeRequest,
-) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse> {
     let begun = Instant::now();
     let answer = serve_range(node, caller, request).await;
     metrics::get().latencies.requests.record("Range", answer.is_ok(), begun.elapsed());
     answer
 }
 
-async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse, Refusal> {
+async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse> {
     let serializable = request.serializable;
     if !serializable && node.is_still_learner().await {
         return Err(Refusal::NotForLearner);
@@ -58,7 +53,7 @@ async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest
     answer
 }
 
-async fn large_range(range: RangeRead, caller: &Arc<Caller>) -> Result<EncodedResponse, Refusal> {
+async fn large_range(range: RangeRead, caller: &Arc<Caller>) -> Result<EncodedResponse> {
     let (node, range) = (Arc::clone(&range.node), Arc::new(range));
     match reads::medium(&node, caller, &range).await? {
         Some(answer) => Ok(answer),
@@ -94,7 +89,7 @@ impl StoreRead for RangeRead {
     }
 }
 
-pub(crate) async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<EncodedResponse> {
     let answer = writes::propose(&node, &caller, WriteRequest::Put(request)).await;
     write_response(node, &caller, answer).await
 }
@@ -103,14 +98,14 @@ pub(crate) async fn delete_range(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: DeleteRangeRequest,
-) -> Result<EncodedResponse, Refusal> {
+) -> Result<EncodedResponse> {
     let command = node.admitter.delete_range(request.clone())?;
     let command = command.with_author(users::permit_delete(&node, &caller, &request).await?.author);
     let answer = node.consensus.propose(command).await;
     write_response(node, &caller, answer).await
 }
 
-pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<EncodedResponse> {
     if validation::is_read_only(&request) {
         node.admitter.read_only_txn(&request)?;
         if !validation::is_serializable(&request) {
@@ -127,7 +122,6 @@ pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnReques
     write_response(node, &caller, answer).await
 }
 
-/// A transaction that writes nothing.
 struct ReadOnlyTxn {
     node: Arc<Node>,
     request: TxnRequest,
@@ -148,11 +142,7 @@ impl StoreRead for ReadOnlyTxn {
 }
 
 /// Builds the response to an applied write. Previous values and ranges in it are read here, not on the apply thread.
-async fn write_response(
-    node: Arc<Node>,
-    caller: &Arc<Caller>,
-    answer: ProposalResult,
-) -> Result<EncodedResponse, Refusal> {
+async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, answer: ProposalResult) -> Result<EncodedResponse> {
     // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a rejection.
     let unread = match answer? {
         Reply::Deferred(unread) => unread,
@@ -177,20 +167,20 @@ struct DeferredRead {
 }
 
 impl StoreRead for DeferredRead {
-    type Found = Result<EncodedResponse, Refusal>;
+    type Found = Result<EncodedResponse>;
     /// Lower than for ranges: a write must be answered soon, and later writes do not wait for this read.
     const RESULT_BYTES_MAX: usize = 256 << 20;
 
-    fn read(&self, _: &Store, meter: &mut ReadBudget) -> Result<Result<EncodedResponse, Refusal>, ReadError> {
+    fn read(&self, _: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError> {
         Ok(encoded(&self.node, self.unread.read(meter)?))
     }
 
-    fn is_counted(answer: &Result<EncodedResponse, Refusal>) -> bool {
+    fn is_counted(answer: &Result<EncodedResponse>) -> bool {
         answer.as_ref().is_ok_and(|answer| answer.is_counted)
     }
 }
 
-fn encoded(node: &Node, reply: Reply) -> Result<EncodedResponse, Refusal> {
+fn encoded(node: &Node, reply: Reply) -> Result<EncodedResponse> {
     match reply {
         Reply::Put(mut response) => {
             node.fill_header(&mut response.header);
@@ -208,11 +198,7 @@ fn encoded(node: &Node, reply: Reply) -> Result<EncodedResponse, Refusal> {
     }
 }
 
-pub(crate) async fn compact(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: CompactionRequest,
-) -> Result<CompactionResponse, Refusal> {
+pub(crate) async fn compact(node: Arc<Node>, _: Arc<Caller>, request: CompactionRequest) -> Result<CompactionResponse> {
     let physical = request.physical.then_some(Revision(request.revision));
     let command = node.admitter.compact(request)?;
     let compacted = node.consensus.propose(command).await;

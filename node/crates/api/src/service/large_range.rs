@@ -23,17 +23,13 @@ use super::caller::Caller;
 use super::encoded::{EncodedResponse, counted, split_pieces};
 use super::range_encoding::{EncodedKvs, KvsLength, RangeEncoder};
 use super::reads::run_with_budget;
-use super::{Node, refusal_of};
+use super::{Node, Result, refusal_of};
 
 /// Bytes per part: half a millisecond of work, ten times the cost of scheduling it.
 const PART_BYTES: usize = 512 << 10;
 
 /// Serves a range without sorting or filters.
-pub(super) async fn answer(
-    node: &Arc<Node>,
-    caller: &Arc<Caller>,
-    query: RangeQuery,
-) -> Result<EncodedResponse, Refusal> {
+pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse> {
     let source = node.range_lengths.measure(node, caller, query).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let answer = RangeEncoder::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
@@ -51,7 +47,7 @@ struct MeasuredRange {
     length: KvsLength,
 }
 
-type PendingLength = Shared<BoxFuture<'static, Result<Arc<MeasuredRange>, Refusal>>>;
+type PendingLength = Shared<BoxFuture<'static, Result<Arc<MeasuredRange>>>>;
 
 /// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for example
 /// when many clients have lost their watches. Cheap to clone.
@@ -62,7 +58,7 @@ pub struct RangeLengths(
 );
 
 impl RangeLengths {
-    async fn measure(&self, node: &Node, caller: &Caller, query: RangeQuery) -> Result<Arc<MeasuredRange>, Refusal> {
+    async fn measure(&self, node: &Node, caller: &Caller, query: RangeQuery) -> Result<Arc<MeasuredRange>> {
         let measure = self.0.lock().entry(query).or_insert_with_key(|query| self.begin(node, caller, query)).clone();
         measure.await
     }
@@ -107,7 +103,7 @@ struct UnsentRange {
 }
 
 impl UnsentRange {
-    fn pieces(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
+    fn pieces(self) -> BoxStream<'static, Result<Bytes>> {
         let parts = stream::unfold(Some(self), |rest: Option<Self>| async move {
             let mut rest = rest?;
             match rest.part().await {
@@ -119,7 +115,7 @@ impl UnsentRange {
     }
 
     /// Reads the next part once the budget has capacity. `None` at the end.
-    async fn part(&mut self) -> Result<Option<Vec<Bytes>>, Refusal> {
+    async fn part(&mut self) -> Result<Option<Vec<Bytes>>> {
         if self.length.keys == 0 {
             return Ok(None);
         }
@@ -135,14 +131,7 @@ impl UnsentRange {
             Ok::<_, ReadError>((pieces, part.length, part.last))
         };
         // The response has begun, so it waits as long as its client does.
-        let part = run_with_budget(
-            &self.node,
-            (BudgetUse::LargeResponse, &self.node.pools.medium),
-            &self.caller,
-            Duration::MAX,
-            read,
-        )
-        .await?;
+        let part = run_with_budget(&self.node, BudgetUse::LargeResponse, &self.caller, Duration::MAX, read).await?;
         let (pieces, read, mut last) = part.map_err(refusal_of)?;
         // The smallest key after the last.
         last.push(0);
@@ -164,7 +153,6 @@ struct RangePart {
     kvs: EncodedKvs,
     length: KvsLength,
     keys_max: usize,
-    /// The last key.
     last: Vec<u8>,
 }
 

@@ -23,13 +23,13 @@ use super::caller::Caller;
 use super::encoded::{EncodedResponse, MESSAGE_BYTES_MAX};
 use super::peer_rpc::{self, PeerMethod};
 use super::reads::run_with_budget;
-use super::{Node, unexpected, users, writes};
+use super::{Node, Result, unexpected, users, writes};
 
 pub(crate) async fn grant(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut grant: LeaseGrantRequest,
-) -> Result<LeaseGrantResponse, Refusal> {
+) -> Result<LeaseGrantResponse> {
     let requested_id = grant.id;
     while grant.id == 0 {
         // A positive id, as in etcd. It is chosen before the proposal, so all members agree.
@@ -48,7 +48,7 @@ pub(crate) async fn revoke(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: LeaseRevokeRequest,
-) -> Result<LeaseRevokeResponse, Refusal> {
+) -> Result<LeaseRevokeResponse> {
     let may_end = |users: &AuthState, author: &Author| {
         PermissionCheck::new(users, author, &node.leases).lease(KeyAccess::Write, LeaseId(request.id))
     };
@@ -72,11 +72,10 @@ pub(crate) const TTL_EXPIRED: i64 = -1;
 ///
 /// # Errors
 /// Also when the caller may not renew the first.
-pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
+pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>> {
     let count = users::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
-    let response: RenewResponse =
-        peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
+    let response = peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
     match response.ttls.len() == count {
         true => Ok(response.ttls),
         false => Err(Refusal::Internal(format!("{} of {count} renewals were answered", response.ttls.len()))),
@@ -84,7 +83,7 @@ pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) 
 }
 
 /// The leader's part of renewals.
-pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) -> Result<RenewResponse, Refusal> {
+pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) -> Result<RenewResponse> {
     let ids: Vec<LeaseId> = request.ids.iter().map(|id| LeaseId(*id)).collect();
     loop {
         let started_ms = now_ms(node.started);
@@ -117,7 +116,7 @@ fn ttl_of(renewal: Renewal, lost: i64) -> i64 {
 
 /// Returns the term in which this member leads. A quorum confirms it, since a deposed leader must not renew. On return, every
 /// lease that was granted before the call is applied.
-async fn confirm_leadership(node: &Node) -> Result<Term, Refusal> {
+async fn confirm_leadership(node: &Node) -> Result<Term> {
     let before = node.consensus.status();
     if !before.is_leader {
         return Err(Refusal::NotLeader);
@@ -134,7 +133,7 @@ pub(crate) async fn time_to_live(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: LeaseTimeToLiveRequest,
-) -> Result<EncodedResponse, Refusal> {
+) -> Result<EncodedResponse> {
     let mut response = peer_rpc::call_leader(&node, PeerMethod::TimeToLive, &request, time_to_live_on_leader).await?;
     if !request.keys || response.granted_ttl == 0 {
         response.header = Some(node.header());
@@ -161,25 +160,19 @@ pub(crate) async fn time_to_live(
             _ => Ok(EncodedResponse::of(&response, &owned_node.budget)),
         }
     };
-    run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list).await?
+    run_with_budget(&node, BudgetUse::SmallResponse, &caller, node.request_timeout, list).await?
 }
 
 /// The leader's part of the response, without header and keys.
 pub(super) async fn time_to_live_on_leader(
     node: &Node,
     request: &LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse, Refusal> {
+) -> Result<LeaseTimeToLiveResponse> {
     let term = confirm_leadership(node).await?;
     let lease = node.leases.time_to_live(LeaseId(request.id), now_ms(node.started), term);
-    Ok(lease.map_or_else(
-        || unknown(request.id),
-        |lease| LeaseTimeToLiveResponse {
-            id: request.id,
-            ttl: lease.remaining_ttl_seconds,
-            granted_ttl: lease.granted_ttl_seconds,
-            ..LeaseTimeToLiveResponse::default()
-        },
-    ))
+    let Some(lease) = lease else { return Ok(unknown(request.id)) };
+    let (ttl, granted_ttl) = (lease.remaining_ttl_seconds, lease.granted_ttl_seconds);
+    Ok(LeaseTimeToLiveResponse { id: request.id, ttl, granted_ttl, ..LeaseTimeToLiveResponse::default() })
 }
 
 /// The response for a lease that does not exist.
@@ -188,11 +181,7 @@ fn unknown(id: i64) -> LeaseTimeToLiveResponse {
 }
 
 /// The leases this member knows of; not linearizable, in etcd as here.
-pub(crate) async fn leases(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    _request: LeaseLeasesRequest,
-) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _: LeaseLeasesRequest) -> Result<EncodedResponse> {
     let may_see = |users: &AuthState, author: &Author| match users.rights(author) {
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),
@@ -207,9 +196,7 @@ pub(crate) async fn leases(
         let response = LeaseLeasesResponse { header: Some(owned_node.header()), leases: leases.collect() };
         EncodedResponse::of(&response, &owned_node.budget)
     };
-    let answer =
-        run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list)
-            .await?;
+    let answer = run_with_budget(&node, BudgetUse::SmallResponse, &caller, node.request_timeout, list).await?;
     permit.confirm(&node)?;
     Ok(answer)
 }

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnRequest};
 use kuorum_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use kuorum_state::refusal::{ConcurrencyError, Refusal};
+use kuorum_state::refusal::ConcurrencyError;
 
 use super::caller::Caller;
 use super::wait_queue::{
     LocalClient, WaitQueue, created_at, decoded, found, get, one, put, without_values, wrap_refusal,
 };
-use super::{Node, kv};
+use super::{Node, Result, kv};
 
 /// Responds once the caller holds the lock.
-pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
+pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse> {
     let client = LocalClient { node, caller };
     let (queue, lease) = (WaitQueue::of(&request.name), request.lease);
     // The name keeps the buffer of the whole message alive, and the wait for the lock may be long.
@@ -37,12 +37,7 @@ pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequ
     Ok(LockResponse { header, key: guard.keep().key })
 }
 
-/// Releases a lock.
-pub(crate) async fn unlock(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: UnlockRequest,
-) -> Result<UnlockResponse, Refusal> {
+pub(crate) async fn unlock(node: Arc<Node>, caller: Arc<Caller>, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let response: DeleteRangeResponse = decoded(kv::delete_range(node, caller, delete).await.map_err(wrap_refusal)?)?;
     Ok(UnlockResponse { header: response.header })

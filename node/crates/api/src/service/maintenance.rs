@@ -17,16 +17,12 @@ use kuorum_state::cluster::{self, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, refusal_of, status, unexpected, users};
+use super::{Node, Result, refusal_of, status, unexpected, users};
 
 pub(crate) use self::downgrade::downgrade;
 
 /// This member's status. Not linearizable, since it has to work without a quorum.
-pub(crate) async fn status(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    _request: StatusRequest,
-) -> Result<StatusResponse, Refusal> {
+pub(crate) async fn status(node: Arc<Node>, _: Arc<Caller>, _: StatusRequest) -> Result<StatusResponse> {
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let versions = node.members.versions();
@@ -68,11 +64,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
-pub(crate) async fn alarm(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: AlarmRequest,
-) -> Result<AlarmResponse, Refusal> {
+pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
         // etcd sends even this through Raft, so `etcdctl endpoint health` fails without a quorum.
         node.consensus.read_index().await?;
@@ -90,18 +82,14 @@ pub(crate) async fn alarm(
     }
 }
 
-pub(crate) async fn defragment(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    _request: DefragmentRequest,
-) -> Result<DefragmentResponse, Refusal> {
+pub(crate) async fn defragment(node: Arc<Node>, _: Arc<Caller>, _: DefragmentRequest) -> Result<DefragmentResponse> {
     node.background.defragment().await?;
     Ok(DefragmentResponse::default())
 }
 
-pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -> Result<HashResponse, Refusal> {
+pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _: HashRequest) -> Result<HashResponse> {
     let store = node.store.get();
-    let hash = move || -> Result<_, Refusal> {
+    let hash = move || -> Result<_> {
         let started = tokio::time::Instant::now();
         let hash = store.hash_all(&[cluster::IDENTITY_KEY]).map_err(|error| Refusal::Internal(error.to_string()))?;
         metrics::get().mvcc.hash_seconds.record(started.elapsed().as_secs_f64());
@@ -111,13 +99,9 @@ pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashReq
     Ok(HashResponse { header: Some(node.facts.header(revision.0)), hash })
 }
 
-pub(crate) async fn hash_kv(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: HashKvRequest,
-) -> Result<HashKvResponse, Refusal> {
+pub(crate) async fn hash_kv(node: Arc<Node>, caller: Arc<Caller>, request: HashKvRequest) -> Result<HashKvResponse> {
     let store = node.store.get();
-    let hash = move || -> Result<_, Refusal> {
+    let hash = move || -> Result<_> {
         let started = tokio::time::Instant::now();
         let hash = store.hash(request.revision).map_err(refusal_of)?;
         metrics::get().mvcc.hash_revision_seconds.record(started.elapsed().as_secs_f64());
@@ -135,9 +119,9 @@ pub(crate) async fn hash_kv(
 /// Transfers leadership, and responds once another member leads. A transfer to the leader itself changes nothing.
 pub(crate) async fn move_leader(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: MoveLeaderRequest,
-) -> Result<MoveLeaderResponse, Refusal> {
+) -> Result<MoveLeaderResponse> {
     if !node.consensus.status().is_leader {
         return Err(Refusal::NotLeader);
     }

@@ -13,8 +13,8 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::Node;
 use super::peer_rpc::PeerMethod;
+use super::{Node, Result};
 
 /// A member that does not report its space usage within this time counts as unhealthy.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
@@ -26,7 +26,7 @@ impl MemberRpcs for Node {
         spaces(self, members).await
     }
 
-    async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
+    async fn defragment(&self, member: MemberId) -> Result<()> {
         let request = DefragmentRequest::default();
         let defragment = ask(self, member, PeerMethod::Defragment, &request, defragment_local);
         timeout(DEFRAGMENT_PATIENCE, defragment).await.unwrap_or(Err(Refusal::Timeout)).map(drop)
@@ -52,8 +52,8 @@ async fn ask<Q: Message, A: Message + Default>(
     member: MemberId,
     method: PeerMethod,
     request: &Q,
-    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
-) -> Result<A, Refusal> {
+    local: impl AsyncFn(&Node, &Q) -> Result<A>,
+) -> Result<A> {
     if member == node.facts.member_id {
         return local(node, request).await;
     }
@@ -61,7 +61,7 @@ async fn ask<Q: Message, A: Message + Default>(
     A::decode(answer).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
-pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse, Refusal> {
+pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {
     let sizes = node.sizes();
     Ok(SpaceResponse {
         db_bytes: sizes.allocated_bytes,
@@ -74,7 +74,7 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
     })
 }
 
-pub(super) async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse, Refusal> {
+pub(super) async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse> {
     node.background.defragment().await?;
     Ok(DefragmentResponse::default())
 }

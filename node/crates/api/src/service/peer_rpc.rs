@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, cluster, lease, member_space};
+use super::{Node, Result, cluster, lease, member_space};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -33,7 +33,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const LEADER_POLL: Duration = Duration::from_millis(500);
 const HEAD_BYTES: usize = 8 + 1;
 
-/// The RPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PeerMethod {
     Renew,
@@ -46,7 +45,6 @@ pub(super) enum PeerMethod {
 const METHODS: [PeerMethod; 5] =
     [PeerMethod::Renew, PeerMethod::TimeToLive, PeerMethod::Promote, PeerMethod::Space, PeerMethod::Defragment];
 
-/// An incoming request.
 pub(super) struct PeerRequest {
     from: MemberId,
     number: u64,
@@ -57,7 +55,7 @@ pub(super) struct PeerRequest {
 #[derive(Default)]
 struct PendingRpcs {
     last_number: u64,
-    waiting: HashMap<u64, (MemberId, oneshot::Sender<Result<Bytes, Refusal>>)>,
+    waiting: HashMap<u64, (MemberId, oneshot::Sender<Result<Bytes>>)>,
 }
 
 /// The peer RPCs in flight, in both directions. Cheap to clone.
@@ -96,7 +94,7 @@ impl PeerRpcs {
         member: MemberId,
         method: PeerMethod,
         request: &impl Message,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes> {
         let (sender, answer) = oneshot::channel();
         let number = {
             let mut pending = self.0.pending.lock();
@@ -194,8 +192,8 @@ async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
 async fn decoded<Q: Message + Default, A: Message>(
     node: &Node,
     request: Bytes,
-    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
-) -> Result<Vec<u8>, Refusal> {
+    local: impl AsyncFn(&Node, &Q) -> Result<A>,
+) -> Result<Vec<u8>> {
     let request = Q::decode(request).map_err(|error| Refusal::Internal(error.to_string()))?;
     local(node, &request).await.map(|response| response.encode_to_vec())
 }
@@ -246,8 +244,8 @@ pub(super) async fn call_leader<Q: Message, A: Message + Default>(
     node: &Node,
     method: PeerMethod,
     request: &Q,
-    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
-) -> Result<A, Refusal> {
+    local: impl AsyncFn(&Node, &Q) -> Result<A>,
+) -> Result<A> {
     let attempts = async {
         loop {
             let status = node.consensus.status();

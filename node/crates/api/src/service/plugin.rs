@@ -13,17 +13,18 @@ use kuorum_base::info;
 use kuorum_maintenance::loaded_plugins::recorder::Recording;
 use kuorum_maintenance::loaded_plugins::tail::TailListener;
 use kuorum_plugin_host::{Manifest, RequestedLimits};
+use kuorum_proto::kuorum::v1::plugin_command::Change;
+use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginInspectRequest, PluginInspectResponse,
     PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode,
     PluginPreparation, PluginRecordRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse, PluginRevision,
     PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest,
-    PluginTailWhat, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse, plugin_command,
-    plugin_upload_request,
+    PluginTailWhat, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
 };
 use kuorum_state::apply::{Reply, plugin as rows};
 use kuorum_state::auth::AuthState;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::Member;
 use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
 use sha2::{Digest as _, Sha256};
@@ -32,7 +33,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
-use super::{Node, full_disk, status, unexpected, users};
+use super::{Node, Result, full_disk, status, unexpected, users};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -40,11 +41,7 @@ const LOAD_WAIT_MS_MAX: u64 = 600_000;
 /// Characters of the user name that are stored with a plugin change.
 const USER_CHARS_MAX: usize = 128;
 
-pub(crate) async fn list(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: PluginListRequest,
-) -> Result<PluginListResponse, Refusal> {
+pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListRequest) -> Result<PluginListResponse> {
     if !request.serializable {
         node.consensus.read_barrier().await?;
     }
@@ -56,17 +53,13 @@ pub(crate) async fn list(
 
 pub(crate) async fn inspect(
     node: Arc<Node>,
-    _caller: Arc<Caller>,
+    _: Arc<Caller>,
     request: PluginInspectRequest,
-) -> Result<PluginInspectResponse, Refusal> {
+) -> Result<PluginInspectResponse> {
     if !request.serializable {
         node.consensus.read_barrier().await?;
     }
-    let member = |member: kuorum_state::cluster::Member| PluginMember {
-        id: member.id.0,
-        name: member.name,
-        is_learner: member.is_learner,
-    };
+    let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
     Ok(PluginInspectResponse {
         policy_epoch: node.plugins.epoch().get(),
@@ -82,10 +75,10 @@ pub(crate) async fn set_mode(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginSetModeRequest,
-) -> Result<PluginChangeResponse, Refusal> {
+) -> Result<PluginChangeResponse> {
     let PluginSetModeRequest { name, mode, revision, expected_policy_epoch, allow_missing_members } = request;
     let set_mode = PluginSetMode { name: name.clone(), mode, revision, expected_policy_epoch, allow_missing_members };
-    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::SetMode(set_mode), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
@@ -93,10 +86,10 @@ pub(crate) async fn rollback(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRollbackRequest,
-) -> Result<PluginChangeResponse, Refusal> {
+) -> Result<PluginChangeResponse> {
     let PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members } = request;
     let rollback = PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members };
-    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::Rollback(rollback), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, Change::Rollback(rollback), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
@@ -104,32 +97,24 @@ pub(crate) async fn remove(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRemoveRequest,
-) -> Result<PluginRemoveResponse, Refusal> {
+) -> Result<PluginRemoveResponse> {
     let remove = PluginRemove { name: request.name };
-    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::Remove(remove), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, Change::Remove(remove), &caller).await?;
     Ok(PluginRemoveResponse { policy_epoch })
 }
 
 /// Records the inputs that admission plugins get on this member, or would get if they were loaded.
-pub(crate) async fn record(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: PluginRecordRequest,
-) -> Result<Recording, Refusal> {
+pub(crate) async fn record(node: Arc<Node>, _: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording> {
     node.loaded_plugins.recorders().open(&request)
 }
 
-fn find_plugin(node: &Node, name: &str) -> Result<Plugin, Refusal> {
+fn find_plugin(node: &Node, name: &str) -> Result<Plugin> {
     plugins::check_name(name)?;
     node.plugins.get(name).ok_or_else(|| PluginChangeError::NoPlugin(name.to_owned()).into())
 }
 
 /// Proposes a change. Returns its outcome and the resulting policy epoch.
-async fn propose(
-    node: &Arc<Node>,
-    change: plugin_command::Change,
-    note: Option<PluginChange>,
-) -> Result<(ChangeOutcome, u64), Refusal> {
+async fn propose(node: &Arc<Node>, change: Change, note: Option<PluginChange>) -> Result<(ChangeOutcome, u64)> {
     let command = full_disk::alarm_if_full(node, node.admitter.plugin(change, note)).await?;
     match node.consensus.propose(command).await? {
         Reply::Plugin(outcome, epoch) => Ok((outcome, epoch)),
@@ -138,11 +123,7 @@ async fn propose(
 }
 
 /// Proposes an operator's change, and logs the user and the outcome.
-async fn propose_logged(
-    node: &Arc<Node>,
-    change: plugin_command::Change,
-    caller: &Caller,
-) -> Result<(ChangeOutcome, u64), Refusal> {
+async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Result<(ChangeOutcome, u64)> {
     let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
     let user = users::permit(node, caller, AuthState::check_root).await?.author.user;
@@ -192,8 +173,7 @@ async fn propose_logged(
 }
 
 /// The name of a change, the plugin's name, and the revision that it names, or 0.
-fn describe_change(change: &plugin_command::Change) -> (&'static str, String, u64) {
-    use plugin_command::Change;
+fn describe_change(change: &Change) -> (&'static str, String, u64) {
     match change {
         Change::Load(load) => ("load", load.name.clone(), 0),
         Change::SetMode(set) => {
@@ -214,7 +194,7 @@ fn describe_change(change: &plugin_command::Change) -> (&'static str, String, u6
 
 /// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
 /// same result.
-async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<(), Refusal> {
+async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<()> {
     // The component may have been uploaded through another member.
     node.consensus.read_barrier().await?;
     let bytes = node.plugins.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
@@ -255,12 +235,8 @@ pub struct ComponentUpload {
 }
 
 impl ComponentUpload {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        _caller: &Caller,
-        request: PluginUploadRequest,
-    ) -> Result<Self, Refusal> {
-        let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
+    pub(crate) async fn begin(node: Arc<Node>, request: PluginUploadRequest) -> Result<Self> {
+        let Some(Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
         let PluginUploadBegin { sha256, component_bytes } = begin;
@@ -284,10 +260,8 @@ impl ComponentUpload {
             )));
         }
         let free_bytes = node.admitter.disk_free_bytes();
-        if !was_there
-            && free_bytes > 0
-            && free_bytes < DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes()
-        {
+        let needed_bytes = DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes();
+        if !was_there && free_bytes > 0 && free_bytes < needed_bytes {
             return Err(Refusal::Invalid(format!(
                 "the component has {component_bytes} bytes, and the disk of this member is too full for it"
             )));
@@ -315,14 +289,13 @@ impl ComponentUpload {
         self.received_bytes
     }
 
-    /// Resolves when the upload is evicted from its slot.
     pub(crate) async fn evicted(&self) -> Refusal {
         self.slot.evicted().await
     }
 
     /// Accepts the next bytes.
-    pub(crate) async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
-        let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
+    pub(crate) async fn take(&mut self, request: PluginUploadRequest) -> Result<()> {
+        let Some(Part::Chunk(bytes)) = request.part else {
             return Err(Refusal::Invalid("after its first message, an upload must send only chunks".to_owned()));
         };
         self.slot.count_bytes(bytes.len());
@@ -341,7 +314,7 @@ impl ComponentUpload {
     }
 
     /// Verifies length and hash, and proposes the last chunk.
-    pub(crate) async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
+    pub(crate) async fn end(mut self) -> Result<PluginUploadResponse> {
         if self.was_there {
             return Ok(PluginUploadResponse { sha256: self.sha256, was_there: true });
         }
@@ -359,7 +332,7 @@ impl ComponentUpload {
         Ok(PluginUploadResponse { sha256: self.sha256, was_there: false })
     }
 
-    async fn propose(&mut self, data: Bytes) -> Result<(), Refusal> {
+    async fn propose(&mut self, data: Bytes) -> Result<()> {
         let chunk = PluginChunk {
             sha256: self.sha256.clone(),
             upload: self.number,
@@ -368,7 +341,7 @@ impl ComponentUpload {
             data,
         };
         self.chunks += 1;
-        propose(&self.node, plugin_command::Change::Chunk(chunk), None).await.map(|_| ())
+        propose(&self.node, Change::Chunk(chunk), None).await.map(|_| ())
     }
 }
 
@@ -380,16 +353,11 @@ pub struct LoadProgress {
     was_there: bool,
     deadline: Instant,
     changes: watch::Receiver<()>,
-    /// The progress that was last sent.
     last_sent: Option<PluginLoadProgress>,
 }
 
 impl LoadProgress {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: PluginLoadRequest,
-    ) -> Result<Self, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<Self> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -400,7 +368,7 @@ impl LoadProgress {
         let changes = node.plugins_changed.clone();
         let wait_ms = if wait_ms == 0 { LOAD_WAIT_MS } else { wait_ms.min(LOAD_WAIT_MS_MAX) };
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
-        match propose_logged(&node, plugin_command::Change::Load(load), &caller).await? {
+        match propose_logged(&node, Change::Load(load), &caller).await? {
             (ChangeOutcome::Revision { number: revision, existed }, _) => {
                 Ok(Self { node, name, revision, was_there: existed, deadline, changes, last_sent: None })
             }
@@ -409,7 +377,7 @@ impl LoadProgress {
     }
 
     /// Waits for new progress. `None` once all members have acknowledged, or at the deadline.
-    pub(crate) async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<PluginLoadProgress>> {
         loop {
             if self.last_sent.as_ref().is_some_and(|sent| sent.complete) {
                 return Ok(None);
@@ -419,8 +387,7 @@ impl LoadProgress {
                 self.last_sent = Some(progress.clone());
                 return Ok(Some(progress));
             }
-            let changed = tokio::time::timeout_at(self.deadline, self.changes.changed());
-            match changed.await {
+            match tokio::time::timeout_at(self.deadline, self.changes.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(Refusal::Stopped),
                 Err(_) => return Ok(None),
@@ -428,7 +395,7 @@ impl LoadProgress {
         }
     }
 
-    fn current_progress(&self) -> Result<PluginLoadProgress, Refusal> {
+    fn current_progress(&self) -> Result<PluginLoadProgress> {
         let Plugin { current, candidate, .. } = find_plugin(&self.node, &self.name)?;
         let kept = [candidate, current].into_iter().flatten().find(|kept| kept.number == self.revision);
         let revision =
@@ -447,9 +414,8 @@ impl LoadProgress {
 }
 
 fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation> {
-    let ack_of = |id: MemberId| revision.acks.iter().find(|ack| ack.member_id == id.0);
-    let preparation = |member: kuorum_state::cluster::Member| {
-        let ack = ack_of(member.id);
+    let preparation = |member: Member| {
+        let ack = revision.acks.iter().find(|ack| ack.member_id == member.id.0);
         PluginPreparation {
             member_id: member.id.0,
             member_name: member.name,
@@ -468,11 +434,7 @@ pub struct PluginTail {
 }
 
 impl PluginTail {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        _caller: Arc<Caller>,
-        request: PluginTailRequest,
-    ) -> Result<Self, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, _: Arc<Caller>, request: PluginTailRequest) -> Result<Self> {
         find_plugin(&node, &request.name)?;
         let listener = node.loaded_plugins.broadcaster().listen(request.name);
         Ok(Self { node, listener })

@@ -19,16 +19,12 @@ use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, member_space, users};
+use super::{Node, Result, member_space, users};
 
 /// Prefixes that one request may ask about.
 const PREFIXES_MAX: usize = 1_024;
 
-pub(crate) async fn set(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: QuotaSetRequest,
-) -> Result<QuotaSetResponse, Refusal> {
+pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
     let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;
@@ -39,11 +35,7 @@ pub(crate) async fn set(
     Ok(QuotaSetResponse { quota_bytes: bytes })
 }
 
-pub(crate) async fn show(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: QuotaShowRequest,
-) -> Result<QuotaShowResponse, Refusal> {
+pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequest) -> Result<QuotaShowResponse> {
     if request.prefixes.len() > PREFIXES_MAX {
         return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_MAX} prefixes at most")));
     }
@@ -99,7 +91,7 @@ fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
 
 /// Refuses a put that would exceed a prefix limit, so that it takes no space in the WAL. Apply checks transactions, since their
 /// branch depends on the keys at that time.
-pub(super) async fn check_limits(node: &Node, write: &WriteRequest) -> Result<(), Refusal> {
+pub(super) async fn check_limits(node: &Node, write: &WriteRequest) -> Result<()> {
     let WriteRequest::Put(put) = write else { return Ok(()) };
     if !node.plugins.quota().has_limits() || put.ignore_value {
         return Ok(());

@@ -114,7 +114,6 @@ impl RangeSink for KvsLength {
     }
 }
 
-/// A RangeResponse, encoded.
 pub struct RangeEncoder {
     head: ResponseHeader,
     kvs: EncodedKvs,

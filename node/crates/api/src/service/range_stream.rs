@@ -21,11 +21,11 @@ use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, range};
 use prost::Message as _;
 
-use super::Node;
 use super::caller::Caller;
 use super::encoded::counted;
 use super::reads::{self, StoreRead};
 use super::users::{self, Authorization};
+use super::{Node, Result};
 
 /// From etcd (initialStreamChunkLimit).
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -33,7 +33,6 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk ends at this multiple of the target size, whatever its key limit.
 const CHUNK_SIZES_MAX: usize = 2;
 
-/// An open RangeStream.
 pub(crate) struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
@@ -54,7 +53,7 @@ pub(crate) struct RangeStream {
 
 impl RangeStream {
     /// Checks the request and, unless it is serializable, waits until this member is up to date.
-    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<Self, Refusal> {
+    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<Self> {
         let serializable = request.serializable;
         let mut query = node.admitter.range(request)?;
         check(&query)?;
@@ -76,7 +75,7 @@ impl RangeStream {
     }
 
     /// The next chunk, encoded; `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         let Some((chunk, reservation)) = self.next_chunk().await? else { return Ok(None) };
         let encoded = counted(chunk.encode_to_vec().into(), &self.node.budget);
         drop((chunk, reservation));
@@ -84,7 +83,7 @@ impl RangeStream {
     }
 
     /// The next chunk, with its reservation in the budget.
-    async fn next_chunk(&mut self) -> Result<Option<(RangeStreamResponse, Reservation)>, Refusal> {
+    async fn next_chunk(&mut self) -> Result<Option<(RangeStreamResponse, Reservation)>> {
         if self.ended {
             self.permit.confirm(&self.node)?;
             return Ok(None);
@@ -130,7 +129,7 @@ impl RangeStream {
         RangeStreamResponse { range_response: Some(RangeResponse { header, kvs, more, count }) }
     }
 
-    async fn count_remaining(&self) -> Result<i64, Refusal> {
+    async fn count_remaining(&self) -> Result<i64> {
         let query = RangeQuery {
             key: self.query.key.clone(),
             range_end: self.query.range_end.clone(),
@@ -141,14 +140,13 @@ impl RangeStream {
         Ok(self.read(query).await?.1.count)
     }
 
-    async fn read(&self, query: RangeQuery) -> Result<(RangeChunk, RangeSummary, Reservation), Refusal> {
+    async fn read(&self, query: RangeQuery) -> Result<(RangeChunk, RangeSummary, Reservation)> {
         metrics::get().mvcc.ranges.increment(1);
         let bytes_max = CHUNK_SIZES_MAX * self.node.limits.request_bytes_max;
         reads::read(&self.node, &self.caller, ChunkRead { query, bytes_max, budget: self.node.budget.clone() }).await
     }
 }
 
-/// The read of one chunk.
 struct ChunkRead {
     query: RangeQuery,
     bytes_max: usize,
@@ -203,7 +201,7 @@ fn truncated_bound(key: &Bytes) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)])
 }
 
-fn check(query: &RangeQuery) -> Result<(), Refusal> {
+fn check(query: &RangeQuery) -> Result<()> {
     let default_order = match query.order {
         SortOrder::None => true,
         SortOrder::Ascend => query.target == SortTarget::Key,

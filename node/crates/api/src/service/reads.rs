@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::encoded::MESSAGE_BYTES_MAX;
-use super::thread_pool::ThreadPool;
-use super::{Node, refusal_of};
+use super::{Node, Result, refusal_of};
 
 /// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
 pub(super) const INLINE_LIMITS: ReadBudget =
@@ -44,7 +43,7 @@ pub(super) trait StoreRead: Send + Sync + 'static {
 }
 
 /// Runs a read whose whole result is in memory at once.
-pub(super) async fn read<R: StoreRead>(node: &Node, caller: &Arc<Caller>, read: R) -> Result<R::Found, Refusal> {
+pub(super) async fn read<R: StoreRead>(node: &Node, caller: &Arc<Caller>, read: R) -> Result<R::Found> {
     if let Some(found) = inline(node, caller, &read).await? {
         return Ok(found);
     }
@@ -56,7 +55,7 @@ pub(super) async fn read<R: StoreRead>(node: &Node, caller: &Arc<Caller>, read: 
 }
 
 /// Runs a read on the I/O worker. `None` if it needs a thread pool.
-pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R) -> Result<Option<R::Found>, Refusal> {
+pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R) -> Result<Option<R::Found>> {
     while !caller.is_busy() {
         let was_full = node.budget.is_full(BudgetUse::SmallResponse);
         let mut meter = INLINE_LIMITS;
@@ -74,20 +73,13 @@ pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R)
 }
 
 /// Runs a read in the medium pool. `None` if it is too long for that.
-pub(super) async fn medium<R: StoreRead>(
-    node: &Node,
-    caller: &Caller,
-    read: &Arc<R>,
-) -> Result<Option<R::Found>, Refusal> {
+pub(super) async fn medium<R: StoreRead>(node: &Node, caller: &Caller, read: &Arc<R>) -> Result<Option<R::Found>> {
     let (store, read) = (node.store.get(), Arc::clone(read));
     let read = move || read.read(&store, &mut MEDIUM_LIMITS.clone());
-    unless_large(
-        run_with_budget(node, (BudgetUse::LargeResponse, &node.pools.medium), caller, node.request_timeout, read)
-            .await?,
-    )
+    unless_large(run_with_budget(node, BudgetUse::LargeResponse, caller, node.request_timeout, read).await?)
 }
 
-fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>, Refusal> {
+fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>> {
     match found {
         Err(ReadError::OverBudget) => Ok(None),
         found => found.map(Some).map_err(refusal_of),
@@ -95,7 +87,7 @@ fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>, Refusal> {
 }
 
 /// Runs a read in the long pool, with no limit on the keys that it visits.
-pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found, Refusal> {
+pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found> {
     // Leaves part of the budget for large responses to others.
     let most = (node.budget.limit(BudgetUse::Events) / COPIES).min(R::RESULT_BYTES_MAX);
     // Starts below the maximum, so that on a small machine one slow client does not block the others.
@@ -122,7 +114,6 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
     }
 }
 
-/// The reservation of a queued read.
 struct QueuedReservation(Arc<Mutex<Option<Reservation>>>);
 
 impl Drop for QueuedReservation {
@@ -131,22 +122,22 @@ impl Drop for QueuedReservation {
     }
 }
 
-/// Runs a job in a pool, once the budget has capacity for its result. Waits at most `timeout` for that. So memory exceeds the
-/// budget by at most one result per pool thread.
+/// Runs a job in the medium pool, once the budget has capacity for its result. Waits at most `timeout` for that. So memory
+/// exceeds the budget by at most one result per pool thread.
 pub(super) async fn run_with_budget<T: Send + 'static>(
     node: &Node,
-    (purpose, pool): (BudgetUse, &ThreadPool),
+    purpose: BudgetUse,
     caller: &Caller,
     timeout: Duration,
     work: impl Fn() -> T + Send + Sync + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T> {
     let work = Arc::new(work);
     loop {
         let reservation = tokio::time::timeout(timeout, node.budget.wait_for_capacity(purpose));
         reservation.await.map_err(|_| Refusal::BudgetExhausted)?;
         let (budget, work) = (node.budget.clone(), Arc::clone(&work));
         let begin = move || (!budget.is_full(purpose)).then(|| work());
-        if let Some(done) = pool.run(caller.peer, begin).await? {
+        if let Some(done) = node.pools.medium.run(caller.peer, begin).await? {
             return Ok(done);
         }
     }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::caller::Caller;
 use super::stream_slots::{StreamSlot, StreamSlots};
-use super::{Node, users};
+use super::{Node, Result, users};
 
 /// Concurrent snapshots. Each may hold a copy of the store on disk.
 const SNAPSHOTS_MAX: usize = 4;
@@ -57,12 +57,12 @@ impl Snapshots {
 pub struct SnapshotStream {
     messages: mpsc::Receiver<Bytes>,
     /// The thread's result. A separate channel, since a stalled client leaves the message queue full.
-    outcome: oneshot::Receiver<Result<(), Refusal>>,
+    outcome: oneshot::Receiver<Result<()>>,
 }
 
 impl SnapshotStream {
     /// Waits for a slot and starts the thread.
-    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _request: SnapshotRequest) -> Result<Self, Refusal> {
+    pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _: SnapshotRequest) -> Result<Self> {
         let author = users::permit(&node, &caller, AuthState::check_root).await?.author;
         let slot = node.snapshots.slots.take().await?;
         let read = timeout(READ_TIMEOUT, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
@@ -80,7 +80,7 @@ impl SnapshotStream {
     }
 
     /// The next message, encoded; `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         if let Some(message) = self.messages.recv().await {
             return Ok(Some(message));
         }
@@ -95,7 +95,7 @@ fn send(
     client: &mpsc::Sender<Bytes>,
     (mut slot, author): (StreamSlot, Author),
     read: OwnedSemaphorePermit,
-) -> Result<(), Refusal> {
+) -> Result<()> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
     PreparedSnapshot::check_free_space(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
     let outgoing = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());

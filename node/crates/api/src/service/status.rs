@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
-use kuorum_state::auth;
+use kuorum_state::auth::AuthError;
 use kuorum_state::policy::plugins::PluginChangeError;
 use kuorum_state::refusal::{ConcurrencyError, DenialCode, NoVerdict, Refusal};
 use tonic::Code;
@@ -176,8 +176,7 @@ fn unchecked_text(NoVerdict { plugin, failure }: &NoVerdict) -> String {
 }
 
 /// Where etcd has no code for an error, its wire says Unknown.
-fn auth_text(refused: auth::AuthError) -> (Code, &'static str) {
-    use auth::AuthError;
+fn auth_text(refused: AuthError) -> (Code, &'static str) {
     match refused {
         AuthError::NoName => (Code::InvalidArgument, "etcdserver: user name is empty"),
         AuthError::BadToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
@@ -187,11 +186,10 @@ fn auth_text(refused: auth::AuthError) -> (Code, &'static str) {
         AuthError::WrongPassword => {
             (Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        AuthError::PasswordOfNone => {
+        AuthError::PasswordOfNone | AuthError::BadHash => {
             (Code::Unknown, "auth: authentication failed, password was given for no password user")
         }
         AuthError::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
-        AuthError::BadHash => (Code::Unknown, "auth: authentication failed, password was given for no password user"),
         AuthError::CannotSign => (Code::Unknown, "auth: token signing attempted with verify-only key"),
         AuthError::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
         AuthError::NoRootRole => (Code::FailedPrecondition, "etcdserver: root user does not have root role"),

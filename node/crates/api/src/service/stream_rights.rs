@@ -12,7 +12,7 @@ use kuorum_state::auth::token::TokenUse;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, users};
+use super::{Node, Result, users};
 
 /// How often an idle stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,14 +26,14 @@ pub(crate) struct StreamRights {
 
 impl StreamRights {
     /// Starts checking a caller who has just passed [`users::guard`].
-    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<Self, Refusal> {
+    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<Self> {
         let mut rights = Self { node, caller, password: None };
         rights.check()?;
         Ok(rights)
     }
 
     /// Refuses a caller who is no longer logged in, or no longer root. It does not keep a simple token alive.
-    pub(crate) fn check(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn check(&mut self) -> Result<()> {
         let auth = &self.node.users.auth;
         if !auth.is_enabled() {
             return Ok(());

@@ -110,12 +110,10 @@ impl StreamSlot {
         }
     }
 
-    /// Whether the stream was evicted.
     pub(super) fn is_evicted(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| stream.is_evicted())
     }
 
-    /// Resolves when the stream is evicted.
     pub(crate) async fn evicted(&self) -> Refusal {
         match &self.stream {
             // The stream owns the sender, so the channel cannot close.

@@ -14,18 +14,16 @@ use kuorum_base::method::{Method, MethodAccess};
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use kuorum_state::admission::permission::PermissionCheck;
 use kuorum_state::admission::{WriteRequest, validation};
-use kuorum_state::auth::token::SimpleTokens;
-use kuorum_state::auth::token::{TokenStatus, TokenUse};
+use kuorum_state::auth::token::{SimpleTokens, TokenStatus, TokenUse};
 use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights};
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeySet as _;
 
-use super::Node;
 use super::caller::Caller;
 use super::jwt::Jwt;
+use super::{Node, Result};
 
-/// The token provider.
 #[derive(Clone)]
 pub enum TokenProvider {
     /// Logins are disabled.
@@ -65,7 +63,7 @@ impl Authorization {
     ///
     /// # Errors
     /// `OldRevision` when users or roles have changed meanwhile.
-    pub(super) fn confirm(&self, node: &Node) -> Result<(), Refusal> {
+    pub(super) fn confirm(&self, node: &Node) -> Result<()> {
         let auth = &node.users.auth;
         let is_valid = self.users.as_ref().map_or_else(|| !auth.is_enabled(), |users| auth.is_current(users));
         if is_valid { Ok(()) } else { Err(AuthError::OldRevision.into()) }
@@ -93,7 +91,7 @@ impl Authorization {
 }
 
 /// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.
-pub(crate) async fn authorize_method(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
+pub(crate) async fn authorize_method(node: &Node, caller: &Caller, method: Method) -> Result<()> {
     let permit = match method.access() {
         MethodAccess::Anyone => return Ok(()),
         MethodAccess::Authenticated => permit(node, caller, AuthState::check_authenticated).await,
@@ -107,7 +105,7 @@ pub(super) async fn permit(
     node: &Node,
     caller: &Caller,
     check: impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
-) -> Result<Authorization, Refusal> {
+) -> Result<Authorization> {
     if caller.has_cluster_rights() {
         return Ok(Authorization { users: None, author: Author::cluster() });
     }
@@ -127,7 +125,7 @@ async fn checked(
     node: &Node,
     caller: &Caller,
     check: &impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
-) -> Result<Authorization, Refusal> {
+) -> Result<Authorization> {
     let users = node.users.auth.view();
     let author = match (&node.users.logins, &caller.token) {
         // Verifying a signature that is not cached may take milliseconds.
@@ -187,34 +185,25 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &AuthState, lookup: 
 
 // ---- keys
 
-pub(super) async fn permit_read(
-    node: &Node,
-    caller: &Caller,
-    key: &[u8],
-    range_end: &[u8],
-) -> Result<Authorization, Refusal> {
+pub(super) async fn permit_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<Authorization> {
     permit(node, caller, |users, author| {
         PermissionCheck::new(users, author, &node.leases).keys(KeyAccess::Read, key, range_end)
     })
     .await
 }
 
-pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -> Result<Authorization, Refusal> {
+pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -> Result<Authorization> {
     permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).txn(txn)).await
 }
 
 /// Validates a delete request before checking permissions, as etcd does.
-pub(super) async fn permit_delete(
-    node: &Node,
-    caller: &Caller,
-    request: &DeleteRangeRequest,
-) -> Result<Authorization, Refusal> {
+pub(super) async fn permit_delete(node: &Node, caller: &Caller, request: &DeleteRangeRequest) -> Result<Authorization> {
     validation::check_delete(request)?;
     permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).delete(request)).await
 }
 
 /// Checks the permission for a write before it is proposed. Apply checks it again.
-pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<Authorization, Refusal> {
+pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<Authorization> {
     let check = |users: &AuthState, author: &Author| match write {
         WriteRequest::Put(put) => PermissionCheck::new(users, author, &node.leases).put(put),
         WriteRequest::Txn(txn) => PermissionCheck::new(users, author, &node.leases).txn(txn),
@@ -227,7 +216,7 @@ pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequ
 ///
 /// # Errors
 /// When the caller may not renew the first.
-pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -> Result<usize, Refusal> {
+pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -> Result<usize> {
     if !node.users.auth.is_enabled() {
         return Ok(ids.len());
     }
@@ -265,7 +254,7 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
 ///
 /// # Errors
 /// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after `BadToken`.
-pub(crate) async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
+pub(crate) async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>> {
     // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to do.
     let is_current = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());

@@ -24,7 +24,7 @@ use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use super::caller::Caller;
 use super::encoded::EncodedResponse;
-use super::{Node, kv, lease, watch};
+use super::{Node, Result, kv, lease, watch};
 
 /// The TTL of the lease that the server grants to a caller without one (etcd: defaultSessionTTL).
 const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -36,7 +36,6 @@ pub(super) struct LocalClient {
     pub(super) caller: Arc<Caller>,
 }
 
-/// A candidate's key.
 #[derive(Clone)]
 pub(super) struct QueueKey {
     pub(super) key: Bytes,
@@ -145,23 +144,23 @@ pub(super) fn wrap_refusal(refusal: Refusal) -> Refusal {
 }
 
 /// Decodes a service's encoded response.
-pub(super) fn decoded<M: Message + Default>(encoded: EncodedResponse) -> Result<M, Refusal> {
+pub(super) fn decoded<M: Message + Default>(encoded: EncodedResponse) -> Result<M> {
     let EncodedResponse { first, rest, lazy_rest: None, .. } = encoded else { return Err(Refusal::ResponseTooLarge) };
     let whole = if rest.is_empty() { first } else { [&[first][..], &rest].concat().concat().into() };
     M::decode(whole).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
 impl LocalClient {
-    pub(super) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
+    pub(super) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse> {
         decoded(kv::txn(Arc::clone(&self.node), Arc::clone(&self.caller), txn).await.map_err(wrap_refusal)?)
     }
 
-    pub(super) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Refusal> {
+    pub(super) async fn range(&self, range: RangeRequest) -> Result<RangeResponse> {
         decoded(kv::range(Arc::clone(&self.node), Arc::clone(&self.caller), range).await.map_err(wrap_refusal)?)
     }
 
     /// Returns the caller's lease, or grants one.
-    pub(super) async fn lease(&self, named: i64) -> Result<i64, Refusal> {
+    pub(super) async fn lease(&self, named: i64) -> Result<i64> {
         if named != 0 {
             return Ok(named);
         }
@@ -170,7 +169,7 @@ impl LocalClient {
     }
 
     /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is deleted.
-    pub(super) async fn wait_for(&self, guard: &mut QueueGuard) -> Result<(), Refusal> {
+    pub(super) async fn wait_for(&self, guard: &mut QueueGuard) -> Result<()> {
         let (queue, candidate) = guard.begin_waiting();
         loop {
             let before = RangeRequest {
@@ -195,7 +194,7 @@ impl LocalClient {
         &self,
         candidate: &QueueKey,
         refusal: ConcurrencyError,
-    ) -> Result<Option<ResponseHeader>, Refusal> {
+    ) -> Result<Option<ResponseHeader>> {
         let response = self.range(one(&candidate.key)).await?;
         match response.kvs.first().is_some_and(|found| found.create_revision == candidate.create_revision) {
             true => Ok(response.header),
@@ -204,12 +203,11 @@ impl LocalClient {
     }
 
     /// Deletes a key, unless it was recreated since.
-    pub(super) async fn leave(&self, candidate: &QueueKey) -> Result<TxnResponse, Refusal> {
+    pub(super) async fn leave(&self, candidate: &QueueKey) -> Result<TxnResponse> {
         self.txn(candidate.deletion()).await
     }
 }
 
-/// An in-process watch.
 pub(super) struct LocalWatch {
     /// Dropping this half would close the stream.
     _requests: WatchRequests,
@@ -226,7 +224,7 @@ impl LocalWatch {
     }
 
     /// The next events. `None` if some are compacted, and the caller has to read the keys again.
-    pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>, Refusal> {
+    pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>> {
         let response = self.responses.next().await.ok_or(Refusal::Stopped)?.decode();
         match response.canceled {
             false => Ok(Some(response)),

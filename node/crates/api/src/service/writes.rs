@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::thread_pool::ThreadPool;
-use super::{Node, full_disk, quota, reads, refusal_of, users};
+use super::{Node, Result, full_disk, quota, reads, refusal_of, users};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const ATTEMPTS_MAX: usize = 16;
@@ -64,8 +64,12 @@ impl Drop for PoolGuard {
 }
 
 impl AdmissionPool {
-    /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
-    pub(crate) fn start(threads: usize) -> std::io::Result<Self> {
+    /// Checks one request per core at a time. Plugins in shadow mode may use as many threads again.
+    ///
+    /// # Errors
+    /// When the OS cannot start a thread.
+    pub fn start(cores: u16) -> std::io::Result<Self> {
+        let threads = usize::from(cores);
         let pool = ThreadPool::start("admission", 2 * threads, 0)?.with_capacity(POOL_QUEUE_MAX);
         Ok(Self { pool, threads, in_flight: Arc::default() })
     }
@@ -117,7 +121,11 @@ async fn propose_once(
     let permit = users::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
     let named = permit.named(caller);
-    let stamp = admit(node, named.as_ref().unwrap_or(caller), write, retries).await?;
+    let named = named.as_ref().unwrap_or(caller);
+    let stamp = match admit_inline(node, named, write, retries, CallSite::IoWorker) {
+        Err(Refusal::SlowPolicy) => admit_in_pool(node, named, write, retries).await?,
+        stamp => stamp?,
+    };
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
     let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
@@ -164,7 +172,7 @@ impl AdmissionRetries {
     ///
     /// # Errors
     /// The refusal, if it is final or the attempts are used up.
-    async fn on_refusal(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<(), Refusal> {
+    async fn on_refusal(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<()> {
         match refusal {
             // The denial may be based on stale local state.
             Refusal::Denied(denial) if !self.is_current => {
@@ -212,29 +220,20 @@ impl Drop for LatencyGuard {
     }
 }
 
-/// Calls the active admission plugins: on the I/O worker, or in the pool if they may be slow.
-async fn admit(
-    node: &Arc<Node>,
-    caller: &Arc<Caller>,
-    write: &WriteRequest,
-    retries: &AdmissionRetries,
-) -> Result<AdmissionStamp, Refusal> {
-    match admit_inline(node, caller, write, retries, CallSite::IoWorker) {
-        Err(Refusal::SlowPolicy) => admit_in_pool(node, caller, write, retries).await,
-        stamp => stamp,
-    }
-}
-
-/// Calls the active admission plugins on the I/O worker.
+/// Calls the active admission plugins on the I/O worker. Refuses with `SlowPolicy` if they may be slow.
 fn admit_inline(
     node: &Node,
     caller: &Caller,
     write: &WriteRequest,
     retries: &AdmissionRetries,
     site: CallSite,
-) -> Result<AdmissionStamp, Refusal> {
+) -> Result<AdmissionStamp> {
     let (has_waited, note) = (retries.has_waited, retries.note());
-    AdmissionCheck { node, caller, write, has_waited, note, on_verdict: &|_| () }.run(site)
+    let mut stamp = node.admitter.stamp();
+    if node.loaded_plugins.has_admission() || note.is_some() {
+        stamp.read_set = AdmissionCheck { node, caller, write, site, has_waited, note, on_verdict: &|_| () }.run()?;
+    }
+    Ok(stamp)
 }
 
 /// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins in
@@ -244,7 +243,7 @@ async fn admit_in_pool(
     caller: &Arc<Caller>,
     write: &WriteRequest,
     retries: &AdmissionRetries,
-) -> Result<AdmissionStamp, Refusal> {
+) -> Result<AdmissionStamp> {
     let (guard, is_free) = node.admission_pool.enter();
     if !is_free {
         match admit_inline(node, caller, write, retries, CallSite::BusyIoWorker) {
@@ -262,14 +261,14 @@ async fn admit_in_pool(
             // Held to the end, even after the request has continued.
             let _guard = guard;
             let verdict = Cell::new(Some(verdict));
-            let on_verdict = |outcome: &Result<ReadSet, Refusal>| {
+            let on_verdict = |outcome: &Result<ReadSet>| {
                 if let Some(verdict) = verdict.take() {
                     // The client may have given up.
                     verdict.send(outcome.clone()).ok();
                 }
             };
-            AdmissionCheck { node: &node, caller: &caller, write: &write, has_waited, note, on_verdict: &on_verdict }
-                .read_set(site)
+            let (node, caller, write) = (&*node, &*caller, &write);
+            AdmissionCheck { node, caller, write, site, has_waited, note, on_verdict: &on_verdict }.run()
         }
     });
     let outcome = async {
@@ -284,52 +283,40 @@ async fn admit_in_pool(
     Ok(AdmissionStamp { read_set, ..stamp })
 }
 
-/// One admission check of a write.
 struct AdmissionCheck<'a> {
     node: &'a Node,
     caller: &'a Caller,
     write: &'a WriteRequest,
+    site: CallSite,
     has_waited: bool,
     /// Weak, because recorders get the note when the request drops it. They must not wait for plugins in shadow mode.
     note: Option<Weak<PendingRecord>>,
     /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
-    on_verdict: &'a dyn Fn(&Result<ReadSet, Refusal>),
+    on_verdict: &'a dyn Fn(&Result<ReadSet>),
 }
 
 impl AdmissionCheck<'_> {
-    fn run(&self, site: CallSite) -> Result<AdmissionStamp, Refusal> {
-        let mut stamp = self.node.admitter.stamp();
-        if self.node.loaded_plugins.has_admission() || self.note.is_some() {
-            stamp.read_set = self.read_set(site)?;
-        }
-        Ok(stamp)
-    }
-
     /// Runs the check, and returns the keys that the verdict depends on.
-    fn read_set(&self, site: CallSite) -> Result<ReadSet, Refusal> {
+    fn run(&self) -> Result<ReadSet> {
         match self.write {
             WriteRequest::Put(put) => {
-                let kept = self.kept(Some(put).filter(|put| retains(put)), site)?;
-                self.call_plugins(&[op_of_put(put, &kept)], &kept, false, site)
+                let kept = self.kept(Some(put).filter(|put| retains(put)))?;
+                self.call_plugins(&[op_of_put(put, &kept)], &kept, false)
             }
             WriteRequest::Txn(txn) => {
-                let kept = self.kept(retaining_puts_of_txn(txn), site)?;
+                let kept = self.kept(retaining_puts_of_txn(txn))?;
                 let (ops, conditional) = ops_of_txn(txn, &kept);
-                self.call_plugins(&ops, &kept, conditional, site)
+                self.call_plugins(&ops, &kept, conditional)
             }
             WriteRequest::LeaseGrant { grant, requested_id } => {
                 let op = Op::LeaseGrant { id: *requested_id, ttl_s: grant.ttl };
-                self.call_plugins(&[op], &RetainedValues::default(), false, site)
+                self.call_plugins(&[op], &RetainedValues::default(), false)
             }
         }
     }
 
-    fn kept<'b>(
-        &self,
-        puts: impl IntoIterator<Item = &'b PutRequest>,
-        site: CallSite,
-    ) -> Result<RetainedValues, Refusal> {
-        let is_in_pool = site.is_slow_pool();
+    fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>) -> Result<RetainedValues> {
+        let is_in_pool = self.site.is_slow_pool();
         let mut meter = if is_in_pool {
             ReadBudget { bytes: KEPT_BYTES_MAX, ..ReadBudget::UNBOUNDED }
         } else {
@@ -362,14 +349,8 @@ impl AdmissionCheck<'_> {
         RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
     }
 
-    fn call_plugins(
-        &self,
-        ops: &[Op<'_>],
-        kept: &RetainedValues,
-        conditional: bool,
-        site: CallSite,
-    ) -> Result<ReadSet, Refusal> {
-        let (node, caller) = (self.node, self.caller);
+    fn call_plugins(&self, ops: &[Op<'_>], kept: &RetainedValues, conditional: bool) -> Result<ReadSet> {
+        let Self { node, caller, site, .. } = *self;
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.note.is_none() || ops.is_empty()) {
             return Ok(ReadSet::new());
@@ -415,7 +396,7 @@ impl AdmissionCheck<'_> {
 }
 
 /// Waits until the plugins change, at most for [`READY_POLL`].
-async fn wait_for_plugins(node: &Node) -> Result<(), Refusal> {
+async fn wait_for_plugins(node: &Node) -> Result<()> {
     let mut changes = node.plugins_changed.clone();
     changes.mark_unchanged();
     match tokio::time::timeout(READY_POLL, changes.changed()).await {

@@ -54,8 +54,7 @@ pub(crate) fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>
     let text = JsonInput { all: text, at: Cell::new(0), error_text: RefCell::default() };
     let mut out = Vec::new();
     let object = ObjectSeed { text: &text, message, out: &mut out };
-    let read = object.deserialize(&mut serde_json::Deserializer::from_str(text.all));
-    match read {
+    match object.deserialize(&mut serde_json::Deserializer::from_str(text.all)) {
         Ok(()) => Ok(out),
         Err(error) => Err(text.error_text.take().unwrap_or_else(|| error.to_string())),
     }
@@ -298,9 +297,7 @@ fn number(text: &str) -> Option<i128> {
 fn whole(text: &str) -> Option<i128> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Quoted text is not validated yet.
-    if !digits.starts_with(|character: char| character.is_ascii_digit())
-        || serde_json::from_str::<&RawValue>(text).is_err()
-    {
+    if !digits.starts_with(|first: char| first.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
         return None;
     }
     let (digits, exponent) = digits.split_once(['e', 'E']).unwrap_or((digits, "0"));

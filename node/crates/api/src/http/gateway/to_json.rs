@@ -37,18 +37,6 @@ struct OpenMessage {
     is_empty: bool,
 }
 
-impl OpenMessage {
-    fn new(message: MessageDescriptor, end: usize) -> Self {
-        Self { message, end, list: None, is_empty: true }
-    }
-}
-
-/// A field whose value comes next.
-struct NextField {
-    field: FieldDescriptor,
-    wire_type: u64,
-}
-
 impl JsonWriter {
     /// `bytes`: the length of the message.
     pub(crate) fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> Self {
@@ -85,7 +73,6 @@ impl JsonWriter {
         if self.is_done() == (self.missing_bytes() == 0) { Ok(()) } else { Err(MalformedMessage) }
     }
 
-    /// Whether all of the message is written.
     pub(crate) fn is_done(&self) -> bool {
         self.levels.is_empty()
     }
@@ -110,22 +97,22 @@ impl JsonWriter {
         let Some(key) = varint(&mut ahead)? else { return Ok(false) };
         let number = u32::try_from(key >> 3).map_err(|_| MalformedMessage)?;
         let field = level.message.get_field(number).ok_or(MalformedMessage)?;
-        let next = NextField { field, wire_type: key & 7 };
+        let wire_type = key & 7;
         let Some(value) = varint(&mut ahead)? else { return Ok(false) };
-        if next.wire_type == WireType::Varint as u64 {
-            level.begin(&next.field, out);
-            put_number(&next.field.kind(), value, out);
-        } else if next.wire_type == WireType::LengthDelimited as u64 {
+        if wire_type == WireType::Varint as u64 {
+            level.begin(&field, out);
+            put_number(&field.kind(), value, out);
+        } else if wire_type == WireType::LengthDelimited as u64 {
             let length = usize::try_from(value).map_err(|_| MalformedMessage)?;
-            if let Kind::Message(message) = next.field.kind() {
-                level.begin(&next.field, out);
+            if let Kind::Message(message) = field.kind() {
+                level.begin(&field, out);
                 out.push(b'{');
                 let start = self.at + rest.len() - ahead.len();
                 self.levels.push(OpenMessage::new(message, start.checked_add(length).ok_or(MalformedMessage)?));
             } else {
                 let Some((value, after)) = ahead.split_at_checked(length) else { return Ok(false) };
-                level.begin(&next.field, out);
-                put_bytes(&next.field.kind(), value, out)?;
+                level.begin(&field, out);
+                put_bytes(&field.kind(), value, out)?;
                 ahead = after;
             }
         } else {
@@ -137,6 +124,10 @@ impl JsonWriter {
 }
 
 impl OpenMessage {
+    fn new(message: MessageDescriptor, end: usize) -> Self {
+        Self { message, end, list: None, is_empty: true }
+    }
+
     /// Writes what precedes a value: its name, or a comma within an array.
     fn begin(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) {
         if self.list == Some(field.number()) {

@@ -96,7 +96,7 @@ impl JsonResponse {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut out = Vec::new();
         while out.is_empty() {
-            let frame = match poll_fn(|context| Pin::new(&mut self.reply).poll_frame(context)).await {
+            let frame = match poll_fn(|cx| Pin::new(&mut self.reply).poll_frame(cx)).await {
                 None => return Ok(None),
                 Some(Ok(frame)) => frame,
                 Some(Err(error)) => return Err(Status::internal(error.to_string())),

@@ -44,9 +44,7 @@ const BEARER: &str = "Bearer";
 
 /// How often a partial message is checked for timeout or eviction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The read buffer of each WebSocket.
 const READ_BYTES: usize = 16 << 10;
-/// The timeout of the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest frame that is sent. Longer lines go in several.
@@ -79,7 +77,6 @@ impl UpgradeTask {
 
 type WebSocket = WebSocketStream<CountedSocket>;
 
-/// Whether a request asks for a WebSocket upgrade.
 pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
     let names = |header, word: &str| {
         let values = headers.get_all(header).iter().filter_map(|value| value.to_str().ok());

@@ -9,19 +9,18 @@
 //! are deleted. Only its own response is sent out of order.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use hyper::Response;
 use kuorum_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kuorum_state::refusal::Refusal;
 
 use super::Body;
-use super::streams::{AbortFuture, ResponseSteps, Step, abort, decoded, refuse, respond};
-use crate::rpc::call::{Call, CallRecorder};
+use super::streams::{ResponseSteps, Step, decoded, refuse, respond};
+use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::error::RpcError;
 use crate::rpc::reply::{BodyChunk, ReplyBody, StreamAccount, put_framed};
 use crate::service::Node;
@@ -51,12 +50,11 @@ pub(super) async fn answer(call: Call, messages: Body) -> Response<ReplyBody> {
         unanswered: 0,
         round: None,
         is_retrying: false,
-        abort: abort(&call),
+        abort: call.aborted(),
     };
     respond(steps, recorder)
 }
 
-/// A renewal that the client asked for.
 struct QueuedRenewal {
     id: i64,
     /// In seconds. [`TTL_EXPIRED`] while the renewal is unanswered.
@@ -65,9 +63,8 @@ struct QueuedRenewal {
     revision: i64,
 }
 
-type RoundFuture = Pin<Box<dyn Future<Output = Result<RoundResult, Refusal>> + Send>>;
+type RoundFuture = BoxFuture<'static, Result<RoundResult, Refusal>>;
 
-/// The outcome of a round.
 struct RoundResult {
     /// The store's revision before the round.
     revision: i64,

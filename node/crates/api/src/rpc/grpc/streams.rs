@@ -1,8 +1,6 @@
 //! Streaming calls. Each is a state machine that is polled for its next message only when flow control allows it. So a client
 //! that does not read causes no buffering here.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +16,10 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::{self, WatchRequests, WatchResponses};
 use prost::{Message, Name};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{Body, close, within};
-use crate::rpc::call::{Call, CallRecorder};
+use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
 use crate::rpc::reply::{self, BodyChunk, MessageBatch, ReplyBody, StreamAccount, UnaryResponse as _};
@@ -36,9 +34,6 @@ use crate::service::{self, Node};
 
 /// Bytes of watch responses that are batched into one frame. The default HTTP/2 frame size is 16 KiB.
 const FRAME_BYTES: usize = 15 << 10;
-
-/// Resolves when a stream must be aborted.
-pub(super) type AbortFuture = Pin<Box<dyn Future<Output = RpcError> + Send>>;
 
 /// The result of one step of a stream: one or more messages, already counted, or the end of the call.
 pub(super) type Step = Result<Option<BodyChunk>, RpcError>;
@@ -75,12 +70,7 @@ pub(super) fn respond<S: ResponseSteps>(steps: S, recorder: CallRecorder) -> Res
 
 /// Refuses a stream before its first message.
 pub(super) fn refuse(mut recorder: CallRecorder, fault: &RpcError) -> Response<ReplyBody> {
-    let status: Status = close(&mut recorder, fault);
-    reply::refused(&status)
-}
-
-pub(super) fn abort(call: &Call) -> AbortFuture {
-    Box::pin(Call::aborted(Arc::clone(&call.api), call.requires_leader(), call.deadline))
+    reply::refused(&close(&mut recorder, fault))
 }
 
 /// The next message of a stream, decoded; `None` when the client has sent its last.
@@ -229,7 +219,10 @@ where
         Ok(open(Arc::clone(&call.api.node), Arc::clone(&call.caller), request).await?)
     });
     match opened.await {
-        Ok(source) => respond(SourceSteps { source, abort: abort(&call), account: StreamAccount::of(&call) }, recorder),
+        Ok(source) => {
+            let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call) };
+            respond(steps, recorder)
+        }
         Err(fault) => refuse(recorder, &fault),
     }
 }
@@ -260,7 +253,7 @@ pub(super) async fn watch(call: Call, messages: Body) -> Response<ReplyBody> {
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };
     let (requests, responses) = node.watch.open();
-    let abort = abort(&call);
+    let abort = call.aborted();
     let account = StreamAccount::of(&call);
     respond(WatchSteps { node, caller, account, requests, responses, messages, half_closed: false, abort }, recorder)
 }
@@ -302,12 +295,12 @@ impl WatchSteps {
     fn batch(&mut self, first: &watch::EncodedWatchResponse, recorder: &CallRecorder) -> BodyChunk {
         let mut messages = MessageBatch::default();
         messages.add(first.head(), first.rest());
-        while messages.bytes() < FRAME_BYTES
+        while messages.bytes < FRAME_BYTES
             && let Some(response) = self.responses.next_now()
         {
             messages.add(response.head(), response.rest());
         }
-        recorder.sent(messages.count(), messages.bytes());
+        recorder.sent(messages.count, messages.bytes);
         self.account.messages(messages)
     }
 }
@@ -345,7 +338,7 @@ pub(super) async fn upload(call: Call, mut messages: Body) -> Response<ReplyBody
         call.check().await?;
         call.authorize().await?;
         tokio::select! {
-            fault = abort(&call) => Err(fault),
+            fault = call.aborted() => Err(fault),
             uploaded = receive(&call, &mut messages, &recorder) => uploaded,
         }
     };
@@ -373,7 +366,7 @@ async fn receive(call: &Call, messages: &mut Body, recorder: &CallRecorder) -> R
         refusal = rights.revoked() => return Err(refusal.into()),
     };
     rights.check()?;
-    let mut upload = ComponentUpload::begin(node, &call.caller, begin).await?;
+    let mut upload = ComponentUpload::begin(node, begin).await?;
     let mut waited = Duration::ZERO;
     while !upload.is_redundant() {
         let begun = Instant::now();

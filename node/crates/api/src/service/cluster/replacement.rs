@@ -8,7 +8,7 @@ use kuorum_state::cluster::{Member, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::{check_add, checked_urls, connected, propose_change, quorum};
-use crate::service::Node;
+use crate::service::{Node, Result};
 
 /// Why a member was not replaced.
 pub(crate) enum ReplaceError {
@@ -70,7 +70,7 @@ pub(crate) async fn replace_member(
 
 /// Refuses to remove the wrong member: members that have swapped addresses keep their names. A request without a name is not
 /// checked.
-fn check_name(member: &Member, name: &str) -> Result<(), Refusal> {
+fn check_name(member: &Member, name: &str) -> Result<()> {
     if name.is_empty() || !member.has_started() || member.name == name {
         return Ok(());
     }
@@ -81,7 +81,7 @@ fn check_name(member: &Member, name: &str) -> Result<(), Refusal> {
 }
 
 /// Refuses to remove a running member, or any member while the connected voters are no quorum.
-fn check(node: &Node, members: &[Member], member: &Member) -> Result<(), Refusal> {
+fn check(node: &Node, members: &[Member], member: &Member) -> Result<()> {
     if member.id == node.facts.member_id || node.peers.connected_for(member.id).is_some() {
         return Err(Refusal::Invalid(format!("member {} is connected; stop it first", member.id)));
     }
@@ -93,7 +93,7 @@ fn check(node: &Node, members: &[Member], member: &Member) -> Result<(), Refusal
 }
 
 /// Clears the CORRUPT alarms of removed members, which would block all writes forever.
-async fn clear_alarms(node: &Node) -> Result<(), Refusal> {
+async fn clear_alarms(node: &Node) -> Result<()> {
     for alarm in node.alarms.list(AlarmType::Corrupt.into()) {
         if node.members.was_removed(MemberId(alarm.member_id)) {
             let action = alarm_request::AlarmAction::Deactivate.into();

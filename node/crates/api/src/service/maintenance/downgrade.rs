@@ -8,14 +8,10 @@ use kuorum_state::admission::Admitter;
 use kuorum_state::cluster::{EtcdVersion, VersionChange};
 use kuorum_state::refusal::Refusal;
 
-use crate::service::Node;
 use crate::service::caller::Caller;
+use crate::service::{Node, Result};
 
-pub(crate) async fn downgrade(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: DowngradeRequest,
-) -> Result<DowngradeResponse, Refusal> {
+pub(crate) async fn downgrade(node: Arc<Node>, _: Arc<Caller>, request: DowngradeRequest) -> Result<DowngradeResponse> {
     let action = DowngradeAction::try_from(request.action).map_err(|_| Refusal::UnknownMethod)?;
     let change = match action {
         DowngradeAction::Validate | DowngradeAction::Enable => {

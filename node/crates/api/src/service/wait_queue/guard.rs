@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::{LocalClient, QueueKey, WaitQueue, created_at, found, revision_of};
-use crate::service::{status, users};
+use crate::service::{Result, status, users};
 
 /// Retries of a deletion, and the pause before each. Together they outlast several Raft elections.
 const RETRIES_MAX: usize = 30;
@@ -59,7 +59,7 @@ impl LocalClient {
         queue: WaitQueue,
         key: Bytes,
         txn: TxnRequest,
-    ) -> Result<(QueueGuard, TxnResponse), Refusal> {
+    ) -> Result<(QueueGuard, TxnResponse)> {
         let client = self.clone();
         let entered = tokio::spawn(async move {
             let response = client.txn(txn).await?;

@@ -133,11 +133,11 @@ impl Node {
     }
 
     /// Waits until the budget has capacity for a response, at most for the request timeout.
-    pub(crate) async fn wait_for_budget(&self, of: BudgetUse) -> Result<()> {
-        if !self.budget.is_full(of) {
+    pub(crate) async fn wait_for_budget(&self, purpose: BudgetUse) -> Result<()> {
+        if !self.budget.is_full(purpose) {
             return Ok(());
         }
-        let capacity = self.budget.wait_for_capacity(of);
+        let capacity = self.budget.wait_for_capacity(purpose);
         tokio::time::timeout(self.request_timeout, capacity).await.map_err(|_| Refusal::BudgetExhausted)
     }
 

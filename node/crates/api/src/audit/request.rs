@@ -72,50 +72,50 @@ struct NestedMessage<'a> {
 }
 
 impl RequestSummary {
-    /// Reads an encoded request as far as it is valid. `is_truncated` means that it is truncated.
+    /// Reads an encoded request as far as it is valid. `is_truncated` means that `bytes` is only its beginning.
     pub(super) fn read(method: Method, bytes: &[u8], is_truncated: bool) -> Self {
         let mut request = Self::default();
         let Some(message) = request_of(method) else { return request };
-        let mut parts = VecDeque::from([NestedMessage { parent: String::new(), message, bytes }]);
+        let mut queue = VecDeque::from([NestedMessage { parent: String::new(), message, bytes }]);
         let mut left = LOGGED_BYTES_MAX;
-        while let Some(part) = parts.pop_front()
+        while let Some(nested) = queue.pop_front()
             && !request.is_truncated
         {
-            request.scan(&part, &mut parts, &mut left);
+            request.scan(&nested, &mut queue, &mut left);
         }
         request.is_truncated |= is_truncated;
         request
     }
 
     /// Extracts the fields of one message, and queues its nested messages.
-    fn scan<'a>(&mut self, part: &NestedMessage<'a>, parts: &mut VecDeque<NestedMessage<'a>>, left: &mut usize) {
-        let (mut object, mut range, mut rest) = (Map::new(), RequestedKeys::default(), part.bytes);
+    fn scan<'a>(&mut self, nested: &NestedMessage<'a>, queue: &mut VecDeque<NestedMessage<'a>>, left: &mut usize) {
+        let (mut object, mut range, mut rest) = (Map::new(), RequestedKeys::default(), nested.bytes);
         let mut single_messages = BTreeSet::new();
         while let Some((number, value)) = next_field(&mut rest) {
-            let Some(field) = part.message.get_field(number) else { continue };
+            let Some(field) = nested.message.get_field(number) else { continue };
             let is_logged = LOGGED_FIELDS.contains(&field.name());
             let text = if let (WireValue::Bytes(text), true) = (value, is_logged) { text } else { &[] };
-            let Some(less) = left.checked_sub(FIELD_BYTES + text.len()) else {
+            let Some(remaining) = left.checked_sub(FIELD_BYTES + text.len()) else {
                 self.is_truncated = true;
                 break;
             };
-            *left = less;
+            *left = remaining;
             match (field.kind(), value) {
                 // The server ignores a field with the wrong wire type.
                 (Kind::Bytes | Kind::String, WireValue::Number(_)) | (_, WireValue::Other) => continue,
                 (kind, WireValue::Bytes(_)) if kind.wire_type() != WireType::LengthDelimited => continue,
                 (Kind::Message(message), WireValue::Bytes(bytes)) => {
                     self.is_split |= !field.is_list() && !single_messages.insert(number);
-                    parts.push_back(NestedMessage { parent: field.name().to_owned(), message, bytes });
+                    queue.push_back(NestedMessage { parent: field.name().to_owned(), message, bytes });
                 }
-                (kind, value) if is_logged => put(&mut object, field.name(), shown(&kind, value), field.is_list()),
+                (kind, value) if is_logged => put(&mut object, field.name(), json_value(&kind, value), field.is_list()),
                 _ => {}
             }
             match field.name() {
                 "key" => range.key = text.to_vec(),
                 "range_end" => range.end = text.to_vec(),
                 // The keys of an election or a lock have its name as their prefix.
-                "name" if ["v3electionpb", "v3lockpb"].contains(&part.message.package_name()) => {
+                "name" if ["v3electionpb", "v3lockpb"].contains(&nested.message.package_name()) => {
                     (range.key, range.end) = ([text, b"/"].concat(), [text, b"0"].concat());
                 }
                 _ => {}
@@ -127,8 +127,8 @@ impl RequestSummary {
             self.ranges.push(range);
         }
         if !object.is_empty() {
-            if !part.parent.is_empty() {
-                object.insert("in".to_owned(), part.parent.as_str().into());
+            if !nested.parent.is_empty() {
+                object.insert("in".to_owned(), nested.parent.as_str().into());
             }
             self.objects.push(object);
         }
@@ -151,8 +151,8 @@ impl RequestSummary {
 
 impl Serialize for RequestSummary {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let cut = self.is_truncated.then(|| Map::from_iter([("is_cut".to_owned(), true.into())]));
-        serializer.collect_seq(self.objects.iter().chain(&cut))
+        let marker = self.is_truncated.then(|| Map::from_iter([("is_cut".to_owned(), true.into())]));
+        serializer.collect_seq(self.objects.iter().chain(&marker))
     }
 }
 
@@ -183,7 +183,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
     Some((number, field))
 }
 
-fn shown(kind: &Kind, value: WireValue<'_>) -> Value {
+fn json_value(kind: &Kind, value: WireValue<'_>) -> Value {
     match (kind, value) {
         (Kind::Bool, WireValue::Number(number)) => (number != 0).into(),
         (Kind::Uint64, WireValue::Number(number)) => number.into(),
@@ -239,8 +239,8 @@ mod tests {
         };
         let operation = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
         let txn = pb::TxnRequest { compare: vec![compare], success: vec![operation], failure: Vec::new() };
-        let shown = r#"[{"in":"compare","key":"c"},{"in":"request_put","key":"a\\\"","lease":7}]"#;
-        check(Method::Txn, &txn, shown);
+        let json_value = r#"[{"in":"compare","key":"c"},{"in":"request_put","key":"a\\\"","lease":7}]"#;
+        check(Method::Txn, &txn, json_value);
         let member = pb::MemberAddRequest {
             peer_ur_ls: vec!["http://a:1".to_owned(), "http://b:1".to_owned()],
             is_learner: true,

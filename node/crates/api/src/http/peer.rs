@@ -86,13 +86,13 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
     };
     match hash {
         Ok(hash) => {
-            let answer = PeerHashResponse {
+            let hashes = PeerHashResponse {
                 header: HashHeader { revision: hash.revision.0 },
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
                 hash_revision: hash.hash_revision,
             };
-            let mut response = typed(JSON, serde_json::to_string(&answer).expect("numbers are always JSON"));
+            let mut response = typed(JSON, serde_json::to_string(&hashes).expect("numbers are always JSON"));
             response.headers_mut().insert(CLUSTER_ID, cluster_id(&node));
             response
         }

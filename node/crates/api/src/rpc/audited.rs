@@ -64,9 +64,9 @@ impl AuditedCall {
     }
 
     pub(super) fn end(&self, code: Code) {
-        let keep_request =
+        let request =
             self.request.get().map_or((&[][..], false), |(request, is_truncated)| (&request[..], *is_truncated));
-        self.record(keep_request, code, true);
+        self.record(request, code, true);
     }
 
     fn record(&self, (request, is_truncated): (&[u8], bool), code: Code, has_ended: bool) {

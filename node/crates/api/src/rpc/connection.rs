@@ -97,7 +97,7 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
     };
     match established {
         None => {}
-        Some(Established::Member(socket)) => {
+        Some(Established::Peer(socket)) => {
             // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
             drop(idle);
             api.node.peers.accept(socket, slot);
@@ -134,11 +134,11 @@ async fn serve_http(api: &Arc<ApiContext>, routes: Routers, socket: HttpSocket, 
             request.extensions_mut().insert(upgraded.clone());
         }
         let open = OpenCall::begin(&api.calls, client);
-        let answer = match open {
+        let response = match open {
             Some(_) => route(api, &routes, client, request, is_secure),
             None => Box::pin(ready(refuse(&request, client))),
         };
-        async move { Ok::<_, Infallible>(answer.await.map(|reply| OpenReply { reply, _call: open })) }
+        async move { Ok::<_, Infallible>(response.await.map(|reply| OpenReply { reply, _call: open })) }
     });
     let polls = PollCounter::default();
     let socket = TokioIo::new(InboundSocket::new(socket, polls.clone(), Arc::clone(client)));
@@ -223,7 +223,7 @@ fn route(
     }
     let may_call = client.role != ListenerRole::ClientHttp && request.version() == Version::HTTP_2;
     if may_call && (!is_secure || is_grpc(&request)) {
-        return grpc::answer(Arc::clone(api), Arc::clone(client), request);
+        return grpc::serve(Arc::clone(api), Arc::clone(client), request);
     }
     request.extensions_mut().insert(Arc::clone(client.caller()));
     request.extensions_mut().insert(Arc::clone(client));

@@ -75,12 +75,12 @@ impl ConnectionSlots {
         loop {
             let became_idle = self.0.became_idle.notified();
             let oldest = self.0.idle.lock().connections.pop_first();
-            let Some((_, end)) = oldest else {
+            let Some((_, evict)) = oldest else {
                 became_idle.await;
                 continue;
             };
             // A connection that is already closing frees its slot for an earlier waiter.
-            if end.send(()).is_ok() {
+            if evict.send(()).is_ok() {
                 return;
             }
         }
@@ -90,14 +90,14 @@ impl ConnectionSlots {
 impl ConnectionSlot {
     /// Marks the connection as idle.
     pub(super) fn idle(&self) -> Eviction {
-        let (end, ended) = oneshot::channel();
+        let (evict, evicted) = oneshot::channel();
         let mut idle = self.slots.0.idle.lock();
         let number = idle.next;
         idle.next += 1;
-        idle.connections.insert(number, end);
+        idle.connections.insert(number, evict);
         drop(idle);
         self.slots.0.became_idle.notify_waiters();
-        Eviction { slots: self.slots.clone(), number, ended: Some(ended) }
+        Eviction { slots: self.slots.clone(), number, evicted: Some(evicted) }
     }
 }
 
@@ -105,12 +105,12 @@ impl ConnectionSlot {
 pub(super) struct Eviction {
     slots: ConnectionSlots,
     number: u64,
-    ended: Option<oneshot::Receiver<()>>,
+    evicted: Option<oneshot::Receiver<()>>,
 }
 
 impl Eviction {
     pub(super) fn disarm(&mut self) {
-        if self.ended.take().is_some() {
+        if self.evicted.take().is_some() {
             self.slots.0.idle.lock().connections.remove(&self.number);
         }
     }
@@ -126,8 +126,8 @@ impl Future for Eviction {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(ended) = &mut self.ended else { return Poll::Pending };
-        Pin::new(ended).poll(cx).map(drop)
+        let Some(evicted) = &mut self.evicted else { return Poll::Pending };
+        Pin::new(evicted).poll(cx).map(drop)
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) enum HttpSocket {
 
 /// An established connection: from a peer, or from an HTTP client.
 pub(super) enum Established {
-    Member(transport::PeerSocket),
+    Peer(transport::PeerSocket),
     Http(HttpSocket),
 }
 
@@ -82,7 +82,7 @@ async fn establish_plain(socket: TcpStream, role: ListenerRole) -> Option<Establ
     };
     let begins = tokio::time::timeout(PREFACE_TIMEOUT, begins_with(&socket, prefix)).await.ok()?.ok()?;
     if begins && role == ListenerRole::Peer {
-        return Some(Established::Member(blocking(socket)?.into()));
+        return Some(Established::Peer(blocking(socket)?.into()));
     }
     Some(Established::Http(HttpSocket::Plain(socket)))
 }
@@ -136,7 +136,7 @@ async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: 
     match outcome {
         Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(transport::PROTOCOL) => {
             let (socket, tls) = stream.into_inner();
-            Some(Established::Member(transport::PeerSocket::accepted(blocking(socket)?, tls)))
+            Some(Established::Peer(transport::PeerSocket::accepted(blocking(socket)?, tls)))
         }
         Ok(Ok(stream)) => Some(Established::Http(HttpSocket::Secure(Box::new(stream)))),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {

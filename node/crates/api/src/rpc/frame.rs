@@ -146,8 +146,8 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
 
     /// The next message, if it is already buffered in full and is not compressed.
     pub(crate) fn next_buffered(&mut self) -> Result<Option<Bytes>, RpcError> {
-        let is_here = self.length()?.is_some_and(|length| self.buffered().len() >= HEADER_BYTES + length);
-        if !is_here || self.buffered()[0] != 0 {
+        let is_complete = self.length()?.is_some_and(|length| self.buffered().len() >= HEADER_BYTES + length);
+        if !is_complete || self.buffered()[0] != 0 {
             return Ok(None);
         }
         let (_, message) = self.first()?;
@@ -267,7 +267,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
             let mut out = Vec::new();
-            while let Some(message) = messages.next().await.map_err(|fault| fault.to_string())? {
+            while let Some(message) = messages.next().await.map_err(|error| error.to_string())? {
                 out.push(message);
             }
             assert_eq!(budget.reserved_bytes(), 0);

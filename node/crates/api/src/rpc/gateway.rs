@@ -63,7 +63,7 @@ async fn handle(State(api): State<Arc<ApiContext>>, request: Request) -> Respons
     if websocket::is_upgrade(request.headers()) {
         return websocket::accept(&api, request);
     }
-    answer(api, request).await
+    respond(api, request).await
 }
 
 fn is_named_by_certificate(api: &ApiContext, request: &Request) -> bool {
@@ -80,13 +80,13 @@ fn client_of(request: &Request) -> &Arc<ClientState> {
     request.extensions().get().expect("a connection names its client with each request")
 }
 
-async fn answer(api: Arc<ApiContext>, request: Request) -> Response<Body> {
-    let answered = match gateway::method_at(request.uri().path()) {
+async fn respond(api: Arc<ApiContext>, request: Request) -> Response<Body> {
+    let result = match gateway::method_at(request.uri().path()) {
         None => Err(Status::not_found("Not Found")),
         Some(_) if request.method() != HttpMethod::POST => Err(Status::unimplemented("Method Not Allowed")),
         Some(method) => call(api, method, request).await,
     };
-    answered.unwrap_or_else(|status| error_body(&status).response())
+    result.unwrap_or_else(|status| error_body(&status).response())
 }
 
 fn error_body(status: &Status) -> ErrorBody<'_> {
@@ -97,9 +97,9 @@ async fn call(api: Arc<ApiContext>, method: Method, request: Request) -> Result<
     let client = Arc::clone(client_of(&request));
     let has_end = request.extensions().get::<EndlessBody>().is_none();
     let (head, body) = request.into_parts();
-    let mut call = Call::new(api, client, method, &call_headers(&head.headers)).map_err(|fault| match fault {
+    let mut call = Call::new(api, client, method, &call_headers(&head.headers)).map_err(|error| match error {
         RpcError::MalformedTimeout(text) => Status::invalid_argument(format!("invalid grpc-timeout: {text}")),
-        fault => fault.status(),
+        error => error.status(),
     })?;
     if let Some(caller) = call.caller.without_nameless_certificate() {
         call.caller = caller;

@@ -39,20 +39,20 @@ use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, l
 /// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
 pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
-type Body = MessageDecoder<RequestStream>;
+type Messages = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
-pub(super) fn answer(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
+pub(super) fn serve(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
     let (head, body) = request.into_parts();
-    if let Err((code, fault)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
-        return immediate(reply::not_grpc(code, &fault.status()));
+    if let Err((code, error)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
+        return immediate(reply::not_grpc(code, &error.status()));
     }
     let call = Method::from_path(head.uri.path())
         .map_err(RpcError::NoMethod)
         .and_then(|method| Call::new(api, client, method, &head.headers));
     match call {
         Ok(call) => begin(call, RequestStream::Grpc(body)),
-        Err(fault) => immediate(reply::refused(&fault.status())),
+        Err(error) => immediate(reply::refused(&error.status())),
     }
 }
 
@@ -79,7 +79,7 @@ fn immediate(response: Response<ReplyBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
-fn dispatch(call: Call, messages: Body) -> ResponseFuture {
+fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
     match call.method {
         Method::Range => unary(call, messages, kv::range),
         Method::Put => unary(call, messages, kv::put),
@@ -90,7 +90,7 @@ fn dispatch(call: Call, messages: Body) -> ResponseFuture {
         Method::Watch => Box::pin(streams::watch(call, messages)),
         Method::LeaseGrant => unary(call, messages, lease::grant),
         Method::LeaseRevoke => unary(call, messages, lease::revoke),
-        Method::LeaseKeepAlive => Box::pin(keep_alive::answer(call, messages)),
+        Method::LeaseKeepAlive => Box::pin(keep_alive::serve(call, messages)),
         Method::LeaseTimeToLive => unary(call, messages, lease::time_to_live),
         Method::LeaseLeases => unary(call, messages, lease::leases),
         Method::MemberList => unary(call, messages, cluster::member_list),
@@ -153,13 +153,13 @@ fn dispatch(call: Call, messages: Body) -> ResponseFuture {
 const WAITER_STOP_GRACE: Duration = Duration::from_millis(300);
 
 /// Records the failure of a stream, and returns its status.
-fn close(recorder: &mut CallRecorder, fault: &RpcError) -> Status {
-    let status = fault.stream_status();
+fn close(recorder: &mut CallRecorder, error: &RpcError) -> Status {
+    let status = error.stream_status();
     recorder.end(status.code());
     status
 }
 
-fn unary<Q, A, F, W>(call: Call, messages: Body, handler: F) -> ResponseFuture
+fn unary<Q, A, F, W>(call: Call, messages: Messages, handler: F) -> ResponseFuture
 where
     Q: Message + Name + Default + 'static,
     A: reply::UnaryResponse + Send + 'static,
@@ -171,7 +171,7 @@ where
 }
 
 /// A unary call that may wait indefinitely. It is canceled at shutdown, which deletes its key from the wait queue.
-fn unary_until_stop<Q, A, F, W>(call: Call, messages: Body, handler: F) -> ResponseFuture
+fn unary_until_stop<Q, A, F, W>(call: Call, messages: Messages, handler: F) -> ResponseFuture
 where
     Q: Message + Name + Default + 'static,
     A: reply::UnaryResponse + Send + 'static,
@@ -181,7 +181,7 @@ where
     let stopping = call.api.stopping.clone();
     unary(call, messages, |node, caller, request| async move {
         tokio::select! {
-            answer = handler(node, caller, request) => answer,
+            response = handler(node, caller, request) => response,
             () = async {
                 becomes_true(stopping).await;
                 // Long enough to finish creating the key, which can be deleted only then.
@@ -194,7 +194,7 @@ where
 /// Serves a unary call. As in etcd, a request that cannot be read or decoded is not counted as a call.
 fn unary_decoded<Q, A, F, W>(
     call: Call,
-    messages: Body,
+    messages: Messages,
     decode: fn(&Node, Bytes) -> Result<Q, RpcError>,
     handler: F,
 ) -> ResponseFuture
@@ -210,8 +210,8 @@ where
         let exchanged = within(call.deadline, exchange(&call, messages, decode, handler, &mut recorder)).await;
         let (response, code) = match exchanged {
             Ok(response) => (response, Code::Ok),
-            Err(fault) => {
-                let status = fault.status();
+            Err(error) => {
+                let status = error.status();
                 (reply::refused(&status), status.code())
             }
         };
@@ -229,7 +229,7 @@ where
 
 async fn exchange<Q, A, F, W>(
     call: &Call,
-    mut messages: Body,
+    mut messages: Messages,
     decode: fn(&Node, Bytes) -> Result<Q, RpcError>,
     handler: F,
     recorder: &mut Option<CallRecorder>,
@@ -253,25 +253,28 @@ where
     drop(audit_copy);
     call.check().await?;
     call.authorize().await?;
-    let answer = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
-    let (response, bytes) = reply::unary(encoded(call, answer).await?, &call.client);
+    let response = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
+    let (response, bytes) = reply::unary(encoded(call, response).await?, &call.client);
     recorder.sent(1, bytes);
     Ok(response)
 }
 
 /// Encodes a response: on the I/O worker if it is small, else in a thread pool.
-async fn encoded<A: reply::UnaryResponse + Send + 'static>(call: &Call, answer: A) -> Result<EncodedResponse, Refusal> {
+async fn encoded<A: reply::UnaryResponse + Send + 'static>(
+    call: &Call,
+    response: A,
+) -> Result<EncodedResponse, Refusal> {
     let node = &call.api.node;
     let is_full = !A::HAS_CAPACITY && node.budget.is_full(BudgetUse::SmallResponse);
-    let answer = match answer.is_long() {
+    let response = match response.is_long() {
         true => {
             let budget = node.budget.clone();
-            node.pools.medium.run(call.caller.peer, move || answer.encoded(&budget)).await?
+            node.pools.medium.run(call.caller.peer, move || response.encoded(&budget)).await?
         }
-        false => answer.encoded(&node.budget),
+        false => response.encoded(&node.budget),
     };
     // A timeout, because the request may have taken effect. Another error would suggest that it has not.
-    if is_full && answer.is_counted { Err(Refusal::Timeout) } else { Ok(answer) }
+    if is_full && response.is_counted { Err(Refusal::Timeout) } else { Ok(response) }
 }
 
 /// Cancels the work at the deadline.

@@ -58,7 +58,7 @@ impl PollCounter {
     }
 }
 
-/// A request body that reports consumed bytes to its [`Client`].
+/// A request body that reports consumed bytes to its [`ClientState`].
 pub(crate) struct CountedBody {
     /// `None` after the end of the body.
     body: Option<Incoming>,
@@ -181,14 +181,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
         let read = &mut buffer.filled_mut()[start..];
         self.read_bytes += read.len();
         let inbound = &mut *self;
-        let Coalesced { kept, frames, data_bytes, settings } = inbound.frames.coalesce(read, &mut inbound.headers);
+        let Coalesced { len, frames, data_bytes, settings } = inbound.frames.coalesce(read, &mut inbound.headers);
         self.settings += settings;
         if self.settings > SETTINGS_MAX {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
         self.client.count_inbound(data_bytes.cast_signed());
         self.read_frames += frames;
-        buffer.set_filled(start + kept);
+        buffer.set_filled(start + len);
         Poll::Ready(outcome)
     }
 }
@@ -239,7 +239,7 @@ enum FrameParser {
 
 struct Coalesced {
     /// Bytes that remain after coalescing.
-    kept: usize,
+    len: usize,
     /// Frames that begin in those bytes.
     frames: usize,
     /// Payload bytes of DATA frames.
@@ -286,7 +286,7 @@ impl FrameParser {
             }
             (from, to) = (from + passed, to + passed);
         }
-        Coalesced { kept: to, frames, data_bytes, settings }
+        Coalesced { len: to, frames, data_bytes, settings }
     }
 
     /// Advances over bytes that are not coalesced, and returns their number.
@@ -394,9 +394,9 @@ mod tests {
         let mut left = Vec::new();
         for piece in sent.chunks(step) {
             let mut piece = piece.to_vec();
-            let Coalesced { kept, .. } = frames.coalesce(&mut piece, &mut headers);
-            assert!(kept > 0, "a read of nothing would be the end");
-            left.extend_from_slice(&piece[..kept]);
+            let Coalesced { len, .. } = frames.coalesce(&mut piece, &mut headers);
+            assert!(len > 0, "a read of nothing would be the end");
+            left.extend_from_slice(&piece[..len]);
         }
         left
     }

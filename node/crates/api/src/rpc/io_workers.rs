@@ -81,14 +81,14 @@ pub struct ApiServer {
     audit: Option<AuditLog>,
 }
 
-/// Serves peers and metrics, and clients after [`ClientOpener::open`]. `office` must be sized for [`workers`] I/O workers.
+/// Serves peers and metrics, and clients after [`ClientOpener::open`]. `mailboxes` must be sized for [`workers`] I/O workers.
 ///
 /// # Errors
 /// When the OS cannot provide a thread or a runtime.
 pub fn serve(
     node: Arc<Node>,
     bound: BoundListeners,
-    office: Mailboxes,
+    mailboxes: Mailboxes,
     options: &RpcOptions,
 ) -> io::Result<(ApiServer, ClientOpener)> {
     let (stopping, stop) = watch::channel(false);
@@ -102,12 +102,12 @@ pub fn serve(
     let mut leaderless_sender = Some(leaderless_sender);
     let mut queues = Vec::new();
     let mut threads = Vec::new();
-    for number in 0..office.workers() {
+    for number in 0..mailboxes.workers() {
         let (queue, sockets) = mpsc::channel(SOCKETS_QUEUED_MAX);
         queues.push(queue);
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(workers().into()).build()?;
         let api = Arc::new(api.clone());
-        let worker = IoWorker { number, api, office: office.clone(), leaderless_tx: leaderless_sender.take() };
+        let worker = IoWorker { number, api, mailboxes: mailboxes.clone(), leaderless_tx: leaderless_sender.take() };
         let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || worker.run(runtime, sockets))?);
     }
@@ -159,8 +159,8 @@ fn accept_all(
     opened: watch::Receiver<bool>,
 ) {
     let BoundListeners { runtime, listeners } = bound;
-    let shares = files::FileLimits::of_this_process();
-    let [clients, peers, monitors] = [shares.clients, shares.peers, shares.metrics].map(ConnectionSlots::new);
+    let limits = files::FileLimits::of_this_process();
+    let [clients, peers, monitors] = [limits.clients, limits.peers, limits.metrics].map(ConnectionSlots::new);
     runtime.block_on(async move {
         let mut accepting = JoinSet::new();
         for (listener, endpoint) in listeners {
@@ -206,7 +206,7 @@ async fn accept(listener: Listener, endpoint: ListenEndpoint, queues: Vec<Socket
 struct IoWorker {
     number: u16,
     api: Arc<ApiContext>,
-    office: Mailboxes,
+    mailboxes: Mailboxes,
     /// Set on the I/O worker that runs the global tasks.
     leaderless_tx: Option<watch::Sender<bool>>,
 }
@@ -219,7 +219,7 @@ impl IoWorker {
     }
 
     async fn serve(self, mut sockets: mpsc::Receiver<AcceptedSocket>) {
-        tokio::spawn(self.office.run_worker(self.number, self.api.node.request_timeout));
+        tokio::spawn(self.mailboxes.run_worker(self.number, self.api.node.request_timeout));
         if let Some(leaderless) = self.leaderless_tx {
             tokio::spawn(watch_leader(Arc::clone(&self.api), leaderless));
             tokio::spawn(fold_samples());
@@ -271,14 +271,14 @@ pub(super) async fn becomes_true(mut value: watch::Receiver<bool>) {
 async fn watch_leader(api: Arc<ApiContext>, leaderless: watch::Sender<bool>) {
     let mut checks = tokio::time::interval(api.options.election_timeout);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut without = 0;
+    let mut leaderless_checks = 0;
     loop {
         checks.tick().await;
-        without = match api.node.consensus.status().leader {
+        leaderless_checks = match api.node.consensus.status().leader {
             Some(_) => 0,
-            None => u32::min(without + 1, LEADERLESS_CHECKS_MAX),
+            None => u32::min(leaderless_checks + 1, LEADERLESS_CHECKS_MAX),
         };
-        let now = without == LEADERLESS_CHECKS_MAX;
+        let now = leaderless_checks == LEADERLESS_CHECKS_MAX;
         leaderless.send_if_modified(|before| std::mem::replace(before, now) != now);
     }
 }

@@ -82,7 +82,7 @@ impl std::error::Error for BindError {}
 ///
 /// # Errors
 /// The first bind failure. Listeners that were already bound are closed.
-pub fn bind(listen: &ListenConfig, security: &MemberTls) -> Result<BoundListeners, BindError> {
+pub fn bind(listen: &ListenConfig, tls: &MemberTls) -> Result<BoundListeners, BindError> {
     let no_runtime = |source| BindError { url: "anywhere".into(), address: None, source };
     let runtime = Builder::new_current_thread().enable_all().thread_name("accept").build().map_err(no_runtime)?;
     let client = if listen.client_http.is_empty() { ListenerRole::Client } else { ListenerRole::Grpc };
@@ -103,7 +103,7 @@ pub fn bind(listen: &ListenConfig, security: &MemberTls) -> Result<BoundListener
         // A dual-stack wildcard would collide with an IPv6 listener on the same port.
         let is_ipv4_only = ipv6_ports.contains(&url.port());
         let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
-        let credentials = if role == ListenerRole::Peer { &security.peers } else { &security.clients };
+        let credentials = if role == ListenerRole::Peer { &tls.peers } else { &tls.clients };
         let credentials = is_secure.then(|| credentials.clone());
         // One port may serve both http:// and https://.
         let is_bound = |other: &Url| url.port() != 0 && other.socket_address() == url.socket_address();

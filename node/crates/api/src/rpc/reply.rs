@@ -133,8 +133,8 @@ impl Drop for TrackedBytes {
 }
 
 /// Responds with one message. Also returns its length.
-pub(super) fn unary(answer: EncodedResponse, client: &Arc<ClientState>) -> (Response<ReplyBody>, usize) {
-    let EncodedResponse { bytes, mut first, mut rest, is_counted, lazy_rest } = answer;
+pub(super) fn unary(response: EncodedResponse, client: &Arc<ClientState>) -> (Response<ReplyBody>, usize) {
+    let EncodedResponse { bytes, mut first, mut rest, is_counted, lazy_rest } = response;
     if is_counted {
         for piece in std::iter::once(&mut first).chain(&mut rest) {
             *piece = tracked(std::mem::take(piece), client);
@@ -303,41 +303,41 @@ impl StreamAccount {
     }
 
     /// Counts a chunk that no other stream shares.
-    pub(super) fn own(&self, chunk: BodyChunk) -> BodyChunk {
+    pub(super) fn track(&self, chunk: BodyChunk) -> BodyChunk {
         match chunk {
-            BodyChunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => BodyChunk::Whole(self.own_bytes(bytes)),
+            BodyChunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => BodyChunk::Whole(self.track_bytes(bytes)),
             BodyChunk::Whole(bytes) => BodyChunk::Pieces(self.in_pieces(self.client.budget.track(bytes)).collect()),
             BodyChunk::Framed { header, sent, message } if message.len() <= PIECE_BYTES => {
-                BodyChunk::Framed { header, sent, message: self.own_bytes(message) }
+                BodyChunk::Framed { header, sent, message: self.track_bytes(message) }
             }
             BodyChunk::Framed { header, message, .. } => {
                 let message = self.in_pieces(self.client.budget.track(message));
                 BodyChunk::Pieces(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
             }
             BodyChunk::Pieces(pieces) => {
-                BodyChunk::Pieces(pieces.into_iter().map(|piece| self.own_bytes(piece)).collect())
+                BodyChunk::Pieces(pieces.into_iter().map(|piece| self.track_bytes(piece)).collect())
             }
         }
     }
 
     /// Counts messages with shared parts. Those parts already count against the budget, once for all streams.
-    pub(super) fn messages(&self, messages: MessageBatch) -> BodyChunk {
+    pub(super) fn track_batch(&self, messages: MessageBatch) -> BodyChunk {
         match messages.into_chunk() {
             BodyChunk::Pieces(pieces) => {
                 let mut counted = VecDeque::with_capacity(pieces.len());
                 for (index, piece) in pieces.into_iter().enumerate() {
                     match index % 2 {
-                        0 => counted.push_back(self.own_bytes(piece)),
+                        0 => counted.push_back(self.track_bytes(piece)),
                         _ => counted.extend(self.in_pieces(piece)),
                     }
                 }
                 BodyChunk::Pieces(counted)
             }
-            whole => self.own(whole),
+            whole => self.track(whole),
         }
     }
 
-    fn own_bytes(&self, bytes: Bytes) -> Bytes {
+    fn track_bytes(&self, bytes: Bytes) -> Bytes {
         if bytes.len() >= COUNTED_BYTES_MIN {
             return always_tracked(self.client.budget.track(bytes), &self.client);
         }

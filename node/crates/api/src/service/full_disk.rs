@@ -103,15 +103,15 @@ struct VoterDisks {
 impl VoterDisks {
     /// Asks all voters. `has_refused` means that this member has just refused a write for lack of disk space.
     async fn collect(node: &Arc<Node>, has_refused: bool) -> Self {
-        let own = node.facts.member_id;
+        let local_id = node.facts.member_id;
         let members = node.members.list();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
         let count = voters.len();
         let spaces = member_space::spaces(node, voters).await;
         let (full, others): (Vec<_>, Vec<_>) =
-            spaces.iter().partition(|(member, space)| space.lacks_room || (has_refused && *member == own));
-        let others = others.into_iter().map(|(member, _)| member).filter(|member| *member != own).collect();
+            spaces.iter().partition(|(member, space)| space.lacks_room || (has_refused && *member == local_id));
+        let others = others.into_iter().map(|(member, _)| member).filter(|member| *member != local_id).collect();
         Self { voters: count, full: full.len(), silent: count - spaces.len(), others }
     }
 

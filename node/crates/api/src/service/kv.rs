@@ -24,9 +24,9 @@ use super::{Node, Result, large_range, unexpected, users, writes};
 
 pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse> {
     let begun = Instant::now();
-    let answer = serve_range(node, caller, request).await;
-    metrics::get().latencies.requests.record("Range", answer.is_ok(), begun.elapsed());
-    answer
+    let response = serve_range(node, caller, request).await;
+    metrics::get().latencies.requests.record("Range", response.is_ok(), begun.elapsed());
+    response
 }
 
 async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse> {
@@ -43,21 +43,21 @@ async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest
     metrics.mvcc.ranges.increment(1);
     let begun = Instant::now();
     let range = RangeRead { node: Arc::clone(&node), query };
-    let answer = match reads::inline(&range.node, &caller, &range).await {
+    let response = match reads::inline(&range.node, &caller, &range).await {
         Ok(None) => large_range(range, &caller).await,
-        Ok(Some(answer)) => Ok(answer),
+        Ok(Some(response)) => Ok(response),
         Err(refusal) => Err(refusal),
     };
-    metrics.latencies.ranges.record("", answer.is_ok(), begun.elapsed());
+    metrics.latencies.ranges.record("", response.is_ok(), begun.elapsed());
     permit.confirm(&node)?;
-    answer
+    response
 }
 
 async fn large_range(range: RangeRead, caller: &Arc<Caller>) -> Result<EncodedResponse> {
     let (node, range) = (Arc::clone(&range.node), Arc::new(range));
     match reads::medium(&node, caller, &range).await? {
-        Some(answer) => Ok(answer),
-        None if range.query.is_plain() => large_range::answer(&node, caller, range.query.clone()).await,
+        Some(response) => Ok(response),
+        None if range.query.is_plain() => large_range::serve(&node, caller, range.query.clone()).await,
         None => reads::long(&node, caller, range).await,
     }
 }
@@ -71,27 +71,27 @@ impl StoreRead for RangeRead {
     type Found = EncodedResponse;
 
     fn read(&self, store: &Store, meter: &mut ReadBudget) -> Result<EncodedResponse, ReadError> {
-        let (kvs, end) = if self.query.is_plain() {
+        let (kvs, summary) = if self.query.is_plain() {
             let mut kvs = EncodedKvs::default();
-            let end = store.visit_within(&self.query, meter, &mut kvs)?;
-            (kvs, end)
+            let summary = store.visit_within(&self.query, meter, &mut kvs)?;
+            (kvs, summary)
         } else {
-            let answer = store.range_within(&self.query, meter)?;
-            let end = RangeSummary { more: answer.more, count: answer.count, revision: answer.revision };
-            (EncodedKvs::of(&answer.kvs), end)
+            let found = store.range_within(&self.query, meter)?;
+            let summary = RangeSummary { more: found.more, count: found.count, revision: found.revision };
+            (EncodedKvs::of(&found.kvs), summary)
         };
-        let header = self.node.facts.header(end.revision.0);
-        Ok(RangeEncoder::new(header, kvs, end).encoded(&self.node.budget))
+        let header = self.node.facts.header(summary.revision.0);
+        Ok(RangeEncoder::new(header, kvs, summary).encoded(&self.node.budget))
     }
 
-    fn is_counted(answer: &EncodedResponse) -> bool {
-        answer.is_counted
+    fn is_counted(response: &EncodedResponse) -> bool {
+        response.is_counted
     }
 }
 
 pub(crate) async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<EncodedResponse> {
-    let answer = writes::propose(&node, &caller, WriteRequest::Put(request)).await;
-    write_response(node, &caller, answer).await
+    let result = writes::propose(&node, &caller, WriteRequest::Put(request)).await;
+    write_response(node, &caller, result).await
 }
 
 pub(crate) async fn delete_range(
@@ -101,8 +101,8 @@ pub(crate) async fn delete_range(
 ) -> Result<EncodedResponse> {
     let command = node.admitter.delete_range(request.clone())?;
     let command = command.with_author(users::permit_delete(&node, &caller, &request).await?.author);
-    let answer = node.consensus.propose(command).await;
-    write_response(node, &caller, answer).await
+    let result = node.consensus.propose(command).await;
+    write_response(node, &caller, result).await
 }
 
 pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<EncodedResponse> {
@@ -113,13 +113,13 @@ pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnReques
         }
         let begun = Instant::now();
         let permit = users::permit_txn(&node, &caller, &request).await?;
-        let answer = reads::read(&node, &caller, ReadOnlyTxn { node: Arc::clone(&node), request }).await;
-        metrics::get().latencies.requests.record("ReadonlyTxn", answer.is_ok(), begun.elapsed());
+        let response = reads::read(&node, &caller, ReadOnlyTxn { node: Arc::clone(&node), request }).await;
+        metrics::get().latencies.requests.record("ReadonlyTxn", response.is_ok(), begun.elapsed());
         permit.confirm(&node)?;
-        return answer;
+        return response;
     }
-    let answer = writes::propose(&node, &caller, WriteRequest::Txn(request)).await;
-    write_response(node, &caller, answer).await
+    let result = writes::propose(&node, &caller, WriteRequest::Txn(request)).await;
+    write_response(node, &caller, result).await
 }
 
 struct ReadOnlyTxn {
@@ -136,24 +136,24 @@ impl StoreRead for ReadOnlyTxn {
         Ok(EncodedResponse::of(&response, &self.node.budget))
     }
 
-    fn is_counted(answer: &EncodedResponse) -> bool {
-        answer.is_counted
+    fn is_counted(response: &EncodedResponse) -> bool {
+        response.is_counted
     }
 }
 
 /// Builds the response to an applied write. Previous values and ranges in it are read here, not on the apply thread.
-async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, answer: ProposalResult) -> Result<EncodedResponse> {
+async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, result: ProposalResult) -> Result<EncodedResponse> {
     // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a rejection.
-    let unread = match answer? {
-        Reply::Deferred(unread) => unread,
+    let deferred = match result? {
+        Reply::Deferred(deferred) => deferred,
         whole => {
             let is_full = node.budget.is_full(BudgetUse::SmallResponse);
-            let answer = encoded(&node, whole)?;
-            return if is_full && answer.is_counted { Err(Refusal::Timeout) } else { Ok(answer) };
+            let response = encoded(&node, whole)?;
+            return if is_full && response.is_counted { Err(Refusal::Timeout) } else { Ok(response) };
         }
     };
-    match reads::read(&Arc::clone(&node), caller, DeferredRead { node, unread }).await {
-        Ok(answer) => answer,
+    match reads::read(&Arc::clone(&node), caller, DeferredRead { node, deferred }).await {
+        Ok(response) => response,
         Err(Refusal::ResponseTooLarge) => Err(Refusal::WriteResponseTooLarge),
         Err(Refusal::BudgetExhausted | Refusal::TooManyRequests) => Err(Refusal::Timeout),
         Err(refusal) => Err(refusal),
@@ -163,7 +163,7 @@ async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, answer: ProposalR
 /// The reads that a write's response needs.
 struct DeferredRead {
     node: Arc<Node>,
-    unread: Box<DeferredReply>,
+    deferred: Box<DeferredReply>,
 }
 
 impl StoreRead for DeferredRead {
@@ -172,11 +172,11 @@ impl StoreRead for DeferredRead {
     const RESULT_BYTES_MAX: usize = 256 << 20;
 
     fn read(&self, _: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError> {
-        Ok(encoded(&self.node, self.unread.read(meter)?))
+        Ok(encoded(&self.node, self.deferred.read(meter)?))
     }
 
-    fn is_counted(answer: &Result<EncodedResponse>) -> bool {
-        answer.as_ref().is_ok_and(|answer| answer.is_counted)
+    fn is_counted(response: &Result<EncodedResponse>) -> bool {
+        response.as_ref().is_ok_and(|response| response.is_counted)
     }
 }
 

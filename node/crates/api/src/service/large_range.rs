@@ -29,11 +29,12 @@ use super::{Node, Result, refusal_of};
 const PART_BYTES: usize = 512 << 10;
 
 /// Serves a range without sorting or filters.
-pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse> {
+pub(super) async fn serve(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse> {
     let source = node.range_lengths.measure(node, caller, query).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
-    let answer = RangeEncoder::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
-    let (first, _, bytes) = answer.pieces();
+    let encoder =
+        RangeEncoder::new(node.facts.header(source.summary.revision.0), EncodedKvs::default(), source.summary);
+    let (first, _, bytes) = encoder.pieces();
     let (bytes, length) = (bytes + source.length.bytes, source.length);
     let rest = UnsentRange { node: Arc::clone(node), caller: Arc::clone(caller), source, next: None, length };
     EncodedResponse::of_stream(bytes, first, rest.pieces())
@@ -43,7 +44,7 @@ pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQ
 struct MeasuredRange {
     pin: RevisionPin,
     query: RangeQuery,
-    end: RangeSummary,
+    summary: RangeSummary,
     length: KvsLength,
 }
 
@@ -65,26 +66,26 @@ impl RangeLengths {
 
     fn begin(&self, node: &Node, caller: &Caller, query: &RangeQuery) -> PendingLength {
         let (store, pool, client) = (node.store.clone(), node.pools.long.clone(), caller.peer);
-        let (measures, query) = (self.clone(), query.clone());
+        let (lengths, query) = (self.clone(), query.clone());
         let measure = {
-            let (measures, query) = (measures.clone(), query.clone());
+            let (lengths, query) = (lengths.clone(), query.clone());
             move || {
                 // A request that arrives from here on may need a later revision.
-                let measure = measures.0.lock().remove(&query);
+                let measure = lengths.0.lock().remove(&query);
                 if measure.is_some_and(|measure| measure.strong_count() == Some(1)) {
                     // All callers have canceled.
                     return Err(Refusal::Stopped);
                 }
                 let mut length = KvsLength::default();
                 // The store is fetched only here, since a Raft snapshot may have replaced it meanwhile.
-                let (pin, end) = store.get().visit_and_pin(&query, &mut length).map_err(refusal_of)?;
-                Ok(Arc::new(MeasuredRange { pin, query, end, length }))
+                let (pin, summary) = store.get().visit_and_pin(&query, &mut length).map_err(refusal_of)?;
+                Ok(Arc::new(MeasuredRange { pin, query, summary, length }))
             }
         };
         let measured = async move {
             pool.run(client, measure).await.unwrap_or_else(|refusal| {
                 // The job never started, so its entry is still there.
-                measures.0.lock().remove(&query);
+                lengths.0.lock().remove(&query);
                 Err(refusal)
             })
         };

@@ -89,14 +89,16 @@ pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) ->
         let started_ms = now_ms(node.started);
         let term = confirm_leadership(node).await?;
         let confirmed_ms = now_ms(node.started);
-        let lost = ttl_reduction(confirmed_ms.saturating_sub(started_ms));
+        let reduction = ttl_reduction(confirmed_ms.saturating_sub(started_ms));
         let renewals = node.leases.keep_alive(&ids, confirmed_ms, term);
         let checkpointed = ids.iter().zip(&renewals).filter(|(_, renewal)| **renewal == Renewal::ClearCheckpointFirst);
         let checkpointed: Vec<LeaseId> = checkpointed.map(|(id, _)| *id).collect();
         if checkpointed.is_empty() {
             let renewed = renewals.iter().filter(|renewal| matches!(renewal, Renewal::Renewed(_))).count();
             metrics::get().lease.renewed.increment(renewed as u64);
-            return Ok(RenewResponse { ttls: renewals.into_iter().map(|renewal| ttl_of(renewal, lost)).collect() });
+            return Ok(RenewResponse {
+                ttls: renewals.into_iter().map(|renewal| ttl_of(renewal, reduction)).collect(),
+            });
         }
         // Clear the lease checkpoints on every member, or the next leader would grant less time than the renewal promises.
         for ids in checkpointed.chunks(CHECKPOINTS_MAX) {
@@ -105,9 +107,9 @@ pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) ->
     }
 }
 
-fn ttl_of(renewal: Renewal, lost: i64) -> i64 {
+fn ttl_of(renewal: Renewal, reduction: i64) -> i64 {
     match renewal {
-        Renewal::Renewed(ttl) if ttl > lost => ttl - lost,
+        Renewal::Renewed(ttl) if ttl > reduction => ttl - reduction,
         // No time can be promised, so the caller retries.
         Renewal::Renewed(_) | Renewal::Expired | Renewal::ClearCheckpointFirst => TTL_EXPIRED,
         Renewal::NotFound => 0,
@@ -196,7 +198,7 @@ pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _: LeaseLeasesR
         let response = LeaseLeasesResponse { header: Some(owned_node.header()), leases: leases.collect() };
         EncodedResponse::of(&response, &owned_node.budget)
     };
-    let answer = run_with_budget(&node, BudgetUse::SmallResponse, &caller, node.request_timeout, list).await?;
+    let response = run_with_budget(&node, BudgetUse::SmallResponse, &caller, node.request_timeout, list).await?;
     permit.confirm(&node)?;
-    Ok(answer)
+    Ok(response)
 }

@@ -17,9 +17,9 @@ use super::peer_rpc::PeerMethod;
 use super::{Node, Result};
 
 /// A member that does not report its space usage within this time counts as unhealthy.
-const SPACE_PATIENCE: Duration = Duration::from_secs(2);
+const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Defragmenting 8 GiB, the largest advised store, takes some minutes on a slow disk.
-const DEFRAGMENT_PATIENCE: Duration = Duration::from_secs(600);
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl MemberRpcs for Node {
     async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
@@ -28,26 +28,26 @@ impl MemberRpcs for Node {
 
     async fn defragment(&self, member: MemberId) -> Result<()> {
         let request = DefragmentRequest::default();
-        let defragment = ask(self, member, PeerMethod::Defragment, &request, defragment_local);
-        timeout(DEFRAGMENT_PATIENCE, defragment).await.unwrap_or(Err(Refusal::Timeout)).map(drop)
+        let defragment = call_member(self, member, PeerMethod::Defragment, &request, defragment_local);
+        timeout(DEFRAGMENT_TIMEOUT, defragment).await.unwrap_or(Err(Refusal::Timeout)).map(drop)
     }
 }
 
 /// Asks members for their space usage. Members that time out are left out.
 pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
-    let mut asked = JoinSet::new();
+    let mut calls = JoinSet::new();
     for member in members {
         let node = Arc::clone(node);
-        asked.spawn(async move {
-            let space = ask(&node, member, PeerMethod::Space, &SpaceRequest {}, space_local);
-            Some((member, timeout(SPACE_PATIENCE, space).await.ok()?.ok()?))
+        calls.spawn(async move {
+            let space = call_member(&node, member, PeerMethod::Space, &SpaceRequest {}, space_local);
+            Some((member, timeout(SPACE_TIMEOUT, space).await.ok()?.ok()?))
         });
     }
-    asked.join_all().await.into_iter().flatten().collect()
+    calls.join_all().await.into_iter().flatten().collect()
 }
 
 /// Sends an RPC to a member, or calls `local` if that member is this one.
-async fn ask<Q: Message, A: Message + Default>(
+async fn call_member<Q: Message, A: Message + Default>(
     node: &Node,
     member: MemberId,
     method: PeerMethod,
@@ -57,8 +57,8 @@ async fn ask<Q: Message, A: Message + Default>(
     if member == node.facts.member_id {
         return local(node, request).await;
     }
-    let answer = node.peer_rpcs.call(&node.peers, member, method, request).await?;
-    A::decode(answer).map_err(|error| Refusal::Internal(error.to_string()))
+    let response = node.peer_rpcs.call(&node.peers, member, method, request).await?;
+    A::decode(response).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
 pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {

@@ -83,7 +83,7 @@ impl PeerRpcs {
     pub(crate) async fn serve(self, node: Arc<Node>) {
         let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
         while let Some(incoming) = incoming_rx.recv().await {
-            tokio::spawn(answer(Arc::clone(&node), incoming));
+            tokio::spawn(serve_request(Arc::clone(&node), incoming));
         }
     }
 
@@ -95,7 +95,7 @@ impl PeerRpcs {
         method: PeerMethod,
         request: &impl Message,
     ) -> Result<Bytes> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let number = {
             let mut pending = self.0.pending.lock();
             if pending.waiting.len() >= PENDING_MAX {
@@ -116,7 +116,7 @@ impl PeerRpcs {
         if !sent {
             return Err(Refusal::NotLeader);
         }
-        answer.await.map_err(|_| Refusal::NotLeader)?
+        response.await.map_err(|_| Refusal::NotLeader)?
     }
 }
 
@@ -139,10 +139,10 @@ impl peer_handler::PeerRpcHandler for PeerRpcs {
         let (number, code) = (payload.get_u64_le(), payload.get_u8());
         let rest = Bytes::copy_from_slice(payload);
         if kind == FrameKind::Answer {
-            let answer = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
-            if let Some((_, waits)) = self.0.pending.lock().waiting.remove(&number) {
+            let response = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
+            if let Some((_, sender)) = self.0.pending.lock().waiting.remove(&number) {
                 // The caller may have just canceled.
-                waits.send(answer).ok();
+                sender.send(response).ok();
             }
             return Ok(());
         }
@@ -159,16 +159,16 @@ impl peer_handler::PeerRpcHandler for PeerRpcs {
     }
 }
 
-async fn answer(node: Arc<Node>, incoming: PeerRequest) {
+async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
     let PeerRequest { from, number, method, request } = incoming;
-    let answer = match method {
-        PeerMethod::Renew => decoded(&node, request, lease::keep_alive_on_leader).await,
-        PeerMethod::TimeToLive => decoded(&node, request, lease::time_to_live_on_leader).await,
-        PeerMethod::Promote => decoded(&node, request, cluster::promote_on_leader).await,
-        PeerMethod::Space => decoded(&node, request, member_space::space_local).await,
-        PeerMethod::Defragment => decoded(&node, request, member_space::defragment_local).await,
+    let response = match method {
+        PeerMethod::Renew => call_local(&node, request, lease::keep_alive_on_leader).await,
+        PeerMethod::TimeToLive => call_local(&node, request, lease::time_to_live_on_leader).await,
+        PeerMethod::Promote => call_local(&node, request, cluster::promote_on_leader).await,
+        PeerMethod::Space => call_local(&node, request, member_space::space_local).await,
+        PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
     };
-    let (code, bytes) = match answer {
+    let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),
         Err(refusal) => (code_of(&refusal), Vec::new()),
     };
@@ -189,7 +189,7 @@ async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
     }
 }
 
-async fn decoded<Q: Message + Default, A: Message>(
+async fn call_local<Q: Message + Default, A: Message>(
     node: &Node,
     request: Bytes,
     local: impl AsyncFn(&Node, &Q) -> Result<A>,
@@ -249,7 +249,7 @@ pub(super) async fn call_leader<Q: Message, A: Message + Default>(
     let attempts = async {
         loop {
             let status = node.consensus.status();
-            let answer = match status.leader {
+            let response = match status.leader {
                 _ if status.is_leader => local(node, request).await,
                 None => Err(Refusal::NoLeader),
                 Some(leader) => {
@@ -258,22 +258,22 @@ pub(super) async fn call_leader<Q: Message, A: Message + Default>(
                             tokio::time::sleep(LEADER_POLL).await;
                         }
                     };
-                    let answer = tokio::select! {
-                        answer = node.peer_rpcs.call(&node.peers, leader, method, request) => answer,
+                    let response = tokio::select! {
+                        response = node.peer_rpcs.call(&node.peers, leader, method, request) => response,
                         // The old leader may have lost power, which its connections detect much later.
                         () = replaced => Err(Refusal::NotLeader),
                     };
-                    answer.and_then(|bytes| A::decode(bytes).map_err(|error| Refusal::Internal(error.to_string())))
+                    response.and_then(|bytes| A::decode(bytes).map_err(|error| Refusal::Internal(error.to_string())))
                 }
             };
-            match answer {
+            match response {
                 Err(Refusal::NotLeader | Refusal::NoLeader) => tokio::time::sleep(RETRY_PAUSE).await,
-                answer => return answer,
+                response => return response,
             }
         }
     };
     match tokio::time::timeout(node.request_timeout, attempts).await {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(_) if node.consensus.status().leader.is_none() => Err(Refusal::NoLeader),
         Err(_) => Err(Refusal::Timeout),
     }
@@ -358,7 +358,7 @@ mod tests {
                 match rpcs.call(&peers, MemberId(2), PeerMethod::TimeToLive, &incoming).await {
                     // Its connection to the leader is not up yet.
                     Err(Refusal::NotLeader) => tokio::time::sleep(RETRY_PAUSE).await,
-                    answer => break answer.unwrap(),
+                    response => break response.unwrap(),
                 }
             }
         };
@@ -376,8 +376,8 @@ mod tests {
             tokio::join!(deliver(&leader, from, said), reachable);
         };
         let both = async { tokio::join!(asks, answers).0 };
-        let answer = tokio::time::timeout(Duration::from_secs(30), both).await.expect("the answer arrives");
-        assert_eq!(answer, "600");
+        let response = tokio::time::timeout(Duration::from_secs(30), both).await.expect("the answer arrives");
+        assert_eq!(response, "600");
     }
 
     #[test]

@@ -22,7 +22,7 @@ use kuorum_proto::kuorum::v1::{
     PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest,
     PluginTailWhat, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
 };
-use kuorum_state::apply::{Reply, plugin as rows};
+use kuorum_state::apply::{self, Reply};
 use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::Member;
 use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
@@ -114,8 +114,8 @@ fn find_plugin(node: &Node, name: &str) -> Result<Plugin> {
 }
 
 /// Proposes a change. Returns its outcome and the resulting policy epoch.
-async fn propose(node: &Arc<Node>, change: Change, note: Option<PluginChange>) -> Result<(ChangeOutcome, u64)> {
-    let command = full_disk::alarm_if_full(node, node.admitter.plugin(change, note)).await?;
+async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>) -> Result<(ChangeOutcome, u64)> {
+    let command = full_disk::alarm_if_full(node, node.admitter.plugin(change, history)).await?;
     match node.consensus.propose(command).await? {
         Reply::Plugin(outcome, epoch) => Ok((outcome, epoch)),
         other => Err(unexpected("a change of the plugins", &other)),
@@ -128,14 +128,14 @@ async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Re
     plugins::check_name(&name)?;
     let user = users::permit(node, caller, AuthState::check_root).await?.author.user;
     let peer = caller.peer.to_string();
-    let note = PluginChange {
+    let history = PluginChange {
         change: what.to_owned(),
         revision: named_revision,
         user: user.chars().take(USER_CHARS_MAX).collect(),
         remote: peer.clone(),
         at_ms: unix_ms(),
     };
-    let outcome = propose(node, change, Some(note)).await;
+    let outcome = propose(node, change, Some(history)).await;
     match &outcome {
         Ok((outcome, epoch)) => {
             let plugin = node.plugins.get(&name);
@@ -200,7 +200,7 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
     let bytes = node.plugins.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
     let (store, trusted_keys, load) = (node.store.get(), node.trusted_keys.clone(), load.clone());
     let check = move || {
-        let component = rows::component(&store, &load.sha256, bytes);
+        let component = apply::plugin::component(&store, &load.sha256, bytes);
         let component =
             component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?;
         let limits = load.limits.unwrap_or_default();
@@ -397,9 +397,9 @@ impl LoadProgress {
 
     fn current_progress(&self) -> Result<PluginLoadProgress> {
         let Plugin { current, candidate, .. } = find_plugin(&self.node, &self.name)?;
-        let kept = [candidate, current].into_iter().flatten().find(|kept| kept.number == self.revision);
+        let found = [candidate, current].into_iter().flatten().find(|found| found.number == self.revision);
         let revision =
-            kept.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
+            found.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
         let members: Vec<PluginPreparation> = preparations(&self.node, &revision);
         Ok(PluginLoadProgress {
             name: self.name.clone(),
@@ -452,7 +452,7 @@ impl PluginTail {
 
     fn mode(&self, line: &PluginTailLine) -> Option<PluginMode> {
         let Plugin { current, candidate, .. } = self.node.plugins.get(&line.plugin)?;
-        let revision = [current, candidate].into_iter().flatten().find(|kept| kept.number == line.revision)?;
+        let revision = [current, candidate].into_iter().flatten().find(|found| found.number == line.revision)?;
         Some(revision.mode())
     }
 }

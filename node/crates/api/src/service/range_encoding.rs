@@ -115,33 +115,33 @@ impl RangeSink for KvsLength {
 }
 
 pub struct RangeEncoder {
-    head: ResponseHeader,
+    header: ResponseHeader,
     kvs: EncodedKvs,
-    end: RangeSummary,
+    summary: RangeSummary,
 }
 
 impl RangeEncoder {
-    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeSummary) -> Self {
-        Self { head, kvs, end }
+    pub fn new(header: ResponseHeader, kvs: EncodedKvs, summary: RangeSummary) -> Self {
+        Self { header, kvs, summary }
     }
 
     /// Returns the first piece, the other pieces and the total length.
     pub fn pieces(self) -> (Bytes, Vec<Bytes>, usize) {
-        let header_bytes = self.head.encoded_len();
+        let header_bytes = self.header.encoded_len();
         let joined_bytes = self.kvs.last.len().min(JOINED_BYTES_MAX);
         let mut first = BytesMut::with_capacity(header_bytes + joined_bytes + END_BYTES);
         put_length(HEADER, header_bytes, &mut first);
-        self.head.encode_raw(&mut first);
+        self.header.encode_raw(&mut first);
         let EncodedKvs { mut full, mut last } = self.kvs;
-        let end = |out: &mut BytesMut| {
-            put_number(MORE, self.end.more.into(), out);
-            put_number(COUNT, self.end.count.cast_unsigned(), out);
+        let put_summary = |out: &mut BytesMut| {
+            put_number(MORE, self.summary.more.into(), out);
+            put_number(COUNT, self.summary.count.cast_unsigned(), out);
         };
         if full.is_empty() && last.len() <= JOINED_BYTES_MAX {
             first.put_slice(&last);
-            end(&mut first);
+            put_summary(&mut first);
         } else {
-            end(&mut last);
+            put_summary(&mut last);
             full.push(last.freeze());
         }
         let bytes = first.len() + full.iter().map(Bytes::len).sum::<usize>();
@@ -231,7 +231,7 @@ mod tests {
         ) {
             let header = ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision, raft_term: 3 };
             let message = RangeResponse { header: Some(header), kvs, more, count };
-            let end = RangeSummary { more, count, revision: Revision(revision) };
+            let summary = RangeSummary { more, count, revision: Revision(revision) };
             let kvs = EncodedKvs::of(&message.kvs);
             let mut length = KvsLength::default();
             for kv in &message.kvs {
@@ -239,7 +239,7 @@ mod tests {
             }
             let without_kvs = RangeResponse { kvs: Vec::new(), ..message.clone() };
             prop_assert_eq!((length.keys, length.bytes), (message.kvs.len(), message.encoded_len() - without_kvs.encoded_len()));
-            let (first, rest, bytes) = RangeEncoder::new(header, kvs, end).pieces();
+            let (first, rest, bytes) = RangeEncoder::new(header, kvs, summary).pieces();
             let encoded = [&[first][..], &rest[..]].concat().concat();
             prop_assert_eq!(&encoded, &message.encode_to_vec());
             prop_assert_eq!(bytes, encoded.len());

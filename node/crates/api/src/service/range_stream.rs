@@ -88,20 +88,20 @@ impl RangeStream {
             self.permit.confirm(&self.node)?;
             return Ok(None);
         }
-        let (chunk, end, reservation) = self.read(self.query.clone()).await?;
+        let (chunk, summary, reservation) = self.read(self.query.clone()).await?;
         // The read may have been queued, and may include writes from after the permission check.
         self.permit.confirm(&self.node)?;
         // A single-key request must not continue to the following keys.
         let is_range = !self.query.range_end.is_empty();
-        let (mut kvs, more) = (chunk.kvs, end.more || (is_range && chunk.is_full));
+        let (mut kvs, more) = (chunk.kvs, summary.more || (is_range && chunk.is_full));
         if self.header_revision == 0 {
-            self.header_revision = end.revision.0;
+            self.header_revision = summary.revision.0;
             if self.query.revision <= 0 {
-                self.query.revision = end.revision.0;
+                self.query.revision = summary.revision.0;
             }
         }
         if self.query.count_only {
-            return Ok(Some((self.last(Vec::new(), false, end.count), reservation)));
+            return Ok(Some((self.last(Vec::new(), false, summary.count), reservation)));
         }
         let keys = i64::try_from(kvs.len()).expect("a chunk's keys are counted in i64 throughout");
         self.sent += keys;
@@ -159,13 +159,13 @@ impl StoreRead for ChunkRead {
     fn read(&self, store: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError> {
         let mut chunk = RangeChunk { bytes_max: self.bytes_max, ..RangeChunk::default() };
         // Counting the remaining keys at an old revision would get slower with each chunk.
-        let end = match self.query.count_only {
+        let summary = match self.query.count_only {
             true => store.visit_within(&self.query, meter, &mut chunk)?,
             false => store.visit_uncounted(&self.query, meter, &mut chunk)?,
         };
         chunk.kvs.truncate(usize::try_from(self.query.limit).unwrap_or(usize::MAX));
         let reservation = self.budget.reserve(chunk.bytes);
-        Ok((chunk, end, reservation))
+        Ok((chunk, summary, reservation))
     }
 
     fn is_counted(_: &Self::Found) -> bool {

@@ -89,9 +89,9 @@ fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>> {
 /// Runs a read in the long pool, with no limit on the keys that it visits.
 pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found> {
     // Leaves part of the budget for large responses to others.
-    let most = (node.budget.limit(BudgetUse::Events) / COPIES).min(R::RESULT_BYTES_MAX);
+    let bytes_max = (node.budget.limit(BudgetUse::Events) / COPIES).min(R::RESULT_BYTES_MAX);
     // Starts below the maximum, so that on a small machine one slow client does not block the others.
-    let mut result_bytes = RESULT_BYTES_FIRST.min(most / 2);
+    let mut result_bytes = RESULT_BYTES_FIRST.min(bytes_max / 2);
     loop {
         // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
         let reservation = tokio::time::timeout(node.request_timeout, node.budget.reserve_large(result_bytes * COPIES));
@@ -106,8 +106,8 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
             found
         };
         match node.pools.long.run(caller.peer, found).await? {
-            Err(ReadError::ResultTooLarge) if result_bytes < most => {
-                result_bytes = result_bytes.saturating_mul(GROWTH).min(most)
+            Err(ReadError::ResultTooLarge) if result_bytes < bytes_max => {
+                result_bytes = result_bytes.saturating_mul(GROWTH).min(bytes_max)
             }
             found => return found.map_err(refusal_of),
         }
@@ -133,8 +133,8 @@ pub(super) async fn run_with_budget<T: Send + 'static>(
 ) -> Result<T> {
     let work = Arc::new(work);
     loop {
-        let reservation = tokio::time::timeout(timeout, node.budget.wait_for_capacity(purpose));
-        reservation.await.map_err(|_| Refusal::BudgetExhausted)?;
+        let capacity = tokio::time::timeout(timeout, node.budget.wait_for_capacity(purpose));
+        capacity.await.map_err(|_| Refusal::BudgetExhausted)?;
         let (budget, work) = (node.budget.clone(), Arc::clone(&work));
         let begin = move || (!budget.is_full(purpose)).then(|| work());
         if let Some(done) = node.pools.medium.run(caller.peer, begin).await? {

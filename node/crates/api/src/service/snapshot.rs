@@ -98,7 +98,7 @@ fn send(
 ) -> Result<()> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
     PreparedSnapshot::check_free_space(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    let outgoing = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
+    let snapshot = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
     if let Err(refused) = node.users.auth.view().check_root(&author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.
         return Err(if author.is_anonymous() { AuthError::OldRevision } else { refused }.into());
@@ -106,7 +106,7 @@ fn send(
     // A Raft snapshot may replace the store while the client reads.
     drop((store, read));
     slot.begin();
-    outgoing.and_then(|outgoing| write(node, client, &slot, outgoing)).map_err(|error| {
+    snapshot.and_then(|snapshot| write(node, client, &slot, snapshot)).map_err(|error| {
         if client.is_closed() {
             return Refusal::Stopped;
         }
@@ -123,9 +123,9 @@ fn write(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
     slot: &StreamSlot,
-    outgoing: PreparedSnapshot,
+    snapshot: PreparedSnapshot,
 ) -> Result<(), SnapshotError> {
-    let (bytes, revision) = (outgoing.file_bytes(), outgoing.revision.0);
+    let (bytes, revision) = (snapshot.file_bytes(), snapshot.revision.0);
     let version = node.members.versions().cluster.to_string();
     info!(
         "sending database snapshot to client",
@@ -135,7 +135,7 @@ fn write(
     );
     let pieces = SnapshotChunker { client, slot, version, piece: BytesMut::new(), remaining_bytes: bytes };
     let begun = Instant::now();
-    let (mut pieces, hash) = outgoing.write(HashingWriter::new(pieces))?.finish();
+    let (mut pieces, hash) = snapshot.write(HashingWriter::new(pieces))?.finish();
     let sent = pieces.flush().and_then(|()| pieces.send(Bytes::copy_from_slice(&hash)));
     sent.map_err(|error| SnapshotError::Writing(error.into()))?;
     metrics::get().disk.snapshot_seconds.record(begun.elapsed().as_secs_f64());

@@ -34,10 +34,10 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::Plugin(refused) => (plugin_code(refused), format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
-        Refusal::NoVerdict(unchecked) => (Code::Unavailable, unchecked_text(unchecked).into()),
+        Refusal::NoVerdict(no_verdict) => (Code::Unavailable, no_verdict_text(no_verdict).into()),
         // etcd implements locks and elections through an internal client, which loses the code.
         Refusal::ConcurrencyRequest(refusal) => (Code::Unknown, text(refusal)),
-        Refusal::Concurrency(lacks) => (Code::Unknown, concurrency_text(*lacks).into()),
+        Refusal::Concurrency(reason) => (Code::Unknown, concurrency_text(*reason).into()),
         Refusal::WatchCancelled(reason) => (Code::FailedPrecondition, reason.clone().into()),
         Refusal::Unimplemented(message) => (Code::Unimplemented, Cow::Borrowed(message)),
         Refusal::UnsendableResponse { bytes } => (
@@ -168,7 +168,7 @@ fn denial_code(code: DenialCode) -> Code {
     }
 }
 
-fn unchecked_text(NoVerdict { plugin, failure }: &NoVerdict) -> String {
+fn no_verdict_text(NoVerdict { plugin, failure }: &NoVerdict) -> String {
     match failure {
         Some(failure) => format!("kuorum: plugin {plugin}, which is enforced, did not answer: {failure}"),
         None => format!("kuorum: plugin {plugin}, which is enforced, is not ready on this member yet"),

@@ -25,7 +25,7 @@ pub(crate) struct StreamRights {
 }
 
 impl StreamRights {
-    /// Starts checking a caller who has just passed [`users::guard`].
+    /// Starts checking a caller who has just passed [`users::authorize_method`].
     pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<Self> {
         let mut rights = Self { node, caller, password: None };
         rights.check()?;

@@ -39,7 +39,7 @@ const MEDIUM_NICENESS: i32 = 2;
 /// The nice value for long jobs, the same as for the storage engine. On a busy machine they get a third of the time.
 const LONG_NICENESS: i32 = 5;
 /// The nice value for the passwords of connections that log in too often.
-const FLOOD_NICENESS: i32 = 15;
+const THROTTLED_NICENESS: i32 = 15;
 
 impl ThreadPools {
     /// # Errors
@@ -51,7 +51,7 @@ impl ThreadPools {
             long: ThreadPool::start("read-long", cores.max(2), LONG_NICENESS)?,
             hashes: ThreadPool::start("hash", 1, LONG_NICENESS)?,
             passwords: ThreadPool::start("password", (cores / 2).max(1), LONG_NICENESS)?,
-            throttled_passwords: ThreadPool::start("password-more", (cores / 2).max(1), FLOOD_NICENESS)?,
+            throttled_passwords: ThreadPool::start("password-more", (cores / 2).max(1), THROTTLED_NICENESS)?,
         })
     }
 

@@ -117,7 +117,7 @@ pub(super) async fn permit(
             node.consensus.read_barrier().await?;
             checked(node, caller, &check).await
         }
-        answer => answer,
+        result => result,
     }
 }
 

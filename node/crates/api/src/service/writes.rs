@@ -37,7 +37,7 @@ const ATTEMPTS_MAX: usize = 16;
 /// The length of an IPv6 address with scope and port.
 const PEER_BYTES_MAX: usize = 64;
 /// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this limit too.
-const KEPT_BYTES_MAX: usize = 32 << 20;
+const RETAINED_BYTES_MAX: usize = 32 << 20;
 /// Operations of one write that plugins may be called for. A nested transaction may have a hundred thousand.
 const CHECKED_OPERATIONS_MAX: usize = 8_192;
 /// How often a waiting write polls for a plugin, in case the readiness notification was missed.
@@ -95,7 +95,7 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 return Err(Refusal::OverLimit(over));
             }
             Err(refusal) => retries.on_refusal(node, refusal, epoch).await?,
-            answer => return answer,
+            result => return result,
         }
     }
 }
@@ -136,9 +136,9 @@ async fn propose_once(
     // The write continues if its client cancels, and holds its permit to the end.
     let consensus = node.consensus.clone();
     let proposed = tokio::spawn(async move {
-        let answer = consensus.propose(admitted).await;
+        let result = consensus.propose(admitted).await;
         drop(write_permit);
-        answer
+        result
     });
     proposed.await.map_err(|_| Refusal::Stopped)?
 }
@@ -154,18 +154,18 @@ struct AdmissionRetries {
     /// The refusal to return when the attempts are used up.
     stale: Refusal,
     /// Collects the plugin input for open recordings.
-    note: Option<Arc<PendingRecord>>,
+    record: Option<Arc<PendingRecord>>,
 }
 
 impl AdmissionRetries {
     fn new(node: &Node) -> Self {
         let deadline = Instant::now() + node.request_timeout;
-        let note = node.loaded_plugins.recorders().start_record();
-        Self { deadline, has_waited: false, is_current: false, attempts: 0, stale: Refusal::StalePolicy, note }
+        let record = node.loaded_plugins.recorders().start_record();
+        Self { deadline, has_waited: false, is_current: false, attempts: 0, stale: Refusal::StalePolicy, record }
     }
 
-    fn note(&self) -> Option<Weak<PendingRecord>> {
-        self.note.as_ref().map(Arc::downgrade)
+    fn record(&self) -> Option<Weak<PendingRecord>> {
+        self.record.as_ref().map(Arc::downgrade)
     }
 
     /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`policy_versions`] before the last check.
@@ -182,7 +182,7 @@ impl AdmissionRetries {
                 }
                 self.is_current = true;
             }
-            Refusal::NoVerdict(unchecked) if unchecked.failure.is_none() && !self.has_waited => {
+            Refusal::NoVerdict(no_verdict) if no_verdict.failure.is_none() && !self.has_waited => {
                 if Instant::now() < self.deadline {
                     wait_for_plugins(node).await?;
                 } else {
@@ -228,10 +228,10 @@ fn admit_inline(
     retries: &AdmissionRetries,
     site: CallSite,
 ) -> Result<AdmissionStamp> {
-    let (has_waited, note) = (retries.has_waited, retries.note());
+    let (has_waited, record) = (retries.has_waited, retries.record());
     let mut stamp = node.admitter.stamp();
-    if node.loaded_plugins.has_admission() || note.is_some() {
-        stamp.read_set = AdmissionCheck { node, caller, write, site, has_waited, note, on_verdict: &|_| () }.run()?;
+    if node.loaded_plugins.has_admission() || record.is_some() {
+        stamp.read_set = AdmissionCheck { node, caller, write, site, has_waited, record, on_verdict: &|_| () }.run()?;
     }
     Ok(stamp)
 }
@@ -256,7 +256,7 @@ async fn admit_in_pool(
     let (verdict, receiver) = oneshot::channel();
     let work = node.admission_pool.pool.run(caller.peer, {
         let (node, caller, write) = (Arc::clone(node), Arc::clone(caller), write.clone());
-        let (has_waited, note) = (retries.has_waited, retries.note());
+        let (has_waited, record) = (retries.has_waited, retries.record());
         move || {
             // Held to the end, even after the request has continued.
             let _guard = guard;
@@ -268,7 +268,7 @@ async fn admit_in_pool(
                 }
             };
             let (node, caller, write) = (&*node, &*caller, &write);
-            AdmissionCheck { node, caller, write, site, has_waited, note, on_verdict: &on_verdict }.run()
+            AdmissionCheck { node, caller, write, site, has_waited, record, on_verdict: &on_verdict }.run()
         }
     });
     let outcome = async {
@@ -289,8 +289,8 @@ struct AdmissionCheck<'a> {
     write: &'a WriteRequest,
     site: CallSite,
     has_waited: bool,
-    /// Weak, because recorders get the note when the request drops it. They must not wait for plugins in shadow mode.
-    note: Option<Weak<PendingRecord>>,
+    /// Weak, because recorders get the record when the request drops it. They must not wait for plugins in shadow mode.
+    record: Option<Weak<PendingRecord>>,
     /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
     on_verdict: &'a dyn Fn(&Result<ReadSet>),
 }
@@ -300,13 +300,13 @@ impl AdmissionCheck<'_> {
     fn run(&self) -> Result<ReadSet> {
         match self.write {
             WriteRequest::Put(put) => {
-                let kept = self.kept(Some(put).filter(|put| retains(put)))?;
-                self.call_plugins(&[op_of_put(put, &kept)], &kept, false)
+                let retained = self.retained(Some(put).filter(|put| retains(put)))?;
+                self.call_plugins(&[op_of_put(put, &retained)], &retained, false)
             }
             WriteRequest::Txn(txn) => {
-                let kept = self.kept(retaining_puts_of_txn(txn))?;
-                let (ops, conditional) = ops_of_txn(txn, &kept);
-                self.call_plugins(&ops, &kept, conditional)
+                let retained = self.retained(retaining_puts_of_txn(txn))?;
+                let (ops, conditional) = ops_of_txn(txn, &retained);
+                self.call_plugins(&ops, &retained, conditional)
             }
             WriteRequest::LeaseGrant { grant, requested_id } => {
                 let op = Op::LeaseGrant { id: *requested_id, ttl_s: grant.ttl };
@@ -315,17 +315,17 @@ impl AdmissionCheck<'_> {
         }
     }
 
-    fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>) -> Result<RetainedValues> {
+    fn retained<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>) -> Result<RetainedValues> {
         let is_in_pool = self.site.is_slow_pool();
         let mut meter = if is_in_pool {
-            ReadBudget { bytes: KEPT_BYTES_MAX, ..ReadBudget::UNBOUNDED }
+            ReadBudget { bytes: RETAINED_BYTES_MAX, ..ReadBudget::UNBOUNDED }
         } else {
             reads::INLINE_LIMITS
         };
         let table = self.node.loaded_plugins.admission();
         let is_needed = |put: &&PutRequest| {
             let is_matched = |table: &PluginTable| table.matches_any(&[op_of_put(put, &RetainedValues::default())]);
-            self.note.is_some() || table.as_deref().is_some_and(is_matched)
+            self.record.is_some() || table.as_deref().is_some_and(is_matched)
         };
         let newest = |put: &PutRequest| {
             let query = RangeQuery { key: put.key.clone(), ..RangeQuery::default() };
@@ -335,7 +335,7 @@ impl AdmissionCheck<'_> {
             let found = self.node.store.get().range_within(&query, meter).map_err(|error| match error {
                 ReadError::OverBudget if !is_in_pool => Refusal::SlowPolicy,
                 ReadError::OverBudget => Refusal::Invalid(format!(
-                    "the txn keeps values of more than {KEPT_BYTES_MAX} bytes; do it in parts"
+                    "the txn keeps values of more than {RETAINED_BYTES_MAX} bytes; do it in parts"
                 )),
                 error => refusal_of(error),
             })?;
@@ -349,10 +349,10 @@ impl AdmissionCheck<'_> {
         RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
     }
 
-    fn call_plugins(&self, ops: &[Op<'_>], kept: &RetainedValues, conditional: bool) -> Result<ReadSet> {
+    fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<ReadSet> {
         let Self { node, caller, site, .. } = *self;
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
-        if table.is_none() && (self.note.is_none() || ops.is_empty()) {
+        if table.is_none() && (self.record.is_none() || ops.is_empty()) {
             return Ok(ReadSet::new());
         }
         if table.as_ref().is_some_and(|table| table.has_too_many_ops(ops, CHECKED_OPERATIONS_MAX)) {
@@ -380,12 +380,13 @@ impl AdmissionCheck<'_> {
         };
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };
-        let outcome = table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.check(&invoker, &input, kept));
+        let outcome =
+            table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.check(&invoker, &input, retained));
         if outcome == Err(Refusal::SlowPolicy) {
             return outcome;
         }
-        if let Some(note) = self.note.as_ref().and_then(Weak::upgrade) {
-            note.set(&input, outcome.as_ref().err());
+        if let Some(record) = self.record.as_ref().and_then(Weak::upgrade) {
+            record.set(&input, outcome.as_ref().err());
         }
         (self.on_verdict)(&outcome);
         if let Some(table) = table {

@@ -104,7 +104,7 @@ impl<'a> JsonInput<'a> {
     /// Refuses the next value, where an object or an array was expected.
     fn refuse_next<'de, T, D: Deserializer<'de>>(&self, json: D) -> Result<T, D::Error> {
         let token = self.take(json)?;
-        self.refuse("syntax error ", &token, &format!("unexpected token {}", token.shown()))
+        self.refuse("syntax error ", &token, &format!("unexpected token {}", token.quoted()))
     }
 }
 
@@ -115,7 +115,7 @@ struct JsonToken<'a> {
 
 impl JsonToken<'_> {
     /// The token as an error shows it. For an object or an array, that is the opening bracket.
-    fn shown(&self) -> &str {
+    fn quoted(&self) -> &str {
         if self.text.starts_with(['{', '[']) { &self.text[..1] } else { self.text }
     }
 }
@@ -240,7 +240,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_, '_> {
             return Ok(());
         }
         let (kind, name) = (kind_name(&field.kind()), field.json_name());
-        text.refuse("", &token, &format!("invalid value for {kind} field {name}: {}", token.shown()))
+        text.refuse("", &token, &format!("invalid value for {kind} field {name}: {}", token.quoted()))
     }
 }
 
@@ -265,7 +265,7 @@ fn put_scalar(field: &FieldDescriptor, text: &str, out: &mut Vec<u8>) -> Option<
             Some(value) => i128::from(value.number()),
             None => return Some(()),
         },
-        Kind::Enum(_) => within(whole(text)?, i32::MIN, i32::MAX)?,
+        Kind::Enum(_) => within(integer(text)?, i32::MIN, i32::MAX)?,
         Kind::Bool => i128::from(serde_json::from_str::<bool>(text).ok()?),
         Kind::Int32 => within(number(text)?, i32::MIN, i32::MAX)?,
         Kind::Int64 => within(number(text)?, i64::MIN, i64::MAX)?,
@@ -290,11 +290,11 @@ fn within<T: Into<i128>>(number: i128, least: T, greatest: T) -> Option<i128> {
 
 /// Parses an integer, quoted or not.
 fn number(text: &str) -> Option<i128> {
-    if text.starts_with('"') { whole(&string(text)?) } else { whole(text) }
+    if text.starts_with('"') { integer(&string(text)?) } else { integer(text) }
 }
 
 /// Parses a JSON number with an integer value, in any notation: `1.50e1` is 15.
-fn whole(text: &str) -> Option<i128> {
+fn integer(text: &str) -> Option<i128> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Quoted text is not validated yet.
     if !digits.starts_with(|first: char| first.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
@@ -309,12 +309,12 @@ fn whole(text: &str) -> Option<i128> {
         return Some(0);
     }
     let zeros = exponent.parse::<i64>().ok()?.checked_sub(i64::try_from(fraction.len()).ok()?)?;
-    let kept = digits.trim_end_matches('0');
-    let zeros = zeros.checked_add(i64::try_from(digits.len() - kept.len()).ok()?)?;
-    if !(0..=DIGITS_MAX).contains(&zeros) || i64::try_from(kept.len()).ok()? + zeros > DIGITS_MAX {
+    let significant = digits.trim_end_matches('0');
+    let zeros = zeros.checked_add(i64::try_from(digits.len() - significant.len()).ok()?)?;
+    if !(0..=DIGITS_MAX).contains(&zeros) || i64::try_from(significant.len()).ok()? + zeros > DIGITS_MAX {
         return None;
     }
-    let number = kept.parse::<i128>().ok()? * 10_i128.pow(u32::try_from(zeros).ok()?);
+    let number = significant.parse::<i128>().ok()? * 10_i128.pow(u32::try_from(zeros).ok()?);
     Some(if text.starts_with('-') { -number } else { number })
 }
 
@@ -403,10 +403,10 @@ mod tests {
     #[test]
     fn integers_are_read_in_any_notation() {
         for (text, number) in [("0", 0), ("-0.0", 0), ("10", 10), ("1e2", 100), ("1200e-2", 12), ("-1.5E1", -15)] {
-            assert_eq!(whole(text), Some(number), "{text}");
+            assert_eq!(integer(text), Some(number), "{text}");
         }
         for text in ["", "x", "+1", "01", "1.5", "1e-1", "1e99999999999999999999", "1e30", "1 2", "0x1", "-", "1."] {
-            assert_eq!(whole(text), None, "{text}");
+            assert_eq!(integer(text), None, "{text}");
         }
     }
 

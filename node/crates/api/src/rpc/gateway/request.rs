@@ -66,7 +66,7 @@ impl JsonObjects {
             partial.grow(text.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len));
             self.drain_body().await;
         }
-        let text = text.map_err(|fault| fault.status())?;
+        let text = text.map_err(|error| error.status())?;
         // An empty body means an empty object.
         self.framed(text.unwrap_or_default()).await
     }

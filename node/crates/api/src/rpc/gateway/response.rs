@@ -164,8 +164,8 @@ fn succeeded(body: impl Into<Body>) -> Response<Body> {
 
 /// Refuses a stream before its first message.
 pub(super) fn refused(status: &Status) -> Response<Body> {
-    let problem = error_body(status);
-    gateway::json_response(problem.status(), problem.line())
+    let body = error_body(status);
+    gateway::json_response(body.status(), body.line())
 }
 
 /// Splits text after each newline. Some clients parse each HTTP chunk as one message.

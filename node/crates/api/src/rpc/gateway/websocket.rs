@@ -113,8 +113,8 @@ pub(super) fn accept(api: &Arc<ApiContext>, mut request: Request) -> Response<Bo
             .collect(),
     };
     // Only HTTP/1.1 gets here: h2 rejects the `upgrade` header.
-    let later: &UpgradeTask = request.extensions().get().expect("every HTTP/1.1 request has this extension");
-    *later.0.lock() = Some(Box::pin(call.serve(upgrade)));
+    let task: &UpgradeTask = request.extensions().get().expect("every HTTP/1.1 request has this extension");
+    *task.0.lock() = Some(Box::pin(call.serve(upgrade)));
     response
 }
 
@@ -162,15 +162,15 @@ impl WebSocketCall {
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.path, self.headers);
         request.extensions_mut().insert(Arc::clone(&self.client));
         request.extensions_mut().insert(super::EndlessBody);
-        let answer = async move { super::answer(self.api, request).await.into_body().into_data_stream() };
-        tokio::pin!(answer);
+        let response = async move { super::respond(self.api, request).await.into_body().into_data_stream() };
+        tokio::pin!(response);
         let partial = socket.get_ref().message();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         let (mut sink, mut stream) = socket.split();
         let (mut lines, mut waiting) = (None, None);
         loop {
             tokio::select! {
-                data = &mut answer, if lines.is_none() => {
+                data = &mut response, if lines.is_none() => {
                     lines = Some(LineFrames { data, client: Arc::clone(&self.client), is_open: false });
                 }
                 Some(frames) = OptionFuture::from(lines.as_mut().map(LineFrames::next)) => {

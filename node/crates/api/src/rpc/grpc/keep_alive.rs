@@ -18,7 +18,7 @@ use hyper::Response;
 use kuorum_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kuorum_state::refusal::Refusal;
 
-use super::Body;
+use super::Messages;
 use super::streams::{ResponseSteps, Step, decoded, refuse, respond};
 use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::error::RpcError;
@@ -35,10 +35,10 @@ const BATCH_MAX: usize = 512;
 /// Pause before expired leases are retried, since their revocation takes a moment.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) async fn answer(call: Call, messages: Body) -> Response<ReplyBody> {
+pub(super) async fn serve(call: Call, messages: Messages) -> Response<ReplyBody> {
     let recorder = CallRecorder::start(&call);
-    if let Err(fault) = call.check().await {
-        return refuse(recorder, &fault);
+    if let Err(error) = call.check().await {
+        return refuse(recorder, &error);
     }
     let steps = KeepAliveSteps {
         node: Arc::clone(&call.api.node),
@@ -69,7 +69,7 @@ struct RoundResult {
     /// The store's revision before the round.
     revision: i64,
     /// The number of leases in the round.
-    asked: usize,
+    batch_len: usize,
     /// The TTLs of the leading leases, in order. The others are retried.
     ttls: Vec<i64>,
 }
@@ -78,7 +78,7 @@ struct KeepAliveSteps {
     node: Arc<Node>,
     caller: Arc<Caller>,
     account: StreamAccount,
-    messages: Body,
+    messages: Messages,
     /// How the client's half of the stream ended. Reported after all earlier renewals are answered.
     end: Option<Result<(), RpcError>>,
     waiting: VecDeque<QueuedRenewal>,
@@ -94,8 +94,8 @@ struct KeepAliveSteps {
 impl ResponseSteps for KeepAliveSteps {
     async fn step(&mut self, recorder: &CallRecorder) -> Step {
         loop {
-            if let Some(answers) = self.answers(recorder) {
-                return Ok(Some(self.account.own(BodyChunk::Whole(answers))));
+            if let Some(responses) = self.encode_ready(recorder) {
+                return Ok(Some(self.account.track(BodyChunk::Whole(responses))));
             }
             if self.waiting.is_empty()
                 && let Some(end) = self.end.take()
@@ -107,7 +107,7 @@ impl ResponseSteps for KeepAliveSteps {
             }
             let may_read = self.end.is_none() && self.waiting.len() < QUEUED_MAX;
             tokio::select! {
-                fault = &mut self.abort => return Err(fault),
+                error = &mut self.abort => return Err(error),
                 message = self.messages.next(), if may_read => self.read(message, recorder),
                 Some(result) = OptionFuture::from(self.round.as_mut()) => {
                     self.round = None;
@@ -129,7 +129,7 @@ impl KeepAliveSteps {
                     self.unanswered += 1;
                     self.is_retrying = false;
                 }
-                Err(fault) => return self.end = Some(Err(fault)),
+                Err(error) => return self.end = Some(Err(error)),
             }
             message = match self.messages.next_buffered() {
                 Ok(None) => return,
@@ -148,15 +148,15 @@ impl KeepAliveSteps {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
-            let (revision, asked) = (node.store.get().revision().0, ids.len());
-            Ok(RoundResult { revision, asked, ttls: keep_alive(&node, &caller, ids).await? })
+            let (revision, batch_len) = (node.store.get().revision().0, ids.len());
+            Ok(RoundResult { revision, batch_len, ttls: keep_alive(&node, &caller, ids).await? })
         })
     }
 
-    fn record(&mut self, RoundResult { revision, asked: batch_len, ttls }: &RoundResult) {
+    fn record(&mut self, RoundResult { revision, batch_len, ttls }: &RoundResult) {
         // Renewals that were read since are queued behind those of this round.
-        let asked = self.waiting.iter_mut().filter(|renewal| renewal.ttl == TTL_EXPIRED);
-        for (renewal, ttl) in asked.zip(ttls) {
+        let unanswered = self.waiting.iter_mut().filter(|renewal| renewal.ttl == TTL_EXPIRED);
+        for (renewal, ttl) in unanswered.zip(ttls) {
             (renewal.revision, renewal.ttl) = (*revision, *ttl);
         }
         let expired = ttls.iter().filter(|ttl| **ttl == TTL_EXPIRED).count();
@@ -169,14 +169,14 @@ impl KeepAliveSteps {
     }
 
     /// Encodes the answered renewals at the front of the queue.
-    fn answers(&mut self, recorder: &CallRecorder) -> Option<Bytes> {
-        let mut answers = BytesMut::new();
+    fn encode_ready(&mut self, recorder: &CallRecorder) -> Option<Bytes> {
+        let mut responses = BytesMut::new();
         for _ in 0..BATCH_MAX {
             let Some(renewal) = self.waiting.pop_front_if(|renewal| renewal.ttl != TTL_EXPIRED) else { break };
             let header = Some(self.node.facts.header(renewal.revision));
             let response = LeaseKeepAliveResponse { header, id: renewal.id, ttl: renewal.ttl };
-            recorder.sent(1, put_framed(&response, &mut answers));
+            recorder.sent(1, put_framed(&response, &mut responses));
         }
-        (!answers.is_empty()).then(|| answers.freeze())
+        (!responses.is_empty()).then(|| responses.freeze())
     }
 }

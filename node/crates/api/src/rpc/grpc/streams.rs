@@ -18,7 +18,7 @@ use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{Body, close, within};
+use super::{Messages, close, within};
 use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
@@ -62,20 +62,20 @@ pub(super) fn respond<S: ResponseSteps>(steps: S, recorder: CallRecorder) -> Res
                 recorder.end(Code::Ok);
                 None
             }
-            Err(fault) => Some((Err(close(&mut recorder, &fault)), None)),
+            Err(error) => Some((Err(close(&mut recorder, &error)), None)),
         }
     });
     reply::stream(messages.boxed())
 }
 
 /// Refuses a stream before its first message.
-pub(super) fn refuse(mut recorder: CallRecorder, fault: &RpcError) -> Response<ReplyBody> {
-    reply::refused(&close(&mut recorder, fault))
+pub(super) fn refuse(mut recorder: CallRecorder, error: &RpcError) -> Response<ReplyBody> {
+    reply::refused(&close(&mut recorder, error))
 }
 
 /// The next message of a stream, decoded; `None` when the client has sent its last.
 async fn next<Q: Message + Name + Default>(
-    messages: &mut Body,
+    messages: &mut Messages,
     recorder: &CallRecorder,
 ) -> Result<Option<Q>, RpcError> {
     let Some(message) = messages.next().await? else { return Ok(None) };
@@ -94,11 +94,11 @@ pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, recorder: &Ca
 }
 
 /// The single request of a server-streaming call.
-async fn first<Q: Message + Name + Default>(messages: &mut Body, recorder: &CallRecorder) -> Result<Q, RpcError> {
+async fn first<Q: Message + Name + Default>(messages: &mut Messages, recorder: &CallRecorder) -> Result<Q, RpcError> {
     next(messages, recorder).await?.ok_or(RpcError::NoMessage)
 }
 
-pub(super) async fn range(call: Call, mut messages: Body) -> Response<ReplyBody> {
+pub(super) async fn range(call: Call, mut messages: Messages) -> Response<ReplyBody> {
     let recorder = CallRecorder::start(&call);
     let opened = within(call.deadline, async {
         call.check().await?;
@@ -107,7 +107,7 @@ pub(super) async fn range(call: Call, mut messages: Body) -> Response<ReplyBody>
     });
     match opened.await {
         Ok(range) => respond(RangeSteps { range, client: call.client, deadline: call.deadline }, recorder),
-        Err(fault) => refuse(recorder, &fault),
+        Err(error) => refuse(recorder, &error),
     }
 }
 
@@ -185,7 +185,7 @@ impl<S: ResponseSource> ResponseSource for RootOnly<S> {
 /// Like [`server_stream`], but only as long as the caller is root.
 pub(super) async fn root_server_stream<Q, S, W>(
     call: Call,
-    messages: Body,
+    messages: Messages,
     open: impl FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send,
 ) -> Response<ReplyBody>
 where
@@ -203,7 +203,7 @@ where
 /// Serves a server-streaming call. `open` turns the request into the source of the responses.
 pub(super) async fn server_stream<Q, S, W>(
     call: Call,
-    mut messages: Body,
+    mut messages: Messages,
     open: impl FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send,
 ) -> Response<ReplyBody>
 where
@@ -223,7 +223,7 @@ where
             let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call) };
             respond(steps, recorder)
         }
-        Err(fault) => refuse(recorder, &fault),
+        Err(error) => refuse(recorder, &error),
     }
 }
 
@@ -236,16 +236,16 @@ struct SourceSteps<S> {
 impl<S: ResponseSource> ResponseSteps for SourceSteps<S> {
     async fn step(&mut self, recorder: &CallRecorder) -> Step {
         tokio::select! {
-            fault = &mut self.abort => Err(fault),
-            message = self.source.message(recorder) => Ok(message?.map(|message| self.account.own(message))),
+            error = &mut self.abort => Err(error),
+            message = self.source.message(recorder) => Ok(message?.map(|message| self.account.track(message))),
         }
     }
 }
 
-pub(super) async fn watch(call: Call, messages: Body) -> Response<ReplyBody> {
+pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody> {
     let recorder = CallRecorder::start(&call);
-    if let Err(fault) = call.check().await {
-        return refuse(recorder, &fault);
+    if let Err(error) = call.check().await {
+        return refuse(recorder, &error);
     }
     let node = Arc::clone(&call.api.node);
     let caller = match service::users::authenticate_stream(&node, &call.caller).await {
@@ -264,7 +264,7 @@ struct WatchSteps {
     account: StreamAccount,
     requests: WatchRequests,
     responses: WatchResponses,
-    messages: Body,
+    messages: Messages,
     /// The client has closed its half of the stream, but still reads responses.
     half_closed: bool,
     abort: AbortFuture,
@@ -273,7 +273,7 @@ struct WatchSteps {
 impl WatchSteps {
     async fn request(
         requests: &WatchRequests,
-        messages: &mut Body,
+        messages: &mut Messages,
         recorder: &CallRecorder,
     ) -> Result<Option<WatchRequest>, RpcError> {
         requests.wait_ready().await;
@@ -283,8 +283,8 @@ impl WatchSteps {
     }
 
     fn handle(&self, request: WatchRequest, recorder: &CallRecorder) {
-        let begins = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
-        let audited = recorder.audited().filter(|_| begins).map(|audited| (audited, request.encode_to_vec()));
+        let is_create = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
+        let audited = recorder.audited().filter(|_| is_create).map(|audited| (audited, request.encode_to_vec()));
         let refusal = service::watch::handle(&self.node, &self.caller, &self.requests, request);
         if let Some((audited, request)) = audited {
             audited.record_watch(&request, refusal.map_or(Code::Ok, |refusal| RpcError::from(refusal).status().code()));
@@ -301,7 +301,7 @@ impl WatchSteps {
             messages.add(response.head(), response.rest());
         }
         recorder.sent(messages.count, messages.bytes);
-        self.account.messages(messages)
+        self.account.track_batch(messages)
     }
 }
 
@@ -309,7 +309,7 @@ impl ResponseSteps for WatchSteps {
     async fn step(&mut self, recorder: &CallRecorder) -> Step {
         loop {
             tokio::select! {
-                fault = &mut self.abort => return Err(fault),
+                error = &mut self.abort => return Err(error),
                 request = Self::request(&self.requests, &mut self.messages, recorder), if !self.half_closed => {
                     match request? {
                         Some(request) => self.handle(request, recorder),
@@ -332,24 +332,24 @@ impl ResponseSteps for WatchSteps {
 }
 
 /// Serves the client-streaming plugin upload.
-pub(super) async fn upload(call: Call, mut messages: Body) -> Response<ReplyBody> {
+pub(super) async fn upload(call: Call, mut messages: Messages) -> Response<ReplyBody> {
     let mut recorder = CallRecorder::start(&call);
     let received = async {
         call.check().await?;
         call.authorize().await?;
         tokio::select! {
-            fault = call.aborted() => Err(fault),
+            error = call.aborted() => Err(error),
             uploaded = receive(&call, &mut messages, &recorder) => uploaded,
         }
     };
     match received.await {
-        Ok(answer) => {
-            let (response, bytes) = reply::unary(answer.encoded(&call.api.node.budget), &call.client);
+        Ok(response) => {
+            let (response, bytes) = reply::unary(response.encoded(&call.api.node.budget), &call.client);
             recorder.sent(1, bytes);
             recorder.end(Code::Ok);
             response
         }
-        Err(fault) => refuse(recorder, &fault),
+        Err(error) => refuse(recorder, &error),
     }
 }
 
@@ -358,7 +358,11 @@ pub(super) async fn upload(call: Call, mut messages: Body) -> Response<ReplyBody
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 const SLOW_LINK_BYTES_PER_SECOND: u64 = 16 << 10;
 
-async fn receive(call: &Call, messages: &mut Body, recorder: &CallRecorder) -> Result<PluginUploadResponse, RpcError> {
+async fn receive(
+    call: &Call,
+    messages: &mut Messages,
+    recorder: &CallRecorder,
+) -> Result<PluginUploadResponse, RpcError> {
     let node = Arc::clone(&call.api.node);
     let mut rights = StreamRights::begin(Arc::clone(&node), Arc::clone(&call.caller))?;
     let begin = tokio::select! {
@@ -373,7 +377,7 @@ async fn receive(call: &Call, messages: &mut Body, recorder: &CallRecorder) -> R
         let timeout = upload_timeout(upload.received_bytes(), waited);
         let received = tokio::select! {
             received = tokio::time::timeout(timeout, next::<PluginUploadRequest>(messages, recorder)) => received,
-            lost = upload.evicted() => return Err(lost.into()),
+            refusal = upload.evicted() => return Err(refusal.into()),
             refusal = rights.revoked() => return Err(refusal.into()),
         };
         // Each chunk counts as a use of the token, so that it does not expire during a slow upload.

@@ -37,9 +37,9 @@ fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
     let (mut frames, mut headers, mut out) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched, Vec::new());
     for piece in sent.chunks(step) {
         let mut piece = piece.to_vec();
-        let Coalesced { kept, .. } = frames.coalesce(&mut piece, &mut headers);
-        assert!(kept > 0, "a read of nothing would be the end");
-        out.extend_from_slice(&piece[..kept]);
+        let Coalesced { len, .. } = frames.coalesce(&mut piece, &mut headers);
+        assert!(len > 0, "a read of nothing would be the end");
+        out.extend_from_slice(&piece[..len]);
     }
     out
 }

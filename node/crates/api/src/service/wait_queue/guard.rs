@@ -33,7 +33,7 @@ static RETRYING: Semaphore = Semaphore::const_new(RETRYING_MAX);
 /// First deletion attempts in flight.
 static CLEANUPS: AtomicUsize = AtomicUsize::new(0);
 
-/// A key in a queue. Dropping the guard deletes the key, unless it is [kept](Place::keep).
+/// A key in a queue. Dropping the guard deletes the key, unless it is [kept](Self::keep).
 pub(in crate::service) struct QueueGuard {
     /// Has the cluster's rights.
     cleaner: LocalClient,

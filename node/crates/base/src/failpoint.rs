@@ -47,7 +47,7 @@ pub fn is_enabled(failpoint: Failpoint) -> bool {
 }
 
 #[cfg(not(any(test, feature = "testing")))]
-pub const fn is_on(_: Failpoint) -> bool {
+pub const fn is_enabled(_: Failpoint) -> bool {
     false
 }
 

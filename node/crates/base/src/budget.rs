@@ -81,7 +81,7 @@ impl Budget {
     /// Reserves capacity if there is enough.
     pub fn try_reserve(&self, purpose: BudgetUse, bytes: usize) -> Option<Reservation> {
         let limit = self.limit(purpose);
-        let fits = |held: usize| held.checked_add(bytes).filter(|sum| *sum <= limit);
+        let fits = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
         if self.0.reserved_bytes.fetch_update(SeqCst, SeqCst, fits).is_err() {
             self.0.shortages.fetch_add(1, SeqCst);
             return None;
@@ -121,14 +121,14 @@ impl Budget {
     /// Waits for capacity for a large response of this size, and reserves it. Never returns if the size exceeds the limit of
     /// [`BudgetUse::LargeResponse`].
     pub async fn reserve_large(&self, bytes: usize) -> Reservation {
-        if let Some(held) = self.try_reserve(BudgetUse::LargeResponse, bytes) {
-            return held;
+        if let Some(reservation) = self.try_reserve(BudgetUse::LargeResponse, bytes) {
+            return reservation;
         }
         let _waiting = WaiterGuard::new(self);
         let _turn = self.0.reserver_queue.acquire().await.expect("the semaphore is never closed");
         loop {
             match self.try_reserve(BudgetUse::LargeResponse, bytes) {
-                Some(held) => return held,
+                Some(reservation) => return reservation,
                 None => self.0.reserver.notified().await,
             }
         }

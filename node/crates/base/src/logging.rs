@@ -28,7 +28,7 @@ use anyhow::Context as _;
 pub use escape::{escaped, escaped_lines};
 pub use line::time;
 pub use line::{Field, FieldValue, Shown};
-use rotation::Rotated;
+use rotation::RotatingFile;
 pub use rotation::Rotation;
 use writer::LogLineWriter;
 
@@ -111,7 +111,7 @@ enum Sink {
     Stderr,
     Stdout,
     File(File),
-    Rotated(Rotated),
+    Rotated(RotatingFile),
     Journal(UnixDatagram),
 }
 
@@ -123,7 +123,9 @@ impl Sink {
             LogOutput::File(path) => {
                 (path.as_path(), OpenOptions::new().create(true).append(true).open(path).map(Sink::File))
             }
-            LogOutput::Rotated(path, rotation) => (path.as_path(), Rotated::open(path, *rotation).map(Sink::Rotated)),
+            LogOutput::Rotated(path, rotation) => {
+                (path.as_path(), RotatingFile::open(path, *rotation).map(Sink::Rotated))
+            }
             LogOutput::Journal => (Path::new(journal::SOCKET), journal::open().map(Sink::Journal)),
         };
         opened.with_context(|| format!("{} cannot be opened for --log-outputs", path.display()))
@@ -180,20 +182,20 @@ pub fn is_enabled(level: Level) -> bool {
 pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) {
     let line = build(level, caller, message, fields);
     match LOGGER.get() {
-        Some(log) => log.writer.add(level, line),
+        Some(logger) => logger.writer.add(level, line),
         None => drop(io::stderr().write_all(&line)),
     }
 }
 
 /// Waits up to two seconds for queued lines to be written. Call it before the process exits.
 pub fn flush() {
-    if let Some(log) = LOGGER.get() {
-        log.writer.flush();
+    if let Some(logger) = LOGGER.get() {
+        logger.writer.flush();
     }
 }
 
 fn build(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) -> Vec<u8> {
-    let format = LOGGER.get().map_or(LogFormat::Json, |log| log.format);
+    let format = LOGGER.get().map_or(LogFormat::Json, |logger| logger.format);
     let mut buffer = Vec::with_capacity(256);
     line::build(&mut buffer, format, &line::LogEvent { level, at: now(), caller, message, fields });
     buffer

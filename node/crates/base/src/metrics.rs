@@ -58,9 +58,9 @@ pub struct Metrics {
     audit_lines_lost: OnceLock<Counter>,
     policies: OnceLock<PolicyMetrics>,
     backups: OnceLock<BackupMetrics>,
-    plugin_names: plugin::PluginLabels,
+    plugin_labels: plugin::PluginLabels,
     pub recent: RecentLoad,
-    user_names: plugin::CustomMetrics,
+    custom_metrics: plugin::CustomMetrics,
     registrar: Registrar,
     handle: PrometheusHandle,
 }
@@ -165,9 +165,9 @@ impl Metrics {
             audit_lines_lost: OnceLock::new(),
             policies: OnceLock::new(),
             backups: OnceLock::new(),
-            plugin_names: plugin::PluginLabels::default(),
+            plugin_labels: plugin::PluginLabels::default(),
             recent: RecentLoad::default(),
-            user_names: plugin::CustomMetrics::default(),
+            custom_metrics: plugin::CustomMetrics::default(),
             registrar,
             handle,
         }
@@ -263,17 +263,17 @@ impl Metrics {
 
     /// The series of one plugin. The first call registers them for good, and each call returns the same series.
     pub fn plugin(&self, name: &str) -> PluginMetrics {
-        PluginMetrics::register(&self.registrar, self.plugin_names.label(name))
+        PluginMetrics::register(&self.registrar, self.plugin_labels.label(name))
     }
 
     /// The series of one compaction plugin. Each call returns the same series.
     pub fn plans(&self, plugin: &str) -> PlanMetrics {
-        PlanMetrics::register(&self.registrar, self.plugin_names.label(plugin))
+        PlanMetrics::register(&self.registrar, self.plugin_labels.label(plugin))
     }
 
     /// Counts a decision of a quota plugin, or its failure to decide.
     pub fn count_quota_decision(&self, plugin: &str, mode: &'static str, outcome: &'static str) {
-        let labels = [("plugin", self.plugin_names.label(plugin)), ("mode", mode), ("outcome", outcome)];
+        let labels = [("plugin", self.plugin_labels.label(plugin)), ("mode", mode), ("outcome", outcome)];
         self.registrar.labelled_counter(plugin::QUOTA_DECISIONS, labels).increment(1);
     }
 
@@ -285,7 +285,7 @@ impl Metrics {
         name: &str,
         labels: Vec<(String, String)>,
     ) -> Option<CustomSeries> {
-        self.user_names.series(&self.registrar, kind, name, labels)
+        self.custom_metrics.series(&self.registrar, kind, name, labels)
     }
 
     /// Counts one run of a health check. Its series appear with the first run, as in etcd, because a zero before that

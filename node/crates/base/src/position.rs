@@ -29,7 +29,7 @@ impl Index {
         Self(self.0.saturating_add(1))
     }
 
-    /// The number of entries after `legacy`, up to and including this one. 0 if `legacy` is the later index.
+    /// The number of entries after `earlier`, up to and including this one. 0 if `earlier` is the later index.
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

@@ -85,7 +85,7 @@ impl Progress {
     }
 }
 
-/// Like indicatif, takes a terminal without a usable `TERM` for none.
+/// Whether stderr is a terminal with a usable `TERM`, which indicatif requires.
 fn draws_bars() -> bool {
     io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|term| term != "dumb")
 }

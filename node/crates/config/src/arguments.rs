@@ -33,7 +33,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedAr
             },
             Argument::Other => return Err(not_a_flag(&argument)),
         };
-        let (name, given) = match word.split_once('=') {
+        let (name, text) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (word, None),
         };
@@ -51,22 +51,22 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedAr
         let flag = match found.or_else(|| legacy::successor(name)) {
             Some(Successor::Flag(flag)) => flag,
             Some(Successor::Gate(gate)) => {
-                let given = given.unwrap_or_else(|| "true".to_owned());
-                legacy_gates.push((name.to_owned(), gate, given));
+                let text = text.unwrap_or_else(|| "true".to_owned());
+                legacy_gates.push((name.to_owned(), gate, text));
                 continue;
             }
             None => return Err(ConfigError::Usage(format!("flag provided but not defined: -{name}"))),
         };
-        let given = match given {
+        let text = match text {
             None if !matches!(flag.kind, FlagKind::Bool) => arguments.next().map(utf8).transpose()?,
-            given => given,
+            text => text,
         };
-        settings.put(flag, value(flag, given)?);
+        settings.put(flag, value(flag, text)?);
     }
     // Legacy gate flags override --feature-gates, regardless of their order.
-    for (name, gate, given) in legacy_gates {
-        legacy::set_gate(&mut settings, gate, &given)
-            .map_err(|reason| ConfigError::Usage(format!("invalid value {given:?} for -{name}: {reason}")))?;
+    for (name, gate, text) in legacy_gates {
+        legacy::set_gate(&mut settings, gate, &text)
+            .map_err(|reason| ConfigError::Usage(format!("invalid value {text:?} for -{name}: {reason}")))?;
     }
     if settings.bool("version") {
         return Ok(ParsedArguments::Version);
@@ -90,15 +90,15 @@ fn classify(argument: &str) -> Argument<'_> {
     }
 }
 
-fn value(flag: &'static Flag, given: Option<String>) -> Result<FlagValue, ConfigError> {
+fn value(flag: &'static Flag, text: Option<String>) -> Result<FlagValue, ConfigError> {
     let name = flag.name;
-    let Some(text) = given else {
+    let Some(text) = text else {
         return match flag.kind {
             FlagKind::Bool => Ok(FlagValue::Bool(true)),
             _ => Err(ConfigError::Usage(format!("flag needs an argument: -{name}"))),
         };
     };
-    settings::read(flag, &text).map_err(|reason| {
+    settings::parse(flag, &text).map_err(|reason| {
         ConfigError::Usage(match flag.kind {
             FlagKind::Bool => format!("invalid boolean value {text:?} for -{name}: {reason}"),
             _ => format!("invalid value {text:?} for flag -{name}: {reason}"),

@@ -48,23 +48,23 @@ pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, Conf
 fn rule(text: &str) -> Result<AuditRule, ConfigError> {
     let mut rule = AuditRule { call: None, user: None, prefix: None, is_refused: None, one_in: 1 };
     for condition in text.split('&') {
-        let wrong = |reason: &str| refused(format!("--audit-rules has {condition:?}: {reason}"));
+        let invalid = |reason: &str| refused(format!("--audit-rules has {condition:?}: {reason}"));
         let (name, value) = condition.split_once('=').unwrap_or((condition, ""));
         match name {
             "call" if Method::ALL.iter().any(|method| method.has_name(value)) => rule.call = Some(value.to_owned()),
-            "call" => return Err(wrong("there is no such method or service; name one such as Put or Auth")),
+            "call" => return Err(invalid("there is no such method or service; name one such as Put or Auth")),
             "user" => rule.user = Some(value.to_owned()),
             "prefix" => rule.prefix = Some(value.to_owned()),
             "verdict" => match value {
                 "ok" => rule.is_refused = Some(false),
                 "refused" => rule.is_refused = Some(true),
-                _ => return Err(wrong("a verdict is ok or refused")),
+                _ => return Err(invalid("a verdict is ok or refused")),
             },
             "one-in" => match value.parse() {
                 Ok(count) if count > 0 => rule.one_in = count,
-                _ => return Err(wrong("it has to be a number above 0")),
+                _ => return Err(invalid("it has to be a number above 0")),
             },
-            _ => return Err(wrong("a condition begins with call=, user=, prefix=, verdict= or one-in=")),
+            _ => return Err(invalid("a condition begins with call=, user=, prefix=, verdict= or one-in=")),
         }
     }
     Ok(rule)

@@ -23,8 +23,8 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
         .map_err(|reason| refused(format!("error setting up initial cluster: {reason}")))?;
     let elsewhere = match cluster.get(name) {
         // A joining member is not checked: the running cluster already has its URLs.
-        Some(own) if settings.text("initial-cluster-state") != "existing" => {
-            check_own_urls(name, own, advertised).err()
+        Some(listed) if settings.text("initial-cluster-state") != "existing" => {
+            check_local_urls(name, listed, advertised).err()
         }
         Some(_) | None => None,
     };
@@ -77,11 +77,11 @@ fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
 }
 
 /// Checks that this member's URLs in `--initial-cluster` equal the advertised ones. The messages are etcd's.
-fn check_own_urls(name: &str, own: &[Url], advertised: &[Url]) -> Result<(), String> {
-    let reason = if own.len() != advertised.len() {
-        format!("len({}) != len({})", quoted(advertised), quoted(own))
+fn check_local_urls(name: &str, listed: &[Url], advertised: &[Url]) -> Result<(), String> {
+    let reason = if listed.len() != advertised.len() {
+        format!("len({}) != len({})", quoted(advertised), quoted(listed))
     } else {
-        match advertised.iter().zip(own).find(|(left, right)| !left.is_same_endpoint(right)) {
+        match advertised.iter().zip(listed).find(|(left, right)| !left.is_same_endpoint(right)) {
             Some((left, right)) => {
                 format!("resolved urls: {:?} != {:?}", left.text(), right.text())
             }
@@ -89,7 +89,7 @@ fn check_own_urls(name: &str, own: &[Url], advertised: &[Url]) -> Result<(), Str
         }
     };
     let advertised_text = url::join(advertised);
-    let missing = difference(own, advertised);
+    let missing = difference(listed, advertised);
     if !missing.is_empty() {
         let missing = missing.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
         return Err(format!(
@@ -97,7 +97,7 @@ fn check_own_urls(name: &str, own: &[Url], advertised: &[Url]) -> Result<(), Str
         ));
     }
     let wanted = advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
-    let missing = difference(advertised, own);
+    let missing = difference(advertised, listed);
     if !missing.is_empty() {
         return Err(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={wanted}",

@@ -26,7 +26,7 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
                     vec![("environment-variable", variable.clone())],
                 );
             } else {
-                let value = settings::read(flag, text).map_err(|reason| {
+                let value = settings::parse(flag, text).map_err(|reason| {
                     ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}"))
                 })?;
                 settings.put(flag, value);

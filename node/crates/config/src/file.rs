@@ -160,7 +160,7 @@ impl ConfigFileReader<'_> {
             Some(Successor::Gate(gate)) => {
                 let on = value.boolean().ok_or_else(|| self.type_error(key, value, "true or false"))?;
                 legacy::set_gate(&mut self.settings, gate, &on.to_string())
-                    .map_err(|words| self.refuse(value.line, &format!("invalid {key}: {words}")))
+                    .map_err(|reason| self.refuse(value.line, &format!("invalid {key}: {reason}")))
             }
             None => {
                 self.unknown.push((key.to_owned(), value.clone()));
@@ -197,26 +197,28 @@ impl ConfigFileReader<'_> {
             return Ok(());
         }
         let type_error = |wanted: &str| self.type_error(key, value, wanted);
-        let whole = || {
+        let integer = || {
             value
                 .integer()
                 .ok_or_else(|| type_error(if value.text().is_some() { "a number" } else { "a whole number" }))
         };
-        let read = match flag.kind {
+        let parsed = match flag.kind {
             FlagKind::Bool => FlagValue::Bool(value.boolean().ok_or_else(|| type_error("true or false"))?),
-            FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(whole()?) {
+            FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(integer()?) {
                 Ok(number) if flag.kind == FlagKind::Unsigned || u32::try_from(number).is_ok() => {
                     FlagValue::Unsigned(number)
                 }
                 Ok(_) => return Err(type_error("4294967295 at most")),
                 Err(_) => return Err(type_error("a whole number that is not negative")),
             },
-            FlagKind::Signed => FlagValue::Signed(i64::try_from(whole()?).map_err(|_| type_error("a smaller number"))?),
+            FlagKind::Signed => {
+                FlagValue::Signed(i64::try_from(integer()?).map_err(|_| type_error("a smaller number"))?)
+            }
             FlagKind::Duration => FlagValue::Duration(self.duration(flag, key, value)?),
             FlagKind::List if flag.name != "host-whitelist" => FlagValue::List(self.list(key, value)?),
             _ => return self.put_text(flag, key, value),
         };
-        self.settings.put(flag, read);
+        self.settings.put(flag, parsed);
         Ok(())
     }
 
@@ -240,23 +242,23 @@ impl ConfigFileReader<'_> {
     fn put_text(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
         let text = value.text().ok_or_else(|| self.type_error(key, value, "a string; put it in quotes"))?;
         let refuse = |cause: String| self.refuse(value.line, &cause);
-        let read = match flag.kind {
+        let parsed = match flag.kind {
             FlagKind::Text => FlagValue::Text(text.to_owned()),
             _ if text.is_empty() => return Ok(()),
             // etcd overrides whatever a file says here.
             FlagKind::SomeOf(_) => FlagValue::Text(text.to_owned()),
-            FlagKind::OneOf(words) if !words.contains(&text) => {
+            FlagKind::OneOf(choices) if !choices.contains(&text) => {
                 return Err(refuse(match key {
                     "initial-cluster-state" => format!("unexpected clusterState {text:?}"),
                     _ => format!("{key} has the invalid value {text:?}"),
                 }));
             }
-            _ => settings::read(flag, text).map_err(|words| {
+            _ => settings::parse(flag, text).map_err(|reason| {
                 let verb = if flag.kind == FlagKind::Urls { "unexpected error setting up" } else { "invalid" };
-                refuse(format!("{verb} {key}: {words}"))
+                refuse(format!("{verb} {key}: {reason}"))
             })?,
         };
-        self.settings.put(flag, read);
+        self.settings.put(flag, parsed);
         Ok(())
     }
 
@@ -282,10 +284,10 @@ impl ConfigFileReader<'_> {
         }
         // Ignoring a skip flag makes a member stricter, so it is no error.
         let flag = tls_flag(&name).filter(|flag| !flag.contains("skip-"));
-        if flag.is_some_and(|flag| is_on(value) && !self.settings.is_on(flag)) {
+        if flag.is_some_and(|flag| is_enabled(value) && !self.settings.is_changed(flag)) {
             return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
         }
-        if flag.is_none() && is_security_flag(&name) && is_on(value) && !self.settings.is_set(&name) {
+        if flag.is_none() && is_security_flag(&name) && is_enabled(value) && !self.settings.is_set(&name) {
             return Err(self.refuse(value.line, &format!("{key:?} has no effect; write {name} at the start of a line")));
         }
         self.warn("unknown key in the config file is ignored", key, value.line);
@@ -344,15 +346,17 @@ fn tls_flag(name: &str) -> Option<&'static str> {
 
 /// The TLS settings enabled in a section, or in a direct subsection without an anchor.
 fn tls_keys(section: &YamlNode) -> impl Iterator<Item = String> {
-    let own = section.mapping().into_iter().flatten();
-    let below = own.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
-    own.chain(below)
-        .filter(|(_, value)| is_on(value))
+    let direct = section.mapping().into_iter().flatten();
+    let below =
+        direct.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
+    direct
+        .chain(below)
+        .filter(|(_, value)| is_enabled(value))
         .map(|(key, _)| normalize_key(key))
         .filter(|key| tls_flag(key).is_some())
 }
 
-fn is_on(value: &YamlNode) -> bool {
+fn is_enabled(value: &YamlNode) -> bool {
     let is_empty = matches!(&*value.value, Yaml::List(items) if items.is_empty()) || value.text() == Some("");
     !value.is_null() && !is_empty && value.boolean() != Some(false)
 }
@@ -360,5 +364,5 @@ fn is_on(value: &YamlNode) -> bool {
 /// The OS's error message without Rust's error number.
 fn os_message(error: &std::io::Error) -> String {
     let text = error.to_string();
-    text.split_once(" (os error").map_or(text.clone(), |(words, _)| words.to_lowercase())
+    text.split_once(" (os error").map_or(text.clone(), |(message, _)| message.to_lowercase())
 }

@@ -125,12 +125,12 @@ impl FeatureGates {
 
 /// One line per gate for the usage text.
 pub(super) fn gate_lines() -> Vec<String> {
-    let own = GATES.iter().map(|gate| match gate.stage {
+    let gates = GATES.iter().map(|gate| match gate.stage {
         GateStage::Alpha => format!("{}=true|false (ALPHA - default=false) {}", gate.name, gate.about),
         GateStage::Beta => format!("{}=true|false (BETA - default=true) {}", gate.name, gate.about),
     });
     let all = ["AllAlpha=true|false (ALPHA - default=false)", "AllBeta=true|false (BETA - default=false)"];
-    all.into_iter().map(str::to_owned).chain(own).collect()
+    all.into_iter().map(str::to_owned).chain(gates).collect()
 }
 
 #[cfg(test)]

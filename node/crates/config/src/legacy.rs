@@ -39,8 +39,8 @@ pub(super) fn successor(name: &str) -> Option<Successor> {
 /// The reason why the value is invalid.
 pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
     let flag = flags::find("feature-gates").expect("the table has it");
-    let FlagValue::Gates(given) = settings::read(flag, &format!("{gate}={text}"))? else { return Ok(()) };
-    settings.put(flag, FlagValue::Gates(settings.gates().with(gate, given)));
+    let FlagValue::Gates(parsed) = settings::parse(flag, &format!("{gate}={text}"))? else { return Ok(()) };
+    settings.put(flag, FlagValue::Gates(settings.gates().with(gate, parsed)));
     Ok(())
 }
 
@@ -51,7 +51,7 @@ pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gate
     let Some(successor) = successor(&name) else { return Ok(false) };
     let filled = match successor {
         Successor::Flag(flag) if text.is_empty() || settings.is_set(flag.name) => Ok(()),
-        Successor::Flag(flag) => settings::read(flag, text).map(|value| settings.put(flag, value)),
+        Successor::Flag(flag) => settings::parse(flag, text).map(|value| settings.put(flag, value)),
         Successor::Gate(_) if text.is_empty() || has_gates => Ok(()),
         Successor::Gate(gate) => set_gate(settings, gate, text),
     };

@@ -350,7 +350,7 @@ pub fn parse(
     if file.is_empty() {
         environment::fill(&mut settings, &environment)?;
     } else {
-        let flags = settings.set().map(|(flag, _)| flag.name).filter(|name| *name != "config-file");
+        let flags = settings.set_flags().map(|flag| flag.name).filter(|name| *name != "config-file");
         let ignored: Vec<String> =
             flags.map(|name| format!("--{name}")).chain(environment::flag_variables(&environment)).collect();
         settings = file::read(&file)?;

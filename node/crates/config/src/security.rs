@@ -101,41 +101,41 @@ const WEAK_SUITES: [&str; 16] = [
 /// The flags of one kind of connection.
 struct TlsFlags {
     side: &'static str,
-    own: [&'static str; 2],
+    identity: [&'static str; 2],
     /// `None` for the client side, which makes no outgoing connections.
-    when_calling: Option<[&'static str; 2]>,
-    authorities: &'static str,
+    client_identity: Option<[&'static str; 2]>,
+    ca_file: &'static str,
     cert_auth: &'static str,
-    revoked: &'static str,
-    names: &'static str,
-    hosts: &'static str,
-    self_signed: &'static str,
+    crl_file: &'static str,
+    allowed_cns: &'static str,
+    allowed_hostnames: &'static str,
+    auto_tls: &'static str,
     /// The directory of the self-signed certificate, below the data directory as in etcd.
     dir: &'static str,
 }
 
 const CLIENT_FLAGS: TlsFlags = TlsFlags {
     side: "client",
-    own: ["cert-file", "key-file"],
-    when_calling: None,
-    authorities: "trusted-ca-file",
+    identity: ["cert-file", "key-file"],
+    client_identity: None,
+    ca_file: "trusted-ca-file",
     cert_auth: "client-cert-auth",
-    revoked: "client-crl-file",
-    names: "client-cert-allowed-cn",
-    hosts: "client-cert-allowed-hostname",
-    self_signed: "auto-tls",
+    crl_file: "client-crl-file",
+    allowed_cns: "client-cert-allowed-cn",
+    allowed_hostnames: "client-cert-allowed-hostname",
+    auto_tls: "auto-tls",
     dir: "fixtures/client",
 };
 const PEER_FLAGS: TlsFlags = TlsFlags {
     side: "peer",
-    own: ["peer-cert-file", "peer-key-file"],
-    when_calling: Some(["peer-client-cert-file", "peer-client-key-file"]),
-    authorities: "peer-trusted-ca-file",
+    identity: ["peer-cert-file", "peer-key-file"],
+    client_identity: Some(["peer-client-cert-file", "peer-client-key-file"]),
+    ca_file: "peer-trusted-ca-file",
     cert_auth: "peer-client-cert-auth",
-    revoked: "peer-crl-file",
-    names: "peer-cert-allowed-cn",
-    hosts: "peer-cert-allowed-hostname",
-    self_signed: "peer-auto-tls",
+    crl_file: "peer-crl-file",
+    allowed_cns: "peer-cert-allowed-cn",
+    allowed_hostnames: "peer-cert-allowed-hostname",
+    auto_tls: "peer-auto-tls",
     dir: "fixtures/peer",
 };
 
@@ -151,7 +151,7 @@ pub(super) fn security(
     let mut peers = security_config(settings, &PEER_FLAGS, data_dir, &mut listen.peer.iter())?;
     if peers.self_signed.is_some() && peers.authorities.take().is_some() {
         let reason = "no CA signs self-signed certificates";
-        warn_of_no_effect(settings, PEER_FLAGS.authorities, reason);
+        warn_of_no_effect(settings, PEER_FLAGS.ca_file, reason);
     }
     peers.checks_address = !settings.bool("peer-skip-client-san-verification");
     for security in [&mut clients, &mut peers] {
@@ -236,21 +236,21 @@ fn security_config(
     data_dir: &Path,
     urls: &mut dyn Iterator<Item = &Url>,
 ) -> Result<SecurityConfig, ConfigError> {
-    let own = files(settings, flags.own)?;
+    let own = files(settings, flags.identity)?;
     let list = |name: &str| settings.list(name).into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>();
-    let (names, hosts) = (list(flags.names), list(flags.hosts));
+    let (names, hosts) = (list(flags.allowed_cns), list(flags.allowed_hostnames));
     if !names.is_empty() && !hosts.is_empty() {
         return Err(refused(format!(
             "--{} and --{} are mutually exclusive; leave one of them out",
-            flags.names, flags.hosts
+            flags.allowed_cns, flags.allowed_hostnames
         )));
     }
-    let authorities = path(settings, flags.authorities);
-    let revoked = path(settings, flags.revoked);
-    let self_signed = match (settings.bool(flags.self_signed), &own) {
+    let authorities = path(settings, flags.ca_file);
+    let revoked = path(settings, flags.crl_file);
+    let self_signed = match (settings.bool(flags.auto_tls), &own) {
         (false, _) => None,
         (true, Some(_)) => {
-            settings.warn("ignoring auto TLS since certs given", vec![("flag-name", flags.self_signed.to_owned())]);
+            settings.warn("ignoring auto TLS since certs given", vec![("flag-name", flags.auto_tls.to_owned())]);
             None
         }
         (true, None) => Some(SelfSigned {
@@ -259,10 +259,10 @@ fn security_config(
             years: settings.unsigned("self-signed-cert-validity"),
         }),
     };
-    if self_signed.as_ref().is_some_and(|made| made.years == 0) {
+    if self_signed.as_ref().is_some_and(|generated| generated.years == 0) {
         return Err(refused("--self-signed-cert-validity is 0: a certificate is valid for a year at least"));
     }
-    let when_calling = flags.when_calling.map_or(Ok(None), |flags| files(settings, flags))?;
+    let when_calling = flags.client_identity.map_or(Ok(None), |flags| files(settings, flags))?;
     Ok(SecurityConfig {
         own,
         when_calling,
@@ -302,12 +302,12 @@ fn check_secure_urls<'a>(
     mut urls: impl Iterator<Item = &'a Url>,
     kind: &str,
 ) -> Result<(), ConfigError> {
-    let [certificate, key] = flags.own;
+    let [certificate, key] = flags.identity;
     let has_certificate = security.own.is_some() || security.self_signed.is_some();
     match urls.find(|url| is_secure(url) && !has_certificate) {
         Some(url) => Err(refused(format!(
             "{} TLS key/cert (--{certificate}, --{key}) must be provided for {kind} {url}, or --{} be set",
-            flags.side, flags.self_signed
+            flags.side, flags.auto_tls
         ))),
         None => Ok(()),
     }
@@ -326,16 +326,16 @@ fn check_ca_file<'a>(
     let SecurityConfig { revoked, names, hosts, self_signed, .. } = security;
     let needs_ca = [
         (settings.bool(flags.cert_auth), flags.cert_auth),
-        (!std::mem::take(names).is_empty(), flags.names),
-        (!std::mem::take(hosts).is_empty(), flags.hosts),
-        (revoked.take().is_some(), flags.revoked),
+        (!std::mem::take(names).is_empty(), flags.allowed_cns),
+        (!std::mem::take(hosts).is_empty(), flags.allowed_hostnames),
+        (revoked.take().is_some(), flags.crl_file),
     ];
     let requests_certificate = self_signed.is_none() && urls.any(is_secure);
     for (_, flag) in needs_ca.into_iter().filter(|(is_set, _)| *is_set) {
         if requests_certificate {
             return Err(refused(format!(
                 "--{flag} is set without a CA to verify certificates with: name the CA file with --{}",
-                flags.authorities
+                flags.ca_file
             )));
         }
         warn_of_no_effect(settings, flag, "no listener asks for a certificate");

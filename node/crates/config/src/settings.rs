@@ -57,13 +57,13 @@ impl Settings {
     }
 
     /// Whether the flag was set to something other than its default.
-    pub(super) fn is_on(&self, name: &str) -> bool {
+    pub(super) fn is_changed(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|value| *value != default(find_flag(name)))
     }
 
     /// The flags that were set, in the order of their names.
-    pub(super) fn set(&self) -> impl Iterator<Item = (&'static Flag, &FlagValue)> {
-        self.values.iter().map(|(name, value)| (find_flag(name), value))
+    pub(super) fn set_flags(&self) -> impl Iterator<Item = &'static Flag> {
+        self.values.keys().map(|name| find_flag(name))
     }
 
     pub(super) fn text(&self, name: &str) -> &str {
@@ -131,7 +131,7 @@ impl Settings {
 
 /// The value of an unset flag.
 pub(super) fn default(flag: &Flag) -> FlagValue {
-    read(flag, flag.default).expect("the table's defaults are values of their kind")
+    parse(flag, flag.default).expect("the table's defaults are values of their kind")
 }
 
 /// The default of a flag, in command-line syntax.
@@ -149,26 +149,26 @@ fn wrong_kind(name: &str, value: &FlagValue) -> ! {
 
 /// Parses a value as Go's flag package and etcd's own flag types do. The error is what follows
 /// `invalid value "x" for flag -name: `.
-pub(super) fn read(flag: &Flag, text: &str) -> Result<FlagValue, String> {
-    let words = |error: NumberError| error.flag_message().to_owned();
+pub(super) fn parse(flag: &Flag, text: &str) -> Result<FlagValue, String> {
+    let message = |error: NumberError| error.flag_message().to_owned();
     match flag.kind {
         FlagKind::Text => Ok(FlagValue::Text(text.to_owned())),
         FlagKind::Bool => number::boolean(text).map(FlagValue::Bool).ok_or_else(|| "parse error".to_owned()),
-        FlagKind::Unsigned => number::unsigned(text).map(FlagValue::Unsigned).map_err(words),
-        FlagKind::Unsigned32 => read_unsigned_32(text),
-        FlagKind::Signed => number::signed(text).map(FlagValue::Signed).map_err(words),
+        FlagKind::Unsigned => number::unsigned(text).map(FlagValue::Unsigned).map_err(message),
+        FlagKind::Unsigned32 => parse_unsigned_32(text),
+        FlagKind::Signed => number::signed(text).map(FlagValue::Signed).map_err(message),
         // Go's flag package gives no more detail for durations either.
-        FlagKind::Duration => duration::parse(text).map(FlagValue::Duration).map_err(|_| words(NumberError::Syntax)),
+        FlagKind::Duration => duration::parse(text).map(FlagValue::Duration).map_err(|_| message(NumberError::Syntax)),
         // In etcd an empty value keeps the default.
         FlagKind::Urls if text.is_empty() && flag.default.is_empty() => Ok(FlagValue::Urls(Vec::new())),
         FlagKind::Urls if text.is_empty() => url::parse_list(flag.default).map(FlagValue::Urls),
         FlagKind::Urls => url::parse_list(text).map(FlagValue::Urls),
-        FlagKind::Origins => read_origins(text),
+        FlagKind::Origins => parse_origins(text),
         FlagKind::List if text.is_empty() => Ok(FlagValue::List(Vec::new())),
         FlagKind::List => Ok(FlagValue::List(text.split(',').map(str::to_owned).collect())),
-        FlagKind::OneOf(words) if words.contains(&text) => Ok(FlagValue::Text(text.to_owned())),
+        FlagKind::OneOf(choices) if choices.contains(&text) => Ok(FlagValue::Text(text.to_owned())),
         FlagKind::OneOf(_) => Err("invalid value".to_owned()),
-        FlagKind::SomeOf(words) => match text.split(',').find(|word| !words.contains(word)) {
+        FlagKind::SomeOf(choices) => match text.split(',').find(|word| !choices.contains(word)) {
             Some(word) => Err(format!("invalid value {word:?}")),
             None => Ok(FlagValue::Text(text.to_owned())),
         },
@@ -177,7 +177,7 @@ pub(super) fn read(flag: &Flag, text: &str) -> Result<FlagValue, String> {
 }
 
 /// etcd has its own type for its only 32-bit flag, with `strconv`'s messages.
-fn read_unsigned_32(text: &str) -> Result<FlagValue, String> {
+fn parse_unsigned_32(text: &str) -> Result<FlagValue, String> {
     let number = number::unsigned(text)
         .and_then(|number| u32::try_from(number).map_err(|_| NumberError::Range))
         .map_err(|error| format!("strconv.ParseUint: parsing {text:?}: {}", error.strconv_message()))?;
@@ -185,7 +185,7 @@ fn read_unsigned_32(text: &str) -> Result<FlagValue, String> {
 }
 
 /// Parses `*`, or URLs, which are kept as written.
-fn read_origins(text: &str) -> Result<FlagValue, String> {
+fn parse_origins(text: &str) -> Result<FlagValue, String> {
     if text == "*" {
         return Ok(FlagValue::List(vec![text.to_owned()]));
     }

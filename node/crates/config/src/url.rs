@@ -94,14 +94,14 @@ impl fmt::Display for Url {
 }
 
 fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
-    let wrong = || format!("URL scheme must be http, https, unix, or unixs: {text}");
-    let (scheme, rest) = text.split_once(':').ok_or_else(wrong)?;
+    let invalid = || format!("URL scheme must be http, https, unix, or unixs: {text}");
+    let (scheme, rest) = text.split_once(':').ok_or_else(invalid)?;
     let scheme = match scheme.to_ascii_lowercase().as_str() {
         "http" => Scheme::Http,
         "https" => Scheme::Https,
         "unix" => Scheme::Unix,
         "unixs" => Scheme::Unixs,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     Ok((scheme, rest.strip_prefix("//").unwrap_or(rest)))
 }

@@ -39,7 +39,7 @@ const KEEPALIVE_TIME_MIN_UNSET: Duration = Duration::from_mins(5);
 pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
     refuse_proxy(settings)?;
     warn_of_no_effect(settings);
-    let log = log(settings)?;
+    let log = log_config(settings)?;
     let listen = listen(settings)?;
     let cluster = cluster(settings)?;
     let raft = raft(settings)?;
@@ -117,7 +117,7 @@ fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
 /// Warns of each set flag that has no effect. The messages of the first two are etcd's.
 fn warn_of_no_effect(settings: &mut Settings) {
     let mut warnings = Vec::new();
-    for (flag, _) in settings.set() {
+    for flag in settings.set_flags() {
         let message = match (flag.name, flag.effect) {
             ("max-snapshots", _) => "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
             ("v2-deprecation", _) => {
@@ -138,7 +138,7 @@ fn warn_of_no_effect(settings: &mut Settings) {
     }
 }
 
-fn log(settings: &mut Settings) -> Result<LogConfig, ConfigError> {
+fn log_config(settings: &mut Settings) -> Result<LogConfig, ConfigError> {
     match settings.text("logger") {
         "zap" => {}
         "capnslog" => return Err(refused("--logger=capnslog is removed in v3.5")),
@@ -268,9 +268,9 @@ fn advertised(settings: &Settings, flag: &str, listen_flag: &str) -> Vec<Url> {
     let first = settings.urls(listen_flag).into_iter().next();
     match (&urls[..], first) {
         ([url], Some(listen_url)) if DEFAULT_URLS.contains(&url.text()) && listen_url.host() == "0.0.0.0" => {
-            let own =
+            let routable =
                 default_route_address().and_then(|ip| Url::parse(&format!("http://{ip}:{}", listen_url.port())).ok());
-            own.map_or(urls, |own| vec![own])
+            routable.map_or(urls, |routable| vec![routable])
         }
         _ => urls,
     }
@@ -346,19 +346,19 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Config
     };
     let retention = if retention.is_empty() { "0" } else { retention };
     let count = retention.parse::<i64>().ok().filter(|count| *count >= 0);
-    let wrong = |reason: String| refused(format!("error parsing CompactionRetention: {reason}"));
+    let invalid = |reason: String| refused(format!("error parsing CompactionRetention: {reason}"));
     match (count, is_periodic) {
         (Some(0), _) => Ok(AutoCompaction::Off),
         (Some(count), false) => Ok(AutoCompaction::Revision(count)),
         (Some(hours), true) => match hours.checked_mul(3_600_000_000_000) {
             Some(nanoseconds) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanoseconds.unsigned_abs()))),
-            None => Err(wrong(format!("{hours} hours are too many"))),
+            None => Err(invalid(format!("{hours} hours are too many"))),
         },
         (None, _) => {
-            let nanoseconds = duration::parse(retention).map_err(|reason| wrong(format!("time: {reason}")))?;
+            let nanoseconds = duration::parse(retention).map_err(|reason| invalid(format!("time: {reason}")))?;
             match (u64::try_from(nanoseconds), is_periodic) {
-                (_, false) => Err(wrong(format!("{retention:?} is not a number of revisions"))),
-                (Err(_), true) => Err(wrong(format!("{retention:?} is negative"))),
+                (_, false) => Err(invalid(format!("{retention:?} is not a number of revisions"))),
+                (Err(_), true) => Err(invalid(format!("{retention:?} is negative"))),
                 (Ok(0), true) => Ok(AutoCompaction::Off),
                 (Ok(nanoseconds), true) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanoseconds))),
             }
@@ -410,14 +410,14 @@ fn backup(settings: &Settings) -> Result<BackupConfig, ConfigError> {
     let recipients = recipients.map(Recipient::parse).collect::<Result<_, _>>();
     Ok(BackupConfig {
         dir: (!dir.is_empty()).then(|| PathBuf::from(dir)),
-        recipients: recipients.map_err(|wrong| refused(format!("--backup-recipients: {wrong}")))?,
+        recipients: recipients.map_err(|reason| refused(format!("--backup-recipients: {reason}")))?,
         full_interval: interval("backup-full-interval")?,
         interval: interval("backup-interval")?,
         keep: interval("backup-keep")?,
     })
 }
 
-fn moment(settings: &Settings) -> Result<RestoreMoment, ConfigError> {
+fn restore_moment(settings: &Settings) -> Result<RestoreMoment, ConfigError> {
     let (revision, time) = (settings.unsigned("restore-revision"), settings.text("restore-time"));
     match (i64::try_from(revision), time) {
         (Ok(0), "") => Ok(RestoreMoment::Newest),
@@ -461,7 +461,7 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
     let identity = settings.text("restore-identity");
     Ok(Some(RestoreConfig {
         file: PathBuf::from(file),
-        moment: moment(settings)?,
+        moment: restore_moment(settings)?,
         cluster,
         skip_hash_check: settings.bool("skip-hash-check"),
         identity: (!identity.is_empty()).then(|| PathBuf::from(identity)),

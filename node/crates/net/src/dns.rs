@@ -65,13 +65,13 @@ fn reverse_name(address: IpAddr) -> String {
 
 /// The fully qualified candidates for a name, in the order of the OS's resolver (`search` and `ndots`).
 fn search_list(name: &str, resolv_conf: &str) -> Vec<String> {
-    let of = |word: &str| {
+    let directive = |word: &str| {
         let mut lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix(word));
         lines.rfind(|rest| rest.starts_with(char::is_whitespace)).unwrap_or_default()
     };
-    let dots = of("options").split_whitespace().find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
+    let dots = directive("options").split_whitespace().find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
     let has_dots = name.matches('.').count() >= dots.unwrap_or(1);
-    let suffixes = of("search").split_whitespace().filter(|_| !name.ends_with('.'));
+    let suffixes = directive("search").split_whitespace().filter(|_| !name.ends_with('.'));
     let mut names: Vec<String> = suffixes.map(|suffix| format!("{name}.{suffix}")).collect();
     names.insert(if has_dots { 0 } else { names.len() }, name.to_owned());
     names

@@ -1,7 +1,7 @@
 //! TLS: the certificates that this member presents, and those that it trusts.
 //!
-//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which [`MemberTls::keep`] polls
-//! every second. A new connection uses the latest files, including new CAs. Established connections are not affected.
+//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which [`MemberTls::start_reloading`]
+//! polls every second. A new connection uses the latest files, including new CAs. Established connections are not affected.
 //! Unusable files are logged and change nothing.
 //!
 //! Session resumption is off. Each connection is verified anew, so that an expired or revoked certificate is useless.
@@ -81,7 +81,7 @@ struct CredentialsState {
 /// The contents of the files, ready for use.
 struct LoadedTls {
     contents: TlsFiles,
-    own: Option<TlsIdentity>,
+    identity: Option<TlsIdentity>,
     client_identity: Option<TlsIdentity>,
     trust: Arc<TrustPolicy>,
 }
@@ -174,7 +174,7 @@ impl TlsCredentials {
     /// `None` if this member has no server certificate.
     pub fn for_incoming(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, ClientCertificate)> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        let own = Arc::clone(&loaded.own.as_ref()?.certified);
+        let key = Arc::clone(&loaded.identity.as_ref()?.certified);
         let presented = ClientCertificate::default();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
@@ -184,7 +184,7 @@ impl TlsCredentials {
             false => WebPkiClientVerifier::no_client_auth(),
         };
         let mut config =
-            builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+            builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -266,7 +266,8 @@ impl TlsCredentials {
                 *last_error = None;
                 info!(
                     "certificates have changed; new connections use them",
-                    certificate = loaded.own.as_ref().map_or_else(String::new, |own| own.leaf.to_string())
+                    certificate =
+                        loaded.identity.as_ref().map_or_else(String::new, |identity| identity.leaf.to_string())
                 );
                 *self.0.loaded.write() = Arc::new(loaded);
             }
@@ -301,20 +302,20 @@ impl LoadedTls {
         generated: Option<&GeneratedCertificate>,
     ) -> Result<Self, String> {
         let mut warnings = TlsWarnings::new();
-        let own = match (&settings.own, generated) {
+        let identity = match (&settings.own, generated) {
             (Some(files), _) => Some(contents.identity(files, &mut warnings)?),
             (None, Some(generated)) => Some(generated.identity()?),
             (None, None) => None,
         };
         let client_identity = match &settings.when_calling {
             Some(files) => Some(contents.identity(files, &mut warnings)?),
-            None => own.clone(),
+            None => identity.clone(),
         };
         let trust = Arc::new(TrustPolicy::new(&contents, settings, &mut warnings)?);
         for warning in warnings {
             warn!("a part of a TLS file is not used", error = warning);
         }
-        Ok(Self { contents, own, client_identity, trust })
+        Ok(Self { contents, identity, client_identity, trust })
     }
 }
 

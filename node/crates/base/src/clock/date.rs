@@ -44,8 +44,12 @@ pub fn parse_compact(text: &str) -> Option<u64> {
         return None;
     }
     let date = calendar_date(&date[..4], &date[4..6], &date[6..])?;
-    let time =
-        Time::from_hms_milli(number(&time[..2])?, number(&time[2..4])?, number(&time[4..6])?, time[6..].parse().ok()?);
+    let time = Time::from_hms_milli(
+        two_digits(&time[..2])?,
+        two_digits(&time[2..4])?,
+        two_digits(&time[4..6])?,
+        time[6..].parse().ok()?,
+    );
     unix_ms(date.with_time(time.ok()?).assume_utc())
 }
 
@@ -56,16 +60,16 @@ pub fn parse_compact(text: &str) -> Option<u64> {
 /// A message that the caller puts after the quoted input. A time without a zone is refused, since machines differ in theirs.
 pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
-    let read = match text.strip_suffix("AGO") {
+    let parsed = match text.strip_suffix("AGO") {
         Some(span) => parse_relative(now_ms, &written[..span.len()]),
         None if text == "NOW" => Some(now_ms),
         None => text.split('-').next().and_then(parse_compact).or_else(|| parse_unix_time(&text)),
     };
     let no_time = || "is no time: write 2026-12-19T18:20:00Z, or 10m ago".to_owned();
-    if let Some(unix_ms) = read {
+    if let Some(unix_ms) = parsed {
         return Ok(unix_ms);
     }
-    let fields = DateFields::read(&text).ok_or_else(no_time)?;
+    let fields = DateFields::parse(&text).ok_or_else(no_time)?;
     let local = fields.local().ok_or_else(no_time)?;
     let Some(zone) = fields.zone else {
         let example = self::text(unix_ms(local.assume_utc()).ok_or_else(no_time)?);
@@ -106,7 +110,7 @@ struct DateFields {
 }
 
 impl DateFields {
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let mut fields = Self::default();
         for word in text.split_whitespace().filter(|_| text.is_ascii()) {
             fields.add_word(word.trim_end_matches(','))?;
@@ -162,7 +166,8 @@ impl DateFields {
             [all] if all.len() == 6 => (&all[..2], &all[2..4], &all[4..]),
             _ => return None,
         };
-        let time = Time::from_hms_milli(hour.parse().ok()?, number(minute)?, number(second)?, milliseconds(fraction)?);
+        let time =
+            Time::from_hms_milli(hour.parse().ok()?, two_digits(minute)?, two_digits(second)?, milliseconds(fraction)?);
         set_once(&mut self.time, time.ok()?)?;
         if zone.is_empty() { Some(()) } else { self.add_word(zone) }
     }
@@ -186,9 +191,9 @@ fn set_once<T>(field: &mut Option<T>, value: T) -> Option<()> {
 /// Parses `+01`, `+0100` or `+01:00`.
 fn offset(zone: &str) -> Option<UtcOffset> {
     let (hours, minutes) = zone[1..].split_at_checked(2)?;
-    let minutes = if minutes.is_empty() { 0 } else { number(minutes.strip_prefix(':').unwrap_or(minutes))? };
+    let minutes = if minutes.is_empty() { 0 } else { two_digits(minutes.strip_prefix(':').unwrap_or(minutes))? };
     let sign = if zone.starts_with('-') { -1 } else { 1 };
-    UtcOffset::from_hms(sign * number::<i8>(hours)?, sign * minutes, 0).ok()
+    UtcOffset::from_hms(sign * two_digits::<i8>(hours)?, sign * minutes, 0).ok()
 }
 
 /// Parses the fraction of a second, truncated to milliseconds.
@@ -200,14 +205,13 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit())
 }
 
-/// Parses exactly two digits.
-fn number<N: std::str::FromStr>(text: &str) -> Option<N> {
+fn two_digits<N: std::str::FromStr>(text: &str) -> Option<N> {
     if text.len() == 2 && is_digits(text) { text.parse().ok() } else { None }
 }
 
 fn calendar_date(year: &str, month: &str, day: &str) -> Option<Date> {
-    let month = Month::try_from(number::<u8>(month)?).ok()?;
-    Date::from_calendar_date(year.parse().ok()?, month, number(day)?).ok()
+    let month = Month::try_from(two_digits::<u8>(month)?).ok()?;
+    Date::from_calendar_date(year.parse().ok()?, month, two_digits(day)?).ok()
 }
 
 fn utc(since_epoch: Duration) -> OffsetDateTime {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 /// A message with the line and column.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| match likely_mistake(text, &error) {
-        Some(likely_mistake) => format!("{likely_mistake}, at line {} column {}", error.line(), error.column()),
+        Some(mistake) => format!("{mistake}, at line {} column {}", error.line(), error.column()),
         None => error.to_string(),
     })
 }

@@ -36,11 +36,11 @@ static QUEUE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
     std::thread::Builder::new().name("removal".into()).spawn(move || run(&files)).ok().map(|_| sender)
 });
 
-fn run(new: &Receiver<Arc<File>>) {
-    while let Ok(first) = new.recv() {
+fn run(queue: &Receiver<Arc<File>>) {
+    while let Ok(first) = queue.recv() {
         let mut files = vec![first];
         while !files.is_empty() {
-            files.extend(new.try_iter());
+            files.extend(queue.try_iter());
             // The smallest file goes first, since a huge one takes minutes. Files that still have a reader are skipped.
             let unread = (0..files.len()).filter(|at| Arc::strong_count(&files[*at]) == 1);
             match unread.min_by_key(|at| unlinked_bytes(&files[*at])) {

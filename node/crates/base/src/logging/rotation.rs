@@ -29,7 +29,7 @@ pub struct Rotation {
     pub compresses: bool,
 }
 
-pub(super) struct Rotated {
+pub(super) struct RotatingFile {
     path: PathBuf,
     file: File,
     bytes: u64,
@@ -40,12 +40,12 @@ pub(super) struct Rotated {
     rotated: Sender<()>,
 }
 
-impl Rotated {
+impl RotatingFile {
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         fs::create_dir_all(dir_of(path))?;
-        let file = private().create(true).open(path)?;
-        let found = file.metadata()?;
-        if !found.is_file() {
+        let file = private_options().create(true).open(path)?;
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
             return Err(io::Error::other("only a regular file can be rotated"));
         }
         let (rotated, rotations) = crossbeam_channel::bounded(1);
@@ -58,7 +58,7 @@ impl Rotated {
                 }
             }
         })?;
-        let (path, bytes, bytes_max) = (path.to_owned(), found.len(), rotation.bytes_max);
+        let (path, bytes, bytes_max) = (path.to_owned(), metadata.len(), rotation.bytes_max);
         Ok(Self { path, file, bytes, bytes_max, rotated_ms: 0, rotated })
     }
 
@@ -75,8 +75,8 @@ impl Rotated {
 
     fn rotate(&mut self) -> io::Result<()> {
         self.rotated_ms = unix_ms().max(self.rotated_ms + 1);
-        let (before, after) = name_affixes(&self.path);
-        let full = self.path.with_file_name(format!("{before}{}{after}", stamp(self.rotated_ms)));
+        let (prefix, suffix) = name_affixes(&self.path);
+        let full = self.path.with_file_name(format!("{prefix}{}{suffix}", stamp(self.rotated_ms)));
         match fs::rename(&self.path, full) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
@@ -109,14 +109,14 @@ fn clean_up(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
 
 /// The rotated files of a log with their timestamps, oldest first.
 fn rotated_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let (before, after) = name_affixes(log);
-    let extensions = [format!("{after}.{COMPRESSED}"), after];
-    let fits = |(found, form): (u8, u8)| if form == b'0' { found.is_ascii_digit() } else { found == form };
+    let (prefix, suffix) = name_affixes(log);
+    let extensions = [format!("{suffix}.{COMPRESSED}"), suffix];
+    let fits = |(byte, form): (u8, u8)| if form == b'0' { byte.is_ascii_digit() } else { byte == form };
     let mut old = Vec::new();
     for entry in fs::read_dir(dir_of(log))? {
         let entry = entry?;
         let name = entry.file_name();
-        let parts = name.to_str().and_then(|name| name.strip_prefix(&before)?.split_at_checked(STAMP.len()));
+        let parts = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split_at_checked(STAMP.len()));
         if let Some((time, extension)) = parts
             && time.bytes().zip(STAMP.bytes()).all(fits)
             && extensions.iter().any(|known| known == extension)
@@ -140,13 +140,13 @@ fn compress(path: &Path) -> io::Result<()> {
 }
 
 /// Only the process's user may read a new log file, as in etcd.
-fn private() -> OpenOptions {
+fn private_options() -> OpenOptions {
     File::options().append(true).mode(0o600).clone()
 }
 
 /// Creates a file with the owner and the permissions of another.
 fn create_like(other: &File, path: &Path) -> io::Result<File> {
-    let (other, file) = (other.metadata()?, private().create_new(true).open(path)?);
+    let (other, file) = (other.metadata()?, private_options().create_new(true).open(path)?);
     // Only root may change the owner, and some file systems have no permissions.
     fchown(&file, Some(other.uid()), Some(other.gid())).ok();
     file.set_permissions(other.permissions()).ok();
@@ -159,8 +159,8 @@ fn dir_of(log: &Path) -> &Path {
 
 /// The parts of a rotated file's name before and after its timestamp.
 fn name_affixes(log: &Path) -> (String, String) {
-    let after = log.extension().map_or_else(String::new, |extension| format!(".{}", extension.display()));
-    (format!("{}-", log.file_stem().unwrap_or_default().display()), after)
+    let suffix = log.extension().map_or_else(String::new, |extension| format!(".{}", extension.display()));
+    (format!("{}-", log.file_stem().unwrap_or_default().display()), suffix)
 }
 
 fn stamp(unix_ms: u64) -> String {

@@ -43,10 +43,10 @@ impl LogLineWriter {
     /// Starts the thread. `write` gets the number of lines dropped before each line, its level and its text.
     pub(super) fn start(mut write: impl FnMut(u64, Level, &[u8]) + Send + 'static) -> io::Result<Arc<Self>> {
         let writer = Arc::new(Self::default());
-        let own = Arc::clone(&writer);
+        let shared = Arc::clone(&writer);
         std::thread::Builder::new().name("logging".into()).spawn(move || {
             loop {
-                own.write_next(&mut write);
+                shared.write_next(&mut write);
             }
         })?;
         Ok(writer)

@@ -93,8 +93,8 @@ impl LatencyHistogram {
             sum_ns: AtomicU64::new(0),
         };
         let mut slots = self.series.iter().map(|slot| slot.get_or_init(new));
-        let own = slots.find(|series| series.operation == operation && series.succeeded == succeeded);
-        let Some(series) = own else { return };
+        let slot = slots.find(|series| series.operation == operation && series.succeeded == succeeded);
+        let Some(series) = slot else { return };
         let took_ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         series.buckets[self.bucket(took_ns)].fetch_add(1, Ordering::Relaxed);
         series.sum_ns.fetch_add(took_ns, Ordering::Relaxed);

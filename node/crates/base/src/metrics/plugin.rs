@@ -184,9 +184,12 @@ impl PluginMetrics {
             let of = |verdict| r.labelled_counter(VERDICTS, [("plugin", plugin), ("mode", mode), ("verdict", verdict)]);
             VerdictCounters { allow: of("allow"), warn: of("warn"), deny: of("deny") }
         };
-        let of = [("plugin", plugin)];
-        let quarantined =
-            r.labelled_gauge("plugin_quarantined", "1 while the plugin is quarantined for its failures, else 0.", of);
+        let labels = [("plugin", plugin)];
+        let quarantined = r.labelled_gauge(
+            "plugin_quarantined",
+            "1 while the plugin is quarantined for its failures, else 0.",
+            labels,
+        );
         Self {
             admissions: with(CALLS, "kind", "admission"),
             admission_seconds: seconds("admission"),
@@ -197,17 +200,17 @@ impl PluginMetrics {
             backup_schedule_seconds: seconds("backup-schedule"),
             enforced: verdicts("enforce"),
             shadow: verdicts("shadow"),
-            shadow_differs: r.labelled_counter(SHADOW_DIFFERS, of),
+            shadow_differs: r.labelled_counter(SHADOW_DIFFERS, labels),
             passed_unchecked: with(UNCHECKED, "outcome", "passed"),
             refused_unchecked: with(UNCHECKED, "outcome", "refused"),
             shadow_skipped: with(UNCHECKED, "outcome", "spared"),
-            traps: r.labelled_counter(TRAPS, of),
+            traps: r.labelled_counter(TRAPS, labels),
             out_of_fuel: with(TIMEOUTS, "budget", "fuel"),
             out_of_time: with(TIMEOUTS, "budget", "time"),
-            failures: r.labelled_counter(FAILURES, of),
+            failures: r.labelled_counter(FAILURES, labels),
             quarantined,
-            lines_dropped: r.labelled_counter(LINES_DROPPED, of),
-            series_refused: r.labelled_counter(SERIES_REFUSED, of),
+            lines_dropped: r.labelled_counter(LINES_DROPPED, labels),
+            series_refused: r.labelled_counter(SERIES_REFUSED, labels),
         }
     }
 }

@@ -102,7 +102,7 @@ impl Certificate {
             extensions: extensions.map(|list| Extensions::parse(list.value())).transpose()?.unwrap_or_default(),
             signature: IssuerSignature {
                 bytes: signature.as_bytes().unwrap_or_default().to_vec(),
-                algorithm: Algorithm::of(algorithm.decode_as().map_err(|_| malformed("signature algorithm"))?),
+                algorithm: Algorithm::from_id(algorithm.decode_as().map_err(|_| malformed("signature algorithm"))?),
                 message: signed.to_der().map_err(|_| unreadable())?,
             },
         })

@@ -47,7 +47,7 @@ impl CertificatePool {
     }
 
     fn contains(&self, certificate: &Certificate) -> bool {
-        self.0.get(&certificate.subject.der).into_iter().flatten().any(|own| own.signature == certificate.signature)
+        self.0.get(&certificate.subject.der).into_iter().flatten().any(|known| known.signature == certificate.signature)
     }
 
     /// The certificates whose subject is the child's issuer. Those with a matching key id come first.

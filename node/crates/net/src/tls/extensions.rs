@@ -121,7 +121,7 @@ impl Extensions {
 
     /// Whether the extended key usage allows this one.
     pub(super) fn allows(&self, usage: ObjectIdentifier) -> bool {
-        let has = |usage: ObjectIdentifier| self.usages.iter().any(|own| own == usage.as_bytes());
+        let has = |usage: ObjectIdentifier| self.usages.iter().any(|oid| oid == usage.as_bytes());
         self.usages.is_empty() || has(usage) || has(rfc5280::ANY_EXTENDED_KEY_USAGE)
     }
 }

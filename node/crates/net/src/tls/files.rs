@@ -48,14 +48,14 @@ impl TlsFiles {
         paths.map(|path| Ok((path.clone(), read(path)?))).collect::<Result<_, String>>().map(TlsFiles)
     }
 
-    fn of(&self, path: &Path) -> &[u8] {
+    fn get(&self, path: &Path) -> &[u8] {
         self.0.get(path).expect("all files that the configuration names were read")
     }
 
     /// Refuses a file that ends inside a PEM block, unless it did so before. It may be half written and lack CAs.
     pub(super) fn check_not_truncated(&self, before: &Self) -> Result<(), String> {
         let is_truncated = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_truncated);
-        match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.of(path))) {
+        match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.get(path))) {
             Some((path, _)) => Err(with_path(path, "its last block has no END line; the file was cut short")),
             None => Ok(()),
         }
@@ -64,7 +64,7 @@ impl TlsFiles {
     /// # Errors
     /// When a file can't be used, or the two don't belong together.
     pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut TlsWarnings) -> Result<TlsIdentity, String> {
-        TlsIdentity::parse(files, self.of(&files.certificate), self.of(&files.key), warnings)
+        TlsIdentity::parse(files, self.get(&files.certificate), self.get(&files.key), warnings)
     }
 
     /// The certificates of a CA file.
@@ -77,7 +77,7 @@ impl TlsFiles {
         unparsable: Unparsable,
         warnings: &mut TlsWarnings,
     ) -> Result<Vec<Certificate>, String> {
-        let pem = Pem::parse(self.of(path)).map_err(|message| with_path(path, &message))?;
+        let pem = Pem::parse(self.get(path)).map_err(|message| with_path(path, &message))?;
         let mut warn = |message: &str| warnings.push(with_path(path, message));
         pem.corrupt.iter().for_each(|problem| warn(problem));
         let mut certificates = Vec::new();
@@ -108,8 +108,8 @@ impl TlsFiles {
 
     /// # Errors
     /// When the file holds no CRL, or a corrupt one.
-    pub(super) fn revoked(&self, path: &Path) -> Result<CrlSet, String> {
-        CrlSet::parse(self.of(path)).map_err(|message| with_path(path, &message))
+    pub(super) fn crls(&self, path: &Path) -> Result<CrlSet, String> {
+        CrlSet::parse(self.get(path)).map_err(|message| with_path(path, &message))
     }
 }
 

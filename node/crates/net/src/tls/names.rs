@@ -65,11 +65,11 @@ impl AltNames {
     }
 
     pub(super) fn has_address(&self, address: IpAddr) -> bool {
-        self.ips.iter().any(|own| own.to_canonical() == address.to_canonical())
+        self.ips.iter().any(|ip| ip.to_canonical() == address.to_canonical())
     }
 
     /// Whether a SAN matches this host name or IP address.
-    pub(super) fn match_host(&self, host: &str) -> bool {
+    pub(super) fn matches_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         match bare.parse() {
             Ok(address) => self.has_address(address),
@@ -109,8 +109,9 @@ fn is_host_name(name: &str) -> bool {
 impl NameConstraints {
     /// `None` if the extension is malformed or empty.
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
-        let read = x509_cert::ext::pkix::NameConstraints::from_der(der).ok()?;
-        let [permitted, excluded] = [read.permitted_subtrees, read.excluded_subtrees].map(Option::unwrap_or_default);
+        let parsed = x509_cert::ext::pkix::NameConstraints::from_der(der).ok()?;
+        let [permitted, excluded] =
+            [parsed.permitted_subtrees, parsed.excluded_subtrees].map(Option::unwrap_or_default);
         let count = permitted.len() + excluded.len();
         let (permitted, excluded) = (Subtrees::parse(permitted)?, Subtrees::parse(excluded)?);
         let has_unknown_kind = permitted.count() + excluded.count() < count;
@@ -158,7 +159,9 @@ impl NameConstraints {
     fn allows_email(&self, email: &str) -> bool {
         let Some((local, domain)) = mailbox(email) else { return false };
         let covers = |subtree: &str, test: fn(&str, &str) -> bool| match mailbox(subtree) {
-            Some((own_local, own_domain)) => own_local == local && own_domain.eq_ignore_ascii_case(domain),
+            Some((subtree_local, subtree_domain)) => {
+                subtree_local == local && subtree_domain.eq_ignore_ascii_case(domain)
+            }
             None => test(domain, subtree),
         };
         let (permitted, excluded) = (&self.permitted.emails, &self.excluded.emails);
@@ -227,7 +230,7 @@ fn is_within(name: &str, subtree: &str) -> bool {
 fn may_be_within(name: &str, subtree: &str) -> bool {
     let parents = name.split_once('.').zip(subtree.split_once('.'));
     is_within(name, subtree)
-        || (name.starts_with('*') && parents.is_some_and(|((_, own), (_, other))| own.eq_ignore_ascii_case(other)))
+        || (name.starts_with('*') && parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other)))
 }
 
 /// Splits an email address into its local part, without quoting, and its domain.
@@ -296,10 +299,10 @@ mod tests {
             ("", "", false),
         ] {
             let names = AltNames { dns: vec![pattern.to_owned()], ..AltNames::default() };
-            assert_eq!(names.match_host(host), expected, "{pattern} for {host}");
+            assert_eq!(names.matches_host(host), expected, "{pattern} for {host}");
         }
         let ips = ["::1", "::ffff:10.0.0.1"].map(|ip| ip.parse().unwrap()).to_vec();
         let names = AltNames { ips, ..AltNames::default() };
-        assert!(names.match_host("[::1]") && names.match_host("10.0.0.1") && !names.match_host("10.0.0.2"));
+        assert!(names.matches_host("[::1]") && names.matches_host("10.0.0.1") && !names.matches_host("10.0.0.2"));
     }
 }

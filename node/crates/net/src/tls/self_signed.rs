@@ -35,7 +35,8 @@ impl GeneratedCertificate {
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
             let found = Self { certificate, key, is_saved: true };
             let now_unix_s = OffsetDateTime::now_utc().unix_timestamp();
-            if found.identity().is_ok_and(|own| check_certificate(&own.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
+            if found.identity().is_ok_and(|saved| check_certificate(&saved.leaf, CERTIFICATE_FILE, now_unix_s).is_ok())
+            {
                 return Ok(found);
             }
         }
@@ -77,8 +78,8 @@ impl GeneratedCertificate {
         }
         let write = |file: &str, text: &str, mode| {
             let path = dir.join(file);
-            let options = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&path);
-            let outcome = options.and_then(|mut file| file.write_all(text.as_bytes()));
+            let opened = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&path);
+            let outcome = opened.and_then(|mut file| file.write_all(text.as_bytes()));
             outcome
                 .map_err(|error| format!("{}: {error}; make the file writable for a new certificate", path.display()))
         };

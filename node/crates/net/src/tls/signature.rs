@@ -76,7 +76,7 @@ pub(super) enum PublicKey {
 }
 
 impl Algorithm {
-    pub(super) fn of(id: AlgorithmIdentifierRef<'_>) -> Self {
+    pub(super) fn from_id(id: AlgorithmIdentifierRef<'_>) -> Self {
         match id.oid {
             rfc5912::SHA_256_WITH_RSA_ENCRYPTION => Self::RsaPkcs1(Hash::Sha256),
             rfc5912::SHA_384_WITH_RSA_ENCRYPTION => Self::RsaPkcs1(Hash::Sha384),
@@ -112,7 +112,7 @@ fn pss_hash(parameters: AnyRef<'_>) -> Option<Hash> {
 }
 
 impl Hash {
-    pub(super) fn of(self, message: &[u8]) -> Vec<u8> {
+    pub(super) fn digest(self, message: &[u8]) -> Vec<u8> {
         match self {
             Self::Sha256 => Sha256::digest(message).to_vec(),
             Self::Sha384 => Sha384::digest(message).to_vec(),
@@ -211,7 +211,7 @@ impl PublicKey {
             ($curve:ident, $point:expr, $hash:expr) => {{
                 let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes($point).ok();
                 let parsed = $curve::ecdsa::Signature::from_der(signature).ok();
-                key.zip(parsed).is_some_and(|(key, parsed)| key.verify_prehash(&$hash.of(message), &parsed).is_ok())
+                key.zip(parsed).is_some_and(|(key, parsed)| key.verify_prehash(&$hash.digest(message), &parsed).is_ok())
             }};
         }
         match (self, algorithm) {

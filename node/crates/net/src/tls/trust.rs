@@ -69,7 +69,7 @@ impl TrustPolicy {
         Ok(Self {
             ca_names: subjects.into_iter().map(|subject| subject.to_vec().into()).collect(),
             roots: roots.map(CertificatePool::from_iter),
-            revoked: settings.revoked.as_ref().map(|path| contents.revoked(path)).transpose()?.unwrap_or_default(),
+            revoked: settings.revoked.as_ref().map(|path| contents.crls(path)).transpose()?.unwrap_or_default(),
             allowed_cns: settings.names.clone(),
             allowed_hostnames: settings.hosts.clone(),
             insecure_skip_verify: settings.believes_anyone,
@@ -104,7 +104,7 @@ impl TrustPolicy {
         }
         let is_allowed = (self.allowed_cns.is_empty() && self.allowed_hostnames.is_empty())
             || self.allowed_cns.contains(&leaf.subject.common_name)
-            || self.allowed_hostnames.iter().any(|host| leaf.names().match_host(host));
+            || self.allowed_hostnames.iter().any(|host| leaf.names().matches_host(host));
         if is_allowed {
             return Ok(());
         }
@@ -210,7 +210,7 @@ impl ServerVerifier {
             Err(refusal) if !self.trusts_system_cas || check(None).is_err() => return Err(refusal),
             _ => {}
         }
-        match leaf.names().match_host(host) {
+        match leaf.names().matches_host(host) {
             true => Ok(()),
             // The message is Go's.
             false => {

@@ -31,10 +31,9 @@ fn configure(mut command: Command, parent: &str) -> Command {
 fn configure_argument(argument: Arg) -> Arg {
     if matches!(argument.get_action(), ArgAction::SetTrue) {
         let default = argument.get_default_values().first().cloned().unwrap_or_else(|| "false".into());
-        let name = argument.get_long().unwrap_or_default().to_owned();
         let argument = argument.action(ArgAction::Set).num_args(0..=1).require_equals(true).value_name("BOOL");
         let argument = argument.default_missing_value("true").default_value(default).hide_default_value(true);
-        argument.value_parser(move |text: &str| kuorum_config::switch(&name, text).or(Err("expected true or false")))
+        argument.value_parser(|text: &str| kuorum_config::boolean(text).ok_or("expected true or false"))
     } else if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
         // clap's own parser refuses an empty path, but `--cacert=` is how a script overrides KUORUM_CACERT.
         argument.value_parser(OsStringValueParser::new().map(PathBuf::from))

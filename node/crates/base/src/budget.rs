@@ -29,7 +29,7 @@ pub struct Budget(Arc<BudgetState>);
 
 struct BudgetState {
     bytes_max: usize,
-    reserved_bytes: AtomicUsize,
+    reserved: AtomicUsize,
     /// The number of tasks that wait for capacity. While it is 0, a release wakes no task.
     waiting: AtomicUsize,
     /// Wakes tasks that wait for capacity for large responses. Each task wakes the next.
@@ -45,19 +45,11 @@ struct BudgetState {
 
 impl Budget {
     pub fn new(bytes_max: usize) -> Self {
-        let [reserved_bytes, waiting, shortages] = [const { AtomicUsize::new(0) }; 3];
+        let [reserved, waiting, shortages] = [const { AtomicUsize::new(0) }; 3];
         let [large, others, reserver] = [const { Notify::const_new() }; 3];
         let reserver_queue = Semaphore::new(1);
-        Self(Arc::new(BudgetState {
-            bytes_max,
-            reserved_bytes,
-            waiting,
-            large,
-            others,
-            reserver,
-            reserver_queue,
-            shortages,
-        }))
+        let state = BudgetState { bytes_max, reserved, waiting, large, others, reserver, reserver_queue, shortages };
+        Self(Arc::new(state))
     }
 
     pub fn bytes_max(&self) -> usize {
@@ -65,7 +57,7 @@ impl Budget {
     }
 
     pub fn reserved_bytes(&self) -> usize {
-        self.0.reserved_bytes.load(SeqCst)
+        self.0.reserved.load(SeqCst)
     }
 
     /// The total of reserved bytes at which this use gets no more capacity.
@@ -82,7 +74,7 @@ impl Budget {
     pub fn try_reserve(&self, purpose: BudgetUse, bytes: usize) -> Option<Reservation> {
         let limit = self.limit(purpose);
         let fits = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
-        if self.0.reserved_bytes.fetch_update(SeqCst, SeqCst, fits).is_err() {
+        if self.0.reserved.fetch_update(SeqCst, SeqCst, fits).is_err() {
             self.0.shortages.fetch_add(1, SeqCst);
             return None;
         }
@@ -91,7 +83,7 @@ impl Budget {
 
     /// Reserves capacity for bytes that exist already, even beyond the budget.
     pub fn reserve(&self, bytes: usize) -> Reservation {
-        self.0.reserved_bytes.fetch_add(bytes, SeqCst);
+        self.0.reserved.fetch_add(bytes, SeqCst);
         Reservation { budget: self.clone(), bytes }
     }
 
@@ -139,13 +131,12 @@ impl Budget {
         self.0.shortages.load(SeqCst)
     }
 
-    /// Whether a task is waiting for capacity.
     pub fn has_waiters(&self) -> bool {
         self.0.waiting.load(SeqCst) > 0
     }
 
     fn release(&self, bytes: usize) {
-        self.0.reserved_bytes.fetch_sub(bytes, SeqCst);
+        self.0.reserved.fetch_sub(bytes, SeqCst);
         if self.0.waiting.load(SeqCst) == 0 {
             return;
         }

@@ -26,8 +26,7 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 
 pub use escape::{escaped, escaped_lines};
-pub use line::time;
-pub use line::{Field, FieldValue, Shown};
+pub use line::{Field, FieldValue, Shown, time};
 use rotation::RotatingFile;
 pub use rotation::Rotation;
 use writer::LogLineWriter;
@@ -123,9 +122,7 @@ impl Sink {
             LogOutput::File(path) => {
                 (path.as_path(), OpenOptions::new().create(true).append(true).open(path).map(Sink::File))
             }
-            LogOutput::Rotated(path, rotation) => {
-                (path.as_path(), RotatingFile::open(path, *rotation).map(Sink::Rotated))
-            }
+            LogOutput::Rotated(path, rules) => (path.as_path(), RotatingFile::open(path, *rules).map(Sink::Rotated)),
             LogOutput::Journal => (Path::new(journal::SOCKET), journal::open().map(Sink::Journal)),
         };
         opened.with_context(|| format!("{} cannot be opened for --log-outputs", path.display()))

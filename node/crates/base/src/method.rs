@@ -1,8 +1,7 @@
-//! The table of gRPC methods, with their paths and streaming types. etcd's services come first, then Kuorum's own.
+//! The table of gRPC methods, with their paths, streaming types and access. etcd's services come first, then Kuorum's own.
 
 use std::fmt;
 
-/// The streaming type of a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamingType {
     Unary,
@@ -97,75 +96,80 @@ pub enum MethodAccess {
 }
 
 /// One entry for each method, in the order of the enum.
-const TABLE: [(Method, &str, StreamingType); 65] = {
+///
+/// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, `Watch` and `LeaseKeepAlive`, the permissions
+/// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
+/// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
+const TABLE: [(Method, &str, StreamingType, MethodAccess); 65] = {
     use Method::*;
+    use MethodAccess::{Anyone, Authenticated, Root};
     use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
     [
-        (Range, "/etcdserverpb.KV/Range", Unary),
-        (Put, "/etcdserverpb.KV/Put", Unary),
-        (Txn, "/etcdserverpb.KV/Txn", Unary),
-        (DeleteRange, "/etcdserverpb.KV/DeleteRange", Unary),
-        (Compact, "/etcdserverpb.KV/Compact", Unary),
-        (RangeStream, "/etcdserverpb.KV/RangeStream", ServerStream),
-        (Watch, "/etcdserverpb.Watch/Watch", BidiStream),
-        (LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Unary),
-        (LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Unary),
-        (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BidiStream),
-        (LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Unary),
-        (LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Unary),
-        (MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Unary),
-        (MemberRemove, "/etcdserverpb.Cluster/MemberRemove", Unary),
-        (MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", Unary),
-        (MemberList, "/etcdserverpb.Cluster/MemberList", Unary),
-        (MemberPromote, "/etcdserverpb.Cluster/MemberPromote", Unary),
-        (Alarm, "/etcdserverpb.Maintenance/Alarm", Unary),
-        (Status, "/etcdserverpb.Maintenance/Status", Unary),
-        (Defragment, "/etcdserverpb.Maintenance/Defragment", Unary),
-        (Hash, "/etcdserverpb.Maintenance/Hash", Unary),
-        (HashKv, "/etcdserverpb.Maintenance/HashKV", Unary),
-        (Snapshot, "/etcdserverpb.Maintenance/Snapshot", ServerStream),
-        (MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", Unary),
-        (Downgrade, "/etcdserverpb.Maintenance/Downgrade", Unary),
-        (AuthEnable, "/etcdserverpb.Auth/AuthEnable", Unary),
-        (AuthDisable, "/etcdserverpb.Auth/AuthDisable", Unary),
-        (AuthStatus, "/etcdserverpb.Auth/AuthStatus", Unary),
-        (Authenticate, "/etcdserverpb.Auth/Authenticate", Unary),
-        (UserAdd, "/etcdserverpb.Auth/UserAdd", Unary),
-        (UserGet, "/etcdserverpb.Auth/UserGet", Unary),
-        (UserList, "/etcdserverpb.Auth/UserList", Unary),
-        (UserDelete, "/etcdserverpb.Auth/UserDelete", Unary),
-        (UserChangePassword, "/etcdserverpb.Auth/UserChangePassword", Unary),
-        (UserGrantRole, "/etcdserverpb.Auth/UserGrantRole", Unary),
-        (UserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", Unary),
-        (RoleAdd, "/etcdserverpb.Auth/RoleAdd", Unary),
-        (RoleGet, "/etcdserverpb.Auth/RoleGet", Unary),
-        (RoleList, "/etcdserverpb.Auth/RoleList", Unary),
-        (RoleDelete, "/etcdserverpb.Auth/RoleDelete", Unary),
-        (RoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", Unary),
-        (RoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", Unary),
-        (Campaign, "/v3electionpb.Election/Campaign", Unary),
-        (Proclaim, "/v3electionpb.Election/Proclaim", Unary),
-        (Leader, "/v3electionpb.Election/Leader", Unary),
-        (Observe, "/v3electionpb.Election/Observe", ServerStream),
-        (Resign, "/v3electionpb.Election/Resign", Unary),
-        (Lock, "/v3lockpb.Lock/Lock", Unary),
-        (Unlock, "/v3lockpb.Lock/Unlock", Unary),
-        (HealthCheck, "/grpc.health.v1.Health/Check", Unary),
-        (HealthList, "/grpc.health.v1.Health/List", Unary),
-        (HealthWatch, "/grpc.health.v1.Health/Watch", ServerStream),
-        (PluginUpload, "/kuorum.v1.Plugins/Upload", ClientStream),
-        (PluginLoad, "/kuorum.v1.Plugins/Load", ServerStream),
-        (PluginList, "/kuorum.v1.Plugins/List", Unary),
-        (PluginInspect, "/kuorum.v1.Plugins/Inspect", Unary),
-        (PluginSetMode, "/kuorum.v1.Plugins/SetMode", Unary),
-        (PluginRollback, "/kuorum.v1.Plugins/Rollback", Unary),
-        (PluginRemove, "/kuorum.v1.Plugins/Remove", Unary),
-        (PluginTail, "/kuorum.v1.Plugins/Tail", ServerStream),
-        (PluginRecord, "/kuorum.v1.Plugins/Record", ServerStream),
-        (BackupTake, "/kuorum.v1.Backups/Take", Unary),
-        (BackupList, "/kuorum.v1.Backups/List", Unary),
-        (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary),
-        (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary),
+        (Range, "/etcdserverpb.KV/Range", Unary, Anyone),
+        (Put, "/etcdserverpb.KV/Put", Unary, Anyone),
+        (Txn, "/etcdserverpb.KV/Txn", Unary, Anyone),
+        (DeleteRange, "/etcdserverpb.KV/DeleteRange", Unary, Anyone),
+        (Compact, "/etcdserverpb.KV/Compact", Unary, Root),
+        (RangeStream, "/etcdserverpb.KV/RangeStream", ServerStream, Anyone),
+        (Watch, "/etcdserverpb.Watch/Watch", BidiStream, Anyone),
+        (LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Unary, Authenticated),
+        (LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Unary, Authenticated),
+        (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BidiStream, Anyone),
+        (LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Unary, Authenticated),
+        (LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Unary, Authenticated),
+        (MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Unary, Root),
+        (MemberRemove, "/etcdserverpb.Cluster/MemberRemove", Unary, Root),
+        (MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", Unary, Root),
+        (MemberList, "/etcdserverpb.Cluster/MemberList", Unary, Authenticated),
+        (MemberPromote, "/etcdserverpb.Cluster/MemberPromote", Unary, Root),
+        (Alarm, "/etcdserverpb.Maintenance/Alarm", Unary, Authenticated),
+        (Status, "/etcdserverpb.Maintenance/Status", Unary, Authenticated),
+        (Defragment, "/etcdserverpb.Maintenance/Defragment", Unary, Root),
+        (Hash, "/etcdserverpb.Maintenance/Hash", Unary, Root),
+        (HashKv, "/etcdserverpb.Maintenance/HashKV", Unary, Root),
+        (Snapshot, "/etcdserverpb.Maintenance/Snapshot", ServerStream, Root),
+        (MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", Unary, Root),
+        (Downgrade, "/etcdserverpb.Maintenance/Downgrade", Unary, Root),
+        (AuthEnable, "/etcdserverpb.Auth/AuthEnable", Unary, Root),
+        (AuthDisable, "/etcdserverpb.Auth/AuthDisable", Unary, Root),
+        (AuthStatus, "/etcdserverpb.Auth/AuthStatus", Unary, Anyone),
+        (Authenticate, "/etcdserverpb.Auth/Authenticate", Unary, Anyone),
+        (UserAdd, "/etcdserverpb.Auth/UserAdd", Unary, Root),
+        (UserGet, "/etcdserverpb.Auth/UserGet", Unary, Anyone),
+        (UserList, "/etcdserverpb.Auth/UserList", Unary, Root),
+        (UserDelete, "/etcdserverpb.Auth/UserDelete", Unary, Root),
+        (UserChangePassword, "/etcdserverpb.Auth/UserChangePassword", Unary, Root),
+        (UserGrantRole, "/etcdserverpb.Auth/UserGrantRole", Unary, Root),
+        (UserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", Unary, Root),
+        (RoleAdd, "/etcdserverpb.Auth/RoleAdd", Unary, Root),
+        (RoleGet, "/etcdserverpb.Auth/RoleGet", Unary, Anyone),
+        (RoleList, "/etcdserverpb.Auth/RoleList", Unary, Root),
+        (RoleDelete, "/etcdserverpb.Auth/RoleDelete", Unary, Root),
+        (RoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", Unary, Root),
+        (RoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", Unary, Root),
+        (Campaign, "/v3electionpb.Election/Campaign", Unary, Anyone),
+        (Proclaim, "/v3electionpb.Election/Proclaim", Unary, Anyone),
+        (Leader, "/v3electionpb.Election/Leader", Unary, Anyone),
+        (Observe, "/v3electionpb.Election/Observe", ServerStream, Anyone),
+        (Resign, "/v3electionpb.Election/Resign", Unary, Anyone),
+        (Lock, "/v3lockpb.Lock/Lock", Unary, Anyone),
+        (Unlock, "/v3lockpb.Lock/Unlock", Unary, Anyone),
+        (HealthCheck, "/grpc.health.v1.Health/Check", Unary, Anyone),
+        (HealthList, "/grpc.health.v1.Health/List", Unary, Anyone),
+        (HealthWatch, "/grpc.health.v1.Health/Watch", ServerStream, Anyone),
+        (PluginUpload, "/kuorum.v1.Plugins/Upload", ClientStream, Root),
+        (PluginLoad, "/kuorum.v1.Plugins/Load", ServerStream, Root),
+        (PluginList, "/kuorum.v1.Plugins/List", Unary, Root),
+        (PluginInspect, "/kuorum.v1.Plugins/Inspect", Unary, Root),
+        (PluginSetMode, "/kuorum.v1.Plugins/SetMode", Unary, Root),
+        (PluginRollback, "/kuorum.v1.Plugins/Rollback", Unary, Root),
+        (PluginRemove, "/kuorum.v1.Plugins/Remove", Unary, Root),
+        (PluginTail, "/kuorum.v1.Plugins/Tail", ServerStream, Root),
+        (PluginRecord, "/kuorum.v1.Plugins/Record", ServerStream, Root),
+        (BackupTake, "/kuorum.v1.Backups/Take", Unary, Root),
+        (BackupList, "/kuorum.v1.Backups/List", Unary, Root),
+        (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary, Root),
+        (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
     ]
 };
 
@@ -196,77 +200,7 @@ impl Method {
     }
 
     pub fn access(self) -> MethodAccess {
-        match self {
-            // The permissions on the keys of the request or the lease decide.
-            Self::Range
-            | Self::Put
-            | Self::Txn
-            | Self::DeleteRange
-            | Self::RangeStream
-            | Self::Watch
-            | Self::LeaseKeepAlive
-            // The service decides: users may query themselves.
-            | Self::AuthStatus
-            | Self::Authenticate
-            | Self::UserGet
-            | Self::RoleGet
-            // These consist of other calls, which are checked.
-            | Self::Campaign
-            | Self::Proclaim
-            | Self::Leader
-            | Self::Observe
-            | Self::Resign
-            | Self::Lock
-            | Self::Unlock
-            | Self::HealthCheck
-            | Self::HealthList
-            | Self::HealthWatch => MethodAccess::Anyone,
-            Self::LeaseGrant
-            | Self::LeaseRevoke
-            | Self::LeaseTimeToLive
-            | Self::LeaseLeases
-            | Self::MemberList
-            // The service lets only root raise and clear alarms.
-            | Self::Alarm
-            | Self::Status => MethodAccess::Authenticated,
-            Self::Compact
-            | Self::MemberAdd
-            | Self::MemberRemove
-            | Self::MemberUpdate
-            | Self::MemberPromote
-            | Self::Defragment
-            | Self::Hash
-            | Self::HashKv
-            | Self::Snapshot
-            | Self::MoveLeader
-            | Self::Downgrade
-            | Self::AuthEnable
-            | Self::AuthDisable
-            | Self::UserAdd
-            | Self::UserList
-            | Self::UserDelete
-            | Self::UserChangePassword
-            | Self::UserGrantRole
-            | Self::UserRevokeRole
-            | Self::RoleAdd
-            | Self::RoleList
-            | Self::RoleDelete
-            | Self::RoleGrantPermission
-            | Self::RoleRevokePermission
-            | Self::PluginUpload
-            | Self::PluginLoad
-            | Self::PluginList
-            | Self::PluginInspect
-            | Self::PluginSetMode
-            | Self::PluginRollback
-            | Self::PluginRemove
-            | Self::PluginTail
-            | Self::PluginRecord
-            | Self::BackupTake
-            | Self::BackupList
-            | Self::QuotaSet
-            | Self::QuotaShow => MethodAccess::Root,
-        }
+        TABLE[self.index()].3
     }
 
     /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that the read
@@ -342,9 +276,9 @@ mod tests {
 
     #[test]
     fn the_table_is_in_the_order_of_the_enum() {
-        for (number, (method, path, kind)) in TABLE.into_iter().enumerate() {
+        for (number, (method, path, kind, access)) in TABLE.into_iter().enumerate() {
             assert_eq!(method.index(), number, "{path}");
-            assert_eq!(method.kind(), kind);
+            assert_eq!((method.kind(), method.access()), (kind, access));
             assert_eq!(Method::from_path(path), Ok(method));
             assert_eq!(format!("/{}/{}", method.service(), method.name()), path);
         }

@@ -176,13 +176,11 @@ impl Metrics {
     fn set_identity(&self, identity: &ServerIdentity<'_>) {
         let ServerIdentity { server_version, cluster_version, server_id, quota_bytes } = *identity;
         let r = &self.registrar;
-        r.info_gauge(
-            "etcd_server_version",
-            "The version this member runs; always 1.",
-            ["server_version", server_version],
-        );
-        r.info_gauge("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", cluster_version]);
-        r.info_gauge("etcd_server_id", "The id of this member in hexadecimal; always 1.", ["server_id", server_id]);
+        // The value of these gauges is always 1, and their label carries the information.
+        let info = |name, help, label| r.labelled_gauge(name, help, [label]).set(1.0);
+        info("etcd_server_version", "The version this member runs; always 1.", ("server_version", server_version));
+        info("etcd_cluster_version", CLUSTER_VERSION_HELP, ("cluster_version", cluster_version));
+        info("etcd_server_id", "The id of this member in hexadecimal; always 1.", ("server_id", server_id));
         r.labelled_gauge(peer::KNOWN.0, peer::KNOWN.1, [("Local", server_id), ("Remote", server_id)]).set(1.0);
         #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; quotas beyond 2^53 bytes don't occur")]
         self.server.quota_backend_bytes.set(quota_bytes as f64);
@@ -220,7 +218,6 @@ impl Metrics {
         self.registrar.labelled_counter(name, [("Reason", reason)]).increment(1);
     }
 
-    /// Exports whether a feature gate is enabled.
     pub fn set_feature_gate(&self, name: &str, stage: &str, is_on: bool) {
         let help = "1 if the feature gate is enabled, else 0.";
         let gauge =

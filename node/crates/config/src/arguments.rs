@@ -6,44 +6,40 @@
 
 use std::ffi::OsString;
 
-use super::ConfigError;
+use super::error::{ConfigError, Result, refused};
 use super::flags::{self, Flag, FlagKind};
 use super::legacy::{self, Successor};
 use super::settings::{self, FlagValue, Settings};
 
-/// The result of parsing the command line.
 pub(super) enum ParsedArguments {
     Version,
     Help,
     Settings(Settings),
 }
 
-pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedArguments, ConfigError> {
+pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedArguments> {
     let mut arguments = arguments.map(|argument| argument.into_string()).peekable();
     refuse_subcommands(arguments.peek())?;
     let mut settings = Settings::default();
     let mut legacy_gates = Vec::new();
     while let Some(argument) = arguments.next() {
         let argument = utf8(argument)?;
-        let word = match classify(&argument) {
-            Argument::Flag(word) => word,
-            Argument::End => match arguments.next() {
+        let word = match argument.strip_prefix('-') {
+            None | Some("") => return Err(not_a_flag(&argument)),
+            Some("-") => match arguments.next() {
                 Some(word) => return Err(not_a_flag(&utf8(word)?)),
                 None => break,
             },
-            Argument::Other => return Err(not_a_flag(&argument)),
+            Some(word) => word.strip_prefix('-').unwrap_or(word),
         };
-        let (name, text) = match word.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (word, None),
-        };
+        let (name, text) = word.split_once('=').map_or((word, None), |(name, text)| (name, Some(text.to_owned())));
         if name.is_empty() || name.starts_with('-') {
             return Err(ConfigError::Usage(format!("bad flag syntax: {argument}")));
         }
         if matches!(name, "h" | "help") {
             return Ok(ParsedArguments::Help);
         }
-        if flags::is_removed(name) {
+        if flags::REMOVED.contains(&name) {
             settings.warn("flag is no longer supported - ignoring", vec![("flag-name", name.to_owned())]);
             continue;
         }
@@ -74,23 +70,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedAr
     Ok(ParsedArguments::Settings(settings))
 }
 
-enum Argument<'a> {
-    /// A flag without its dashes. It may be unknown.
-    Flag(&'a str),
-    /// `--`.
-    End,
-    Other,
-}
-
-fn classify(argument: &str) -> Argument<'_> {
-    match argument.strip_prefix('-') {
-        None | Some("") => Argument::Other,
-        Some("-") => Argument::End,
-        Some(word) => Argument::Flag(word.strip_prefix('-').unwrap_or(word)),
-    }
-}
-
-fn value(flag: &'static Flag, text: Option<String>) -> Result<FlagValue, ConfigError> {
+fn value(flag: &'static Flag, text: Option<String>) -> Result<FlagValue> {
     let name = flag.name;
     let Some(text) = text else {
         return match flag.kind {
@@ -107,19 +87,19 @@ fn value(flag: &'static Flag, text: Option<String>) -> Result<FlagValue, ConfigE
 }
 
 fn not_a_flag(word: &str) -> ConfigError {
-    ConfigError::Refused(format!("{word:?} is not a valid flag"))
+    refused(format!("{word:?} is not a valid flag"))
 }
 
-fn utf8(argument: Result<String, OsString>) -> Result<String, ConfigError> {
+fn utf8(argument: Result<String, OsString>) -> Result<String> {
     argument.map_err(|bytes| ConfigError::Usage(format!("argument {bytes:?} is not UTF-8")))
 }
 
 /// Refuses etcd's proxy subcommands, which are separate programs in etcd's binary.
-fn refuse_subcommands(first: Option<&Result<String, OsString>>) -> Result<(), ConfigError> {
+fn refuse_subcommands(first: Option<&Result<String, OsString>>) -> Result<()> {
     match first {
-        Some(Ok(word)) if matches!(word.as_str(), "gateway" | "grpc-proxy") => Err(ConfigError::Refused(format!(
-            "etcd's {word} is not available in this release; run the one that comes with etcd"
-        ))),
+        Some(Ok(word)) if matches!(word.as_str(), "gateway" | "grpc-proxy") => {
+            Err(refused(format!("etcd's {word} is not available in this release; run the one that comes with etcd")))
+        }
         _ => Ok(()),
     }
 }

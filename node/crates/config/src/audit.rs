@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use kuorum_base::method::Method;
 
-use super::ConfigError;
+use super::error::{Result, refused};
 use super::settings::Settings;
-use super::validate::refused;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditConfig {
@@ -30,7 +29,7 @@ pub struct AuditRule {
     pub one_in: u64,
 }
 
-pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, ConfigError> {
+pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>> {
     let rules = settings.list("audit-rules").into_iter().filter(|rule| !rule.is_empty());
     let rules = rules.map(|text| rule(&text)).collect::<Result<Vec<_>, _>>()?;
     for prefix in rules.iter().filter_map(|rule| rule.prefix.clone()).filter(|prefix| prefix.contains('*')) {
@@ -45,7 +44,7 @@ pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, Conf
 }
 
 /// Parses conditions joined by `&`, such as `call=Put&user=alice`.
-fn rule(text: &str) -> Result<AuditRule, ConfigError> {
+fn rule(text: &str) -> Result<AuditRule> {
     let mut rule = AuditRule { call: None, user: None, prefix: None, is_refused: None, one_in: 1 };
     for condition in text.split('&') {
         let invalid = |reason: &str| refused(format!("--audit-rules has {condition:?}: {reason}"));
@@ -55,11 +54,8 @@ fn rule(text: &str) -> Result<AuditRule, ConfigError> {
             "call" => return Err(invalid("there is no such method or service; name one such as Put or Auth")),
             "user" => rule.user = Some(value.to_owned()),
             "prefix" => rule.prefix = Some(value.to_owned()),
-            "verdict" => match value {
-                "ok" => rule.is_refused = Some(false),
-                "refused" => rule.is_refused = Some(true),
-                _ => return Err(invalid("a verdict is ok or refused")),
-            },
+            "verdict" if matches!(value, "ok" | "refused") => rule.is_refused = Some(value == "refused"),
+            "verdict" => return Err(invalid("a verdict is ok or refused")),
             "one-in" => match value.parse() {
                 Ok(count) if count > 0 => rule.one_in = count,
                 _ => return Err(invalid("it has to be a number above 0")),

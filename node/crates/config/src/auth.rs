@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use kuorum_base::clock::duration;
 
+use super::error::{Result, refused};
 use super::settings::Settings;
-use super::{AuthConfig, ConfigError, TokenConfig};
+use super::{AuthConfig, TokenConfig};
 
 /// The valid costs of bcrypt, and etcd's default.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u64> = 4..=31;
@@ -17,18 +18,15 @@ const TOKEN_TTL_DEFAULT: Duration = Duration::from_mins(5);
 /// The JWT options that etcd knows.
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
-pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig, ConfigError> {
+pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig> {
     let text = settings.text("auth-token").to_owned();
-    let tokens = tokens(&text, settings)
-        .map_err(|problem| ConfigError::Refused(format!("--auth-token is {text:?}: {problem}")))?;
+    let tokens = tokens(&text, settings).map_err(|problem| refused(format!("--auth-token is {text:?}: {problem}")))?;
     let cost = settings.unsigned("bcrypt-cost");
     let bcrypt_cost = match u32::try_from(cost) {
         Ok(number) if BCRYPT_COSTS.contains(&cost) => number,
         _ => {
-            settings.warn(
-                "use default bcrypt cost instead of the invalid given cost",
-                vec![("default-cost", BCRYPT_COST_DEFAULT.to_string()), ("given-cost", cost.to_string())],
-            );
+            let fields = vec![("default-cost", BCRYPT_COST_DEFAULT.to_string()), ("given-cost", cost.to_string())];
+            settings.warn("use default bcrypt cost instead of the invalid given cost", fields);
             BCRYPT_COST_DEFAULT
         }
     };

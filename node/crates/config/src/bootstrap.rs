@@ -5,36 +5,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::error::{Result, refused};
 use super::settings::{self, Settings};
 use super::url::{self, Url};
-use super::validate::refused;
-use super::{Config, ConfigError};
+use super::{ClusterConfig, Config};
 
-/// The initial members, and the errors that forbid a bootstrap with them. The fields are those of `ClusterConfig`.
-pub(super) struct InitialCluster {
-    pub(super) members: BTreeMap<String, Vec<Url>>,
-    pub(super) elsewhere: Option<String>,
-    pub(super) unfit: Option<String>,
-}
-
-pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result<InitialCluster, ConfigError> {
-    let name = settings.text("name");
-    let mut cluster = parse(&text(settings, name, advertised))
+/// Sets the initial members, and the errors that forbid a bootstrap with them.
+pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) -> Result<()> {
+    let (name, advertised) = (settings.text("name"), &cluster.advertise_peer_urls);
+    let mut members = parse(&text(settings, name, advertised))
         .map_err(|reason| refused(format!("error setting up initial cluster: {reason}")))?;
-    let elsewhere = match cluster.get(name) {
-        // A joining member is not checked: the running cluster already has its URLs.
-        Some(listed) if settings.text("initial-cluster-state") != "existing" => {
-            check_local_urls(name, listed, advertised).err()
-        }
-        Some(_) | None => None,
-    };
-    let unfit = match cluster.contains_key(name) {
+    // A joining member is not checked: the running cluster already has its URLs.
+    let listed = members.get(name).filter(|_| !cluster.joins_existing);
+    cluster.elsewhere = listed.and_then(|listed| check_local_urls(name, listed, advertised).err());
+    cluster.unfit = match members.contains_key(name) {
         false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
-        true => has_duplicate_url(&cluster)
-            .then(|| format!("initial cluster {} has duplicate url", format_cluster(&cluster))),
+        true => has_duplicate_url(&members)
+            .then(|| format!("initial cluster {} has duplicate url", format_cluster(&members))),
     };
-    cluster.entry(name.to_owned()).or_insert_with(|| advertised.to_vec());
-    Ok(InitialCluster { members: cluster, elsewhere, unfit })
+    members.entry(name.to_owned()).or_insert_with(|| advertised.clone());
+    cluster.initial = members;
+    Ok(())
 }
 
 /// Parses the members that discovery found, given in the syntax of `--initial-cluster`.
@@ -82,9 +73,7 @@ fn check_local_urls(name: &str, listed: &[Url], advertised: &[Url]) -> Result<()
         format!("len({}) != len({})", quoted(advertised), quoted(listed))
     } else {
         match advertised.iter().zip(listed).find(|(left, right)| !left.is_same_endpoint(right)) {
-            Some((left, right)) => {
-                format!("resolved urls: {:?} != {:?}", left.text(), right.text())
-            }
+            Some((left, right)) => format!("resolved urls: {:?} != {:?}", left.text(), right.text()),
             None => return Ok(()),
         }
     };
@@ -97,12 +86,9 @@ fn check_local_urls(name: &str, listed: &[Url], advertised: &[Url]) -> Result<()
         ));
     }
     let wanted = advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
-    let missing = difference(advertised, listed);
+    let missing = difference(advertised, listed).join(",");
     if !missing.is_empty() {
-        return Err(format!(
-            "--initial-advertise-peer-urls has {} but missing from --initial-cluster={wanted}",
-            missing.join(",")
-        ));
+        return Err(format!("--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={wanted}"));
     }
     Err(format!("failed to resolve {advertised_text} to match --initial-cluster={wanted} ({reason})"))
 }

@@ -2,12 +2,11 @@
 //!
 //! The rules and messages are etcd's. No lookup happens here; the server does that at its first start.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
+use super::error::{Result, refused};
 use super::settings::Settings;
-use super::validate::refused;
-use super::{CertificateFiles, ConfigError, SecurityConfig};
+use super::{CertificateFiles, SecurityConfig};
 
 /// Where the members of a new cluster are looked up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +45,7 @@ impl std::fmt::Debug for RegistryConfig {
     }
 }
 
-pub(super) fn discovery(settings: &Settings) -> Result<Option<Discovery>, ConfigError> {
+pub(super) fn discovery(settings: &Settings) -> Result<Option<Discovery>> {
     let (domain, service) = (settings.text("discovery-srv"), settings.text("discovery-srv-name"));
     let endpoints = settings.list("discovery-endpoints");
     let has_list = settings.is_set("initial-cluster") && !settings.text("initial-cluster").is_empty();
@@ -72,14 +71,13 @@ pub(super) fn discovery(settings: &Settings) -> Result<Option<Discovery>, Config
     }
 }
 
-fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery, ConfigError> {
-    let path = |name: &str| Some(settings.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let when_calling = match (path("discovery-cert"), path("discovery-key")) {
+fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery> {
+    let when_calling = match (settings.path("discovery-cert"), settings.path("discovery-key")) {
         (None, None) => None,
         (Some(certificate), Some(key)) => Some(CertificateFiles { certificate, key }),
         _ => return Err(refused("--discovery-cert and --discovery-key go together")),
     };
-    let authorities = path("discovery-cacert");
+    let authorities = settings.path("discovery-cacert");
     let believes_anyone = settings.bool("discovery-insecure-skip-tls-verify");
     let uses_tls = when_calling.is_some()
         || authorities.is_some()
@@ -90,10 +88,7 @@ fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery, Conf
         true => endpoint.trim().to_owned(),
         false => format!("{scheme}://{}", endpoint.trim()),
     };
-    let duration = |name: &str| match u64::try_from(settings.duration(name)) {
-        Ok(0) | Err(_) => Err(refused(format!("--{name} must be >0"))),
-        Ok(nanoseconds) => Ok(Duration::from_nanos(nanoseconds)),
-    };
+    let duration = |name: &str| settings.positive(name).ok_or_else(|| refused(format!("--{name} must be >0")));
     Ok(Discovery::Registry(Box::new(RegistryConfig {
         token: settings.text("discovery-token").to_owned(),
         endpoints: endpoints.iter().map(url).collect(),
@@ -107,7 +102,7 @@ fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery, Conf
 }
 
 /// The password comes from `--discovery-user=name:password` or from `--discovery-password`.
-fn user(settings: &Settings) -> Result<Option<(String, String)>, ConfigError> {
+fn user(settings: &Settings) -> Result<Option<(String, String)>> {
     let (user, password) = (settings.text("discovery-user"), settings.text("discovery-password"));
     let pair = match (user, password) {
         ("", "") => return Ok(None),

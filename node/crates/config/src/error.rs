@@ -1,8 +1,11 @@
 //! Configuration errors. They have etcd's message wherever etcd has the same check.
 
 use std::fmt;
+use std::iter::once;
 
 use super::usage;
+
+pub(super) type Result<T, E = ConfigError> = std::result::Result<T, E>;
 
 /// A configuration that the server cannot start with. Nothing has been written to disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,13 +27,14 @@ impl ConfigError {
     /// The lines for stderr.
     pub fn lines(&self) -> Vec<String> {
         match self {
-            Self::Usage(message) => {
-                let usage = usage::short();
-                std::iter::once(message.clone()).chain(usage.lines().map(str::to_owned)).collect()
-            }
+            Self::Usage(message) => once(message.as_str()).chain(usage::SHORT.lines()).map(str::to_owned).collect(),
             Self::Refused(message) => vec![format!("kuorum: {message}")],
         }
     }
+}
+
+pub(super) fn refused(reason: impl Into<String>) -> ConfigError {
+    ConfigError::Refused(reason.into())
 }
 
 impl fmt::Display for ConfigError {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use kuorum_base::{clock, files};
 
-use super::ConfigError;
+use super::error::{ConfigError, Result, refused};
 use super::flags::{self, Flag, FlagKind};
 use super::legacy::{self, EXPERIMENTAL, Successor};
 use super::settings::{self, FlagValue, Settings};
@@ -92,12 +92,9 @@ const DURATION_NS_MIN: i64 = 100_000_000;
 /// The same threshold for etcd's keys, for some of which a few milliseconds are a sensible value.
 const ETCD_DURATION_NS_MIN: i64 = 1_000_000;
 
-pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
+pub(super) fn read(path: &str) -> Result<Settings> {
     let text = files::named::read_text(Path::new(path)).map_err(|error| {
-        ConfigError::Refused(format!(
-            "config file {path} cannot be read: {}; name a readable YAML file",
-            os_message(&error)
-        ))
+        refused(format!("config file {path} cannot be read: {}; name a readable YAML file", os_message(&error)))
     })?;
     let mut reader = ConfigFileReader { path, settings: Settings::for_file(), gates: Vec::new(), unknown: Vec::new() };
     let document =
@@ -122,7 +119,7 @@ struct ConfigFileReader<'a> {
 }
 
 impl ConfigFileReader<'_> {
-    fn root(&mut self, root: &YamlNode) -> Result<(), ConfigError> {
+    fn root(&mut self, root: &YamlNode) -> Result<()> {
         let Some(entries) = root.mapping() else {
             let cause = format!("the file holds {root} instead of keys; write one `flag-name: value` a line");
             return Err(self.refuse(root.line, &cause));
@@ -139,7 +136,7 @@ impl ConfigFileReader<'_> {
         std::mem::take(&mut self.unknown).iter().try_for_each(|(key, value)| self.unknown_key(key, value))
     }
 
-    fn top_level(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+    fn top_level(&mut self, key: &str, value: &YamlNode) -> Result<()> {
         if let Some((section, flags)) = SECTIONS.iter().find(|(section, _)| *section == key) {
             return self.section(section, flags, value);
         }
@@ -152,7 +149,7 @@ impl ConfigFileReader<'_> {
     }
 
     /// Reads a legacy key of etcd 3.6 or older, or records an unknown key.
-    fn legacy(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+    fn legacy(&mut self, key: &str, value: &YamlNode) -> Result<()> {
         match legacy::successor(key) {
             Some(Successor::Flag(flag)) if self.settings.is_set(flag.name) => Ok(()),
             Some(Successor::Flag(flag)) => self.put(flag, key, value),
@@ -169,7 +166,7 @@ impl ConfigFileReader<'_> {
         }
     }
 
-    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: &YamlNode) -> Result<(), ConfigError> {
+    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: &YamlNode) -> Result<()> {
         if value.is_null() {
             return Ok(());
         }
@@ -191,20 +188,17 @@ impl ConfigFileReader<'_> {
         Ok(())
     }
 
-    fn put(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+    fn put(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<()> {
         // In Go a null leaves the field unchanged.
         if value.is_null() {
             return Ok(());
         }
         let type_error = |wanted: &str| self.type_error(key, value, wanted);
-        let integer = || {
-            value
-                .integer()
-                .ok_or_else(|| type_error(if value.text().is_some() { "a number" } else { "a whole number" }))
-        };
+        let wanted_number = if value.text().is_some() { "a number" } else { "a whole number" };
+        let number = || value.integer().ok_or_else(|| type_error(wanted_number));
         let parsed = match flag.kind {
             FlagKind::Bool => FlagValue::Bool(value.boolean().ok_or_else(|| type_error("true or false"))?),
-            FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(integer()?) {
+            FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(number()?) {
                 Ok(number) if flag.kind == FlagKind::Unsigned || u32::try_from(number).is_ok() => {
                     FlagValue::Unsigned(number)
                 }
@@ -212,7 +206,7 @@ impl ConfigFileReader<'_> {
                 Err(_) => return Err(type_error("a whole number that is not negative")),
             },
             FlagKind::Signed => {
-                FlagValue::Signed(i64::try_from(integer()?).map_err(|_| type_error("a smaller number"))?)
+                FlagValue::Signed(i64::try_from(number()?).map_err(|_| type_error("a smaller number"))?)
             }
             FlagKind::Duration => FlagValue::Duration(self.duration(flag, key, value)?),
             FlagKind::List if flag.name != "host-whitelist" => FlagValue::List(self.list(key, value)?),
@@ -222,7 +216,7 @@ impl ConfigFileReader<'_> {
         Ok(())
     }
 
-    fn duration(&mut self, flag: &Flag, key: &str, value: &YamlNode) -> Result<i64, ConfigError> {
+    fn duration(&mut self, flag: &Flag, key: &str, value: &YamlNode) -> Result<i64> {
         let type_error = || self.type_error(key, value, "a duration such as 10m, or whole nanoseconds");
         let Some(number) = value.integer() else {
             return value.text().and_then(|text| clock::duration::parse(text).ok()).ok_or_else(type_error);
@@ -239,7 +233,7 @@ impl ConfigFileReader<'_> {
     }
 
     /// Reads a string value. An empty one keeps the default, except for free-form text.
-    fn put_text(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+    fn put_text(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<()> {
         let text = value.text().ok_or_else(|| self.type_error(key, value, "a string; put it in quotes"))?;
         let refuse = |cause: String| self.refuse(value.line, &cause);
         let parsed = match flag.kind {
@@ -262,7 +256,7 @@ impl ConfigFileReader<'_> {
         Ok(())
     }
 
-    fn list(&self, key: &str, value: &YamlNode) -> Result<Vec<String>, ConfigError> {
+    fn list(&self, key: &str, value: &YamlNode) -> Result<Vec<String>> {
         let Yaml::List(items) = &*value.value else {
             return Err(self.type_error(key, value, "a YAML list of strings, for example [stderr]"));
         };
@@ -272,7 +266,7 @@ impl ConfigFileReader<'_> {
     }
 
     /// Warns of an unknown key, or refuses it if it holds a security setting. A section with an anchor is only a merge source.
-    fn unknown_key(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+    fn unknown_key(&mut self, key: &str, value: &YamlNode) -> Result<()> {
         let name = normalize_key(key.rsplit('.').next().unwrap_or(key));
         let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))
             && (name.contains("transport") || name.contains("security"));
@@ -295,7 +289,7 @@ impl ConfigFileReader<'_> {
     }
 
     /// Refuses a file in which a TLS setting is lost together with its section.
-    fn dropped(&mut self, DroppedKey { key, node, replaced_by }: &DroppedKey) -> Result<(), ConfigError> {
+    fn dropped(&mut self, DroppedKey { key, node, replaced_by }: &DroppedKey) -> Result<()> {
         let why = match replaced_by {
             Some(replaced_by) if replaced_by.is_same(node) => return Ok(()),
             Some(replaced_by) => format!("line {} replaces it", replaced_by.line),
@@ -316,7 +310,7 @@ impl ConfigFileReader<'_> {
     }
 
     fn refuse(&self, line: u64, cause: &str) -> ConfigError {
-        ConfigError::Refused(format!("config file {}, line {line}: {cause}", self.path))
+        refused(format!("config file {}, line {line}: {cause}", self.path))
     }
 
     fn warn(&mut self, message: &str, key: &str, line: u64) {

@@ -37,7 +37,6 @@ pub(super) enum FlagKind {
     Gates,
 }
 
-/// The effect of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlagEffect {
     Works,
@@ -69,10 +68,6 @@ pub(super) const REMOVED: [&str; 15] = [
     "test.coverprofile",
     "test.outputdir",
 ];
-
-pub(super) fn is_removed(name: &str) -> bool {
-    REMOVED.contains(&name)
-}
 
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)

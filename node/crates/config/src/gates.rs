@@ -76,15 +76,12 @@ impl FeatureGates {
         let mut gates = Self::default();
         let mut named = Vec::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
-            let Some((name, value)) = pair.split_once('=') else {
-                return Err(format!("missing bool value for {}", pair.trim()));
-            };
+            let (name, value) =
+                pair.split_once('=').ok_or_else(|| format!("missing bool value for {}", pair.trim()))?;
             let (name, value) = (name.trim(), value.trim());
-            let Some(on) = number::boolean(value) else {
-                return Err(format!(
-                    "invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax"
-                ));
-            };
+            let on = number::boolean(value).ok_or_else(|| {
+                format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
+            })?;
             match name {
                 "AllAlpha" => gates.set_all(GateStage::Alpha, on),
                 "AllBeta" => gates.set_all(GateStage::Beta, on),

@@ -1,6 +1,6 @@
 //! Legacy flags of etcd 3.4 to 3.6 that were renamed in 3.7. Tools such as kubeadm still use them.
 
-use super::ConfigError;
+use super::error::{Result, refused};
 use super::flags::{self, Flag};
 use super::settings::{self, FlagValue, Settings};
 
@@ -33,10 +33,7 @@ pub(super) fn successor(name: &str) -> Option<Successor> {
     gate.or_else(|| flags::find(current?).map(Successor::Flag))
 }
 
-/// Sets a gate to the value of its legacy flag.
-///
-/// # Errors
-/// The reason why the value is invalid.
+/// Sets a gate to the value of its legacy flag. The error says why the value is invalid.
 pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
     let flag = flags::find("feature-gates").expect("the table has it");
     let FlagValue::Gates(parsed) = settings::parse(flag, &format!("{gate}={text}"))? else { return Ok(()) };
@@ -46,7 +43,7 @@ pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Resul
 
 /// Applies the environment variable of a legacy flag, unless its replacement is set. `has_gates` says whether
 /// --feature-gates is set. Returns false if the variable names no legacy flag.
-pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gates: bool) -> Result<bool, ConfigError> {
+pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gates: bool) -> Result<bool> {
     let name = variable.trim_start_matches("ETCD_").to_lowercase().replace('_', "-");
     let Some(successor) = successor(&name) else { return Ok(false) };
     let filled = match successor {
@@ -55,6 +52,6 @@ pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gate
         Successor::Gate(_) if text.is_empty() || has_gates => Ok(()),
         Successor::Gate(gate) => set_gate(settings, gate, text),
     };
-    filled.map_err(|reason| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}")))?;
+    filled.map_err(|reason| refused(format!("invalid value {text:?} for {variable}: {reason}")))?;
     Ok(true)
 }

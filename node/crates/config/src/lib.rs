@@ -44,13 +44,14 @@ pub use bootstrap::discovered_cluster;
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};
 pub use error::ConfigError;
 pub use gates::FeatureGates;
-pub use number::switch;
+pub use number::boolean;
 pub use security::{CertificateFiles, SecurityConfig, SelfSigned, TlsConfig};
 pub use url::{Scheme, Url};
 
 use kuorum_base::logging::{self, LogConfig};
 
 use crate::age::Recipient;
+use crate::arguments::ParsedArguments;
 
 /// The etcd release whose API this server implements. `--version`, `/version` and snapshots name it.
 pub const ETCD_VERSION: &str = "3.7.3";
@@ -127,10 +128,7 @@ pub struct MemberConfig {
 impl MemberConfig {
     /// The directory of the WAL.
     pub fn wal_dir(&self) -> PathBuf {
-        match &self.wal_dir {
-            Some(dir) => dir.clone(),
-            None => self.data_dir.join("member").join("wal"),
-        }
+        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
     }
 }
 
@@ -338,9 +336,9 @@ pub fn parse(
     environment: impl Iterator<Item = (String, String)>,
 ) -> Result<Command, ConfigError> {
     let mut settings = match arguments::read(arguments)? {
-        arguments::ParsedArguments::Version => return Ok(Command::PrintVersion),
-        arguments::ParsedArguments::Help => return Ok(Command::PrintHelp(usage::full())),
-        arguments::ParsedArguments::Settings(settings) => settings,
+        ParsedArguments::Version => return Ok(Command::PrintVersion),
+        ParsedArguments::Help => return Ok(Command::PrintHelp(usage::full())),
+        ParsedArguments::Settings(settings) => settings,
     };
     let environment: BTreeMap<String, String> = environment.collect();
     let file = match settings.text("config-file") {

@@ -29,20 +29,12 @@ impl NumberError {
 }
 
 /// `strconv.ParseBool`.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
-}
-
-/// The value of a flag of a command that is on or off.
-///
-/// # Errors
-/// A sentence that names the flag.
-pub fn switch(name: &str, text: &str) -> Result<bool, String> {
-    boolean(text).ok_or_else(|| format!("--{name} is true or false, and not {text:?}"))
 }
 
 /// `strconv.ParseUint(text, 0, 64)`.

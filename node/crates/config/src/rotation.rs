@@ -3,9 +3,8 @@
 use kuorum_base::logging::Rotation;
 use serde::Deserialize;
 
-use super::ConfigError;
+use super::error::{Result, refused};
 use super::settings::Settings;
-use super::validate::refused;
 
 /// etcd's default file size, used for 0.
 const DEFAULT_MIB: u64 = 100;
@@ -23,7 +22,7 @@ struct RotationJson {
 }
 
 /// `None` if the file is not to be rotated.
-pub(super) fn rotation(settings: &mut Settings) -> Result<Option<Rotation>, ConfigError> {
+pub(super) fn rotation(settings: &mut Settings) -> Result<Option<Rotation>> {
     if !settings.bool("enable-log-rotation") {
         return Ok(None);
     }

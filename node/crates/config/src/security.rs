@@ -6,10 +6,10 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use super::ListenConfig;
+use super::error::{Result, refused};
 use super::settings::Settings;
 use super::url::{self, Scheme, Url};
-use super::validate::refused;
-use super::{ConfigError, ListenConfig};
 
 /// The TLS settings of all connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,19 +139,14 @@ const PEER_FLAGS: TlsFlags = TlsFlags {
     dir: "fixtures/peer",
 };
 
-pub(super) fn security(
-    settings: &mut Settings,
-    data_dir: &Path,
-    listen: &ListenConfig,
-) -> Result<TlsConfig, ConfigError> {
+pub(super) fn security(settings: &mut Settings, data_dir: &Path, listen: &ListenConfig) -> Result<TlsConfig> {
     let (is_tls12_off, is_tls13_off) = versions_off(settings)?;
     let suites = suites(settings, is_tls12_off)?;
-    let client_urls = || listen.client.iter().chain(&listen.client_http);
-    let mut clients = security_config(settings, &CLIENT_FLAGS, data_dir, &mut client_urls())?;
-    let mut peers = security_config(settings, &PEER_FLAGS, data_dir, &mut listen.peer.iter())?;
+    let client_urls = [&listen.client[..], &listen.client_http].concat();
+    let mut clients = side_config(settings, &CLIENT_FLAGS, data_dir, &client_urls)?;
+    let mut peers = side_config(settings, &PEER_FLAGS, data_dir, &listen.peer)?;
     if peers.self_signed.is_some() && peers.authorities.take().is_some() {
-        let reason = "no CA signs self-signed certificates";
-        warn_of_no_effect(settings, PEER_FLAGS.ca_file, reason);
+        warn_of_no_effect(settings, PEER_FLAGS.ca_file, "no CA signs self-signed certificates");
     }
     peers.checks_address = !settings.bool("peer-skip-client-san-verification");
     for security in [&mut clients, &mut peers] {
@@ -165,13 +160,13 @@ pub(super) fn security(
     if peers.authorities.is_none() {
         peers.called_as = Some(settings.text("discovery-srv").to_owned()).filter(|domain| !domain.is_empty());
     }
-    check_secure_urls(&CLIENT_FLAGS, &clients, client_urls(), "client url")?;
-    check_secure_urls(&CLIENT_FLAGS, &clients, listen.metrics.iter(), "metrics secure url")?;
-    check_secure_urls(&PEER_FLAGS, &peers, listen.peer.iter(), "peer url")?;
-    check_ca_file(settings, &CLIENT_FLAGS, &mut clients, client_urls().chain(&listen.metrics))?;
-    check_ca_file(settings, &PEER_FLAGS, &mut peers, listen.peer.iter())?;
-    warn_of_plain_urls(settings, &CLIENT_FLAGS, &clients, client_urls());
-    warn_of_plain_urls(settings, &PEER_FLAGS, &peers, listen.peer.iter());
+    check_secure_urls(&CLIENT_FLAGS, &clients, &client_urls, "client url")?;
+    check_secure_urls(&CLIENT_FLAGS, &clients, &listen.metrics, "metrics secure url")?;
+    check_secure_urls(&PEER_FLAGS, &peers, &listen.peer, "peer url")?;
+    check_ca_file(settings, &CLIENT_FLAGS, &mut clients, &[&client_urls[..], &listen.metrics].concat())?;
+    check_ca_file(settings, &PEER_FLAGS, &mut peers, &listen.peer)?;
+    warn_of_plain_urls(settings, &CLIENT_FLAGS, &clients, &client_urls);
+    warn_of_plain_urls(settings, &PEER_FLAGS, &peers, &listen.peer);
     Ok(TlsConfig { clients, peers })
 }
 
@@ -188,7 +183,7 @@ fn local_address(settings: &mut Settings) -> Option<IpAddr> {
 }
 
 /// Whether TLS 1.2 and TLS 1.3 are disabled.
-fn versions_off(settings: &Settings) -> Result<(bool, bool), ConfigError> {
+fn versions_off(settings: &Settings) -> Result<(bool, bool)> {
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| settings.text(name));
     if let Some(version) = [min, max].into_iter().find(|version| !matches!(*version, "" | "TLS1.2" | "TLS1.3")) {
         return Err(refused(format!("unexpected TLS version {version:?} (must be one of: TLS1.2, TLS1.3)")));
@@ -199,7 +194,7 @@ fn versions_off(settings: &Settings) -> Result<(bool, bool), ConfigError> {
     }
 }
 
-fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>, ConfigError> {
+fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>> {
     let names: Vec<String> = settings.list("cipher-suites").into_iter().filter(|name| !name.is_empty()).collect();
     if names.is_empty() {
         return Ok(Vec::new());
@@ -230,12 +225,7 @@ fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>, Confi
     Ok(suites)
 }
 
-fn security_config(
-    settings: &mut Settings,
-    flags: &TlsFlags,
-    data_dir: &Path,
-    urls: &mut dyn Iterator<Item = &Url>,
-) -> Result<SecurityConfig, ConfigError> {
+fn side_config(settings: &mut Settings, flags: &TlsFlags, data_dir: &Path, urls: &[Url]) -> Result<SecurityConfig> {
     let own = files(settings, flags.identity)?;
     let list = |name: &str| settings.list(name).into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>();
     let (names, hosts) = (list(flags.allowed_cns), list(flags.allowed_hostnames));
@@ -245,8 +235,8 @@ fn security_config(
             flags.allowed_cns, flags.allowed_hostnames
         )));
     }
-    let authorities = path(settings, flags.ca_file);
-    let revoked = path(settings, flags.crl_file);
+    let authorities = settings.path(flags.ca_file);
+    let revoked = settings.path(flags.crl_file);
     let self_signed = match (settings.bool(flags.auto_tls), &own) {
         (false, _) => None,
         (true, Some(_)) => {
@@ -255,7 +245,7 @@ fn security_config(
         }
         (true, None) => Some(SelfSigned {
             dir: data_dir.join(flags.dir),
-            hosts: urls.filter(|url| url.port() != 0).map(|url| url.host().to_owned()).collect(),
+            hosts: urls.iter().filter(|url| url.port() != 0).map(|url| url.host().to_owned()).collect(),
             years: settings.unsigned("self-signed-cert-validity"),
         }),
     };
@@ -276,12 +266,8 @@ fn security_config(
     })
 }
 
-fn path(settings: &Settings, flag: &str) -> Option<PathBuf> {
-    Some(settings.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from)
-}
-
-fn files(settings: &Settings, flags: [&str; 2]) -> Result<Option<CertificateFiles>, ConfigError> {
-    match flags.map(|flag| path(settings, flag)) {
+fn files(settings: &Settings, flags: [&str; 2]) -> Result<Option<CertificateFiles>> {
+    match flags.map(|flag| settings.path(flag)) {
         [None, None] => Ok(None),
         [Some(certificate), Some(key)] => Ok(Some(CertificateFiles { certificate, key })),
         [certificate, _] => {
@@ -296,15 +282,10 @@ fn is_secure(url: &Url) -> bool {
 }
 
 /// Checks that there is a certificate if any URL uses TLS. `kind` names the URLs in the error.
-fn check_secure_urls<'a>(
-    flags: &TlsFlags,
-    security: &SecurityConfig,
-    mut urls: impl Iterator<Item = &'a Url>,
-    kind: &str,
-) -> Result<(), ConfigError> {
+fn check_secure_urls(flags: &TlsFlags, security: &SecurityConfig, urls: &[Url], kind: &str) -> Result<()> {
     let [certificate, key] = flags.identity;
     let has_certificate = security.own.is_some() || security.self_signed.is_some();
-    match urls.find(|url| is_secure(url) && !has_certificate) {
+    match urls.iter().find(|url| is_secure(url) && !has_certificate) {
         Some(url) => Err(refused(format!(
             "{} TLS key/cert (--{certificate}, --{key}) must be provided for {kind} {url}, or --{} be set",
             flags.side, flags.auto_tls
@@ -314,12 +295,7 @@ fn check_secure_urls<'a>(
 }
 
 /// Refuses certificate rules without a CA file. As in etcd, they only get a warning if no listener asks for a certificate.
-fn check_ca_file<'a>(
-    settings: &mut Settings,
-    flags: &TlsFlags,
-    security: &mut SecurityConfig,
-    mut urls: impl Iterator<Item = &'a Url>,
-) -> Result<(), ConfigError> {
+fn check_ca_file(settings: &mut Settings, flags: &TlsFlags, security: &mut SecurityConfig, urls: &[Url]) -> Result<()> {
     if security.authorities.is_some() {
         return Ok(());
     }
@@ -330,7 +306,7 @@ fn check_ca_file<'a>(
         (!std::mem::take(hosts).is_empty(), flags.allowed_hostnames),
         (revoked.take().is_some(), flags.crl_file),
     ];
-    let requests_certificate = self_signed.is_none() && urls.any(is_secure);
+    let requests_certificate = self_signed.is_none() && urls.iter().any(is_secure);
     for (_, flag) in needs_ca.into_iter().filter(|(is_set, _)| *is_set) {
         if requests_certificate {
             return Err(refused(format!(
@@ -348,15 +324,10 @@ fn warn_of_no_effect(settings: &mut Settings, flag: &str, reason: &str) {
 }
 
 /// Warns of plain-text URLs for which TLS settings are ignored. The messages are etcd's.
-fn warn_of_plain_urls<'a>(
-    settings: &mut Settings,
-    flags: &TlsFlags,
-    security: &SecurityConfig,
-    urls: impl Iterator<Item = &'a Url>,
-) {
+fn warn_of_plain_urls(settings: &mut Settings, flags: &TlsFlags, security: &SecurityConfig, urls: &[Url]) {
     let cert_auth_flag = flags.cert_auth;
     let has_cert_auth = settings.bool(cert_auth_flag);
-    for url in urls.filter(|url| !is_secure(url)) {
+    for url in urls.iter().filter(|url| !is_secure(url)) {
         if security.own.is_some() {
             let message = "scheme is http or unix while key and cert files are present; ignoring key and cert files";
             settings.warn(message, vec![("url", url.text().to_owned())]);

@@ -4,6 +4,8 @@
 //! reads as the table's default.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use kuorum_base::clock::duration;
 
@@ -13,7 +15,6 @@ use super::gates::FeatureGates;
 use super::number::{self, NumberError};
 use super::url::{self, Url};
 
-/// A value of one of the table's kinds.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum FlagValue {
     Text(String),
@@ -74,6 +75,11 @@ impl Settings {
         }
     }
 
+    /// `None` if the text is empty.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
     pub(super) fn bool(&self, name: &str) -> bool {
         match self.value(name) {
             FlagValue::Bool(on) => on,
@@ -103,6 +109,11 @@ impl Settings {
         }
     }
 
+    /// `None` for 0 and less.
+    pub(super) fn positive(&self, name: &str) -> Option<Duration> {
+        u64::try_from(self.duration(name)).ok().filter(|nanoseconds| *nanoseconds > 0).map(Duration::from_nanos)
+    }
+
     pub(super) fn urls(&self, name: &str) -> Vec<Url> {
         match self.value(name) {
             FlagValue::Urls(urls) => urls,
@@ -129,7 +140,6 @@ impl Settings {
     }
 }
 
-/// The value of an unset flag.
 pub(super) fn default(flag: &Flag) -> FlagValue {
     parse(flag, flag.default).expect("the table's defaults are values of their kind")
 }

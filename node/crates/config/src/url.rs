@@ -61,13 +61,8 @@ impl Url {
 
     /// Whether both name the same endpoint, `localhost` and 127.0.0.1 being one host.
     pub fn is_same_endpoint(&self, other: &Self) -> bool {
-        if self.text == other.text {
-            return true;
-        }
-        match (self.socket_address(), other.socket_address()) {
-            (Some(own), Some(their)) => self.scheme == other.scheme && own == their,
-            _ => false,
-        }
+        let is_same_address = self.socket_address().is_some_and(|address| other.socket_address() == Some(address));
+        self.text == other.text || (self.scheme == other.scheme && is_same_address)
     }
 
     pub fn parse(text: &str) -> Result<Self, String> {
@@ -137,7 +132,6 @@ pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     Ok(urls)
 }
 
-/// Joins URLs with commas.
 pub(super) fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::text).collect::<Vec<_>>().join(",")
 }

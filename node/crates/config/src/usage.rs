@@ -1,13 +1,10 @@
 //! The usage texts, generated from the flag table.
 
-use std::fmt::Write;
-
-use super::flags::{self, Flag, FlagEffect, FlagKind};
+use super::flags::{self, FlagEffect, FlagKind};
 use super::gates;
 
 /// The text that follows a syntax error on the command line.
-pub(super) fn short() -> &'static str {
-    "Usage:
+pub(super) const SHORT: &str = "Usage:
 
   kuorum [flags]
     Start a server.
@@ -38,38 +35,23 @@ pub(super) fn short() -> &'static str {
 
   kuorum member rebuild [flags]
     Rebuild a member with corrupt data from the other members; `kuorum member --help` says how.
-"
-}
+";
 
 /// The output of `--help`: every flag of the table, by group.
 pub(super) fn full() -> String {
-    let mut text = short().to_owned();
+    let mut text = SHORT.to_owned();
     for group in &flags::GROUPS {
-        push_line(&mut text, format_args!("\n{}:", group.title));
+        text += &format!("\n{}:\n", group.title);
         for flag in group.flags {
-            push_flag(&mut text, flag);
+            text += &format!("  --{} '{}'\n    {}", flag.name, flag.default, flag.about);
+            if let FlagEffect::NoEffect(why) = flag.effect {
+                text += &format!(" No effect in Kuorum: {why}.");
+            }
+            text.push('\n');
+            if flag.kind == FlagKind::Gates {
+                text.extend(gates::gate_lines().iter().map(|line| format!("    {line}\n")));
+            }
         }
     }
-    push_line(
-        &mut text,
-        format_args!("\nEach flag can be set by a variable too: --some-flag by ETCD_SOME_FLAG. The command line wins."),
-    );
-    text
-}
-
-fn push_flag(text: &mut String, flag: &Flag) {
-    push_line(text, format_args!("  --{} '{}'", flag.name, flag.default));
-    match flag.effect {
-        FlagEffect::Works => push_line(text, format_args!("    {}", flag.about)),
-        FlagEffect::NoEffect(why) => push_line(text, format_args!("    {} No effect in Kuorum: {why}.", flag.about)),
-    }
-    if flag.kind == FlagKind::Gates {
-        for line in gates::gate_lines() {
-            push_line(text, format_args!("    {line}"));
-        }
-    }
-}
-
-fn push_line(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("writing to a String does not fail");
+    text + "\nEach flag can be set by a variable too: --some-flag by ETCD_SOME_FLAG. The command line wins.\n"
 }

@@ -11,18 +11,17 @@ use std::time::Duration;
 use kuorum_base::clock::{self, date, duration};
 use kuorum_base::logging::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 
-use super::bootstrap::InitialCluster;
+use super::error::{Result, refused};
 use super::flags::FlagEffect;
 use super::gates::FeatureGates;
-use super::security;
 use super::settings::Settings;
 use super::url::{self, Scheme, Url};
 use super::{
-    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, ConfigError, DEFAULT_PEER_URL, Discovery,
-    GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig,
-    RestoreConfig, RestoreMoment, UpkeepConfig,
+    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, DEFAULT_PEER_URL, Discovery, GrpcConfig,
+    HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig, RestoreConfig,
+    RestoreMoment, UpkeepConfig,
 };
-use super::{audit, auth, bootstrap, discovery, rotation};
+use super::{audit, auth, bootstrap, discovery, rotation, security};
 use crate::age::Recipient;
 
 /// etcd's `maxElectionMs`.
@@ -36,7 +35,7 @@ const REQUEST_BYTES_MAX: u64 = 256 << 20;
 /// grpc-go's default when etcd sets none: clients may ping every five minutes.
 const KEEPALIVE_TIME_MIN_UNSET: Duration = Duration::from_mins(5);
 
-pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
+pub(super) fn validate(settings: &mut Settings) -> Result<Config> {
     refuse_proxy(settings)?;
     warn_of_no_effect(settings);
     let log = log_config(settings)?;
@@ -51,7 +50,7 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
     let upkeep = upkeep(settings)?;
     let auth = auth::auth(settings)?;
     let audit = audit::audit(settings)?;
-    let member = member(settings, settings.text("name").to_owned());
+    let member = member(settings);
     let tls = security::security(settings, &member.data_dir, &listen)?;
     Ok(Config {
         member,
@@ -75,10 +74,9 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
     })
 }
 
-fn plugins(settings: &Settings) -> Result<PluginConfig, ConfigError> {
+fn plugins(settings: &Settings) -> Result<PluginConfig> {
     let list = |flag| settings.list(flag).into_iter().filter(|entry| !entry.is_empty());
     check_has_key("plugin-trusted-keys", &settings.list("plugin-trusted-keys").join(","))?;
-    let credentials = settings.text("plugin-credentials");
     let mut directories = BTreeMap::new();
     for entry in list("plugin-dirs") {
         let named = entry.split_once('=').filter(|(name, path)| !name.is_empty() && !path.is_empty());
@@ -90,24 +88,20 @@ fn plugins(settings: &Settings) -> Result<PluginConfig, ConfigError> {
     }
     Ok(PluginConfig {
         trusted_keys: list("plugin-trusted-keys").map(PathBuf::from).collect(),
-        credentials: (!credentials.is_empty()).then(|| PathBuf::from(credentials)),
+        credentials: settings.path("plugin-credentials"),
         directories,
     })
 }
 
 /// Refuses a list of keys that has only commas, since an empty list would silently disable the protection.
-fn check_has_key(flag: &str, list: &str) -> Result<(), ConfigError> {
+fn check_has_key(flag: &str, list: &str) -> Result<()> {
     if list.contains(',') && list.split(',').all(|key| key.trim().is_empty()) {
         return Err(refused(format!("--{flag} has commas but no key; name one, or leave the flag out")));
     }
     Ok(())
 }
 
-pub(super) fn refused(reason: impl Into<String>) -> ConfigError {
-    ConfigError::Refused(reason.into())
-}
-
-fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
+fn refuse_proxy(settings: &Settings) -> Result<()> {
     if settings.text("discovery-fallback") == "proxy" {
         return Err(refused("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""));
     }
@@ -116,8 +110,7 @@ fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
 
 /// Warns of each set flag that has no effect. The messages of the first two are etcd's.
 fn warn_of_no_effect(settings: &mut Settings) {
-    let mut warnings = Vec::new();
-    for flag in settings.set_flags() {
+    for flag in settings.set_flags().collect::<Vec<_>>() {
         let message = match (flag.name, flag.effect) {
             ("max-snapshots", _) => "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
             ("v2-deprecation", _) => {
@@ -131,14 +124,11 @@ fn warn_of_no_effect(settings: &mut Settings) {
         if let FlagEffect::NoEffect(why) = flag.effect {
             fields.push(("reason", why.to_owned()));
         }
-        warnings.push((message, fields));
-    }
-    for (message, fields) in warnings {
         settings.warn(message, fields);
     }
 }
 
-fn log_config(settings: &mut Settings) -> Result<LogConfig, ConfigError> {
+fn log_config(settings: &mut Settings) -> Result<LogConfig> {
     match settings.text("logger") {
         "zap" => {}
         "capnslog" => return Err(refused("--logger=capnslog is removed in v3.5")),
@@ -148,16 +138,14 @@ fn log_config(settings: &mut Settings) -> Result<LogConfig, ConfigError> {
     let format = match settings.text("log-format") {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
-        other => {
-            return Err(refused(format!("unknown log format: {other}, supported values json, console")));
-        }
+        other => return Err(refused(format!("unknown log format: {other}, supported values json, console"))),
     };
     let level = settings.text("log-level");
     let level = Level::parse(level).ok_or_else(|| refused(format!("unrecognized level: {level:?}")))?;
     Ok(LogConfig { level, format, outputs })
 }
 
-fn log_outputs(settings: &mut Settings) -> Result<Vec<LogOutput>, ConfigError> {
+fn log_outputs(settings: &mut Settings) -> Result<Vec<LogOutput>> {
     let mut names = settings.list("log-outputs");
     if names.is_empty() {
         names.push("default".to_owned());
@@ -174,10 +162,7 @@ fn log_outputs(settings: &mut Settings) -> Result<Vec<LogOutput>, ConfigError> {
         return Err(refused("--log-outputs requires a single file path when --log-rotate-config-json is defined"));
     }
     // zap's rule: one /dev/null among the outputs silences them all.
-    match names.iter().any(|name| name == "/dev/null") {
-        true => Ok(Vec::new()),
-        false => Ok(outputs),
-    }
+    Ok(if names.iter().any(|name| name == "/dev/null") { Vec::new() } else { outputs })
 }
 
 fn log_output(name: &str, rotation: Option<Rotation>) -> LogOutput {
@@ -191,8 +176,8 @@ fn log_output(name: &str, rotation: Option<Rotation>) -> LogOutput {
     }
 }
 
-fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
-    let urls = |name: &str| -> Result<Vec<Url>, ConfigError> {
+fn listen(settings: &Settings) -> Result<ListenConfig> {
+    let urls = |name: &str| -> Result<Vec<Url>> {
         let urls = settings.urls(name);
         for url in &urls {
             let is_file = matches!(url.scheme(), Scheme::Unix | Scheme::Unixs);
@@ -210,7 +195,7 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
     })
 }
 
-fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
+fn cluster(settings: &Settings) -> Result<ClusterConfig> {
     // The peer URLs must match --initial-cluster, so they are derived only if that flag is derived from the name.
     let is_derived = !settings.is_set("initial-cluster") && settings.text("name") != "default";
     let advertise_peer_urls = match is_derived {
@@ -232,21 +217,14 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
         )));
     }
     let discovery = discovery::discovery(settings)?;
-    let InitialCluster { members: initial, elsewhere, unfit } = match &discovery {
-        None => bootstrap::initial_cluster(settings, &advertise_peer_urls)?,
-        Some(_) => {
-            let members = [(settings.text("name").to_owned(), advertise_peer_urls.clone())].into();
-            InitialCluster { members, elsewhere: None, unfit: None }
-        }
-    };
     let token = match &discovery {
         Some(Discovery::Registry(registry)) => registry.token.clone(),
         Some(Discovery::Dns(_)) | None => settings.text("initial-cluster-token").to_owned(),
     };
-    Ok(ClusterConfig {
-        initial,
-        elsewhere,
-        unfit,
+    let mut cluster = ClusterConfig {
+        initial: [(settings.text("name").to_owned(), advertise_peer_urls.clone())].into(),
+        elsewhere: None,
+        unfit: None,
         discovery,
         token,
         advertise_peer_urls,
@@ -255,7 +233,11 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
         force_new: settings.bool("force-new-cluster"),
         strict_reconfig_check: settings.bool("strict-reconfig-check"),
         learners_max: usize::try_from(settings.signed("max-learners")).unwrap_or(0),
-    })
+    };
+    if cluster.discovery.is_none() {
+        bootstrap::set_initial_members(settings, &mut cluster)?;
+    }
+    Ok(cluster)
 }
 
 /// The defaults of the flags that advertise URLs.
@@ -291,7 +273,7 @@ fn without_host(urls: &[Url]) -> Option<&Url> {
     urls.iter().find(|url| matches!(url.scheme(), Scheme::Http | Scheme::Https) && url.host().is_empty())
 }
 
-fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
+fn raft(settings: &Settings) -> Result<RaftConfig> {
     let heartbeat = settings.unsigned("heartbeat-interval");
     let election = settings.unsigned("election-timeout");
     let reason = if heartbeat == 0 {
@@ -324,7 +306,7 @@ fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
     })
 }
 
-fn compaction(settings: &Settings) -> Result<CompactionConfig, ConfigError> {
+fn compaction(settings: &Settings) -> Result<CompactionConfig> {
     Ok(CompactionConfig {
         auto: auto_compaction(settings.text("auto-compaction-mode"), settings.text("auto-compaction-retention"))?,
         // etcd uses its defaults for 0 and less.
@@ -332,12 +314,12 @@ fn compaction(settings: &Settings) -> Result<CompactionConfig, ConfigError> {
             Ok(0) | Err(_) => 1_000,
             Ok(limit) => limit,
         },
-        pause: positive(settings, "compaction-sleep-interval").unwrap_or(Duration::from_millis(10)),
+        pause: settings.positive("compaction-sleep-interval").unwrap_or(Duration::from_millis(10)),
     })
 }
 
 /// etcd's `parseCompactionRetention`, except that revision mode refuses a duration.
-fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, ConfigError> {
+fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction> {
     let is_periodic = match mode {
         "periodic" => true,
         "revision" => false,
@@ -366,7 +348,7 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Config
     }
 }
 
-fn gates(settings: &mut Settings) -> Result<FeatureGates, ConfigError> {
+fn gates(settings: &Settings) -> Result<FeatureGates> {
     let gates = settings.gates();
     if gates.lease_checkpoint_persist && !gates.lease_checkpoint {
         return Err(refused(
@@ -376,7 +358,7 @@ fn gates(settings: &mut Settings) -> Result<FeatureGates, ConfigError> {
     Ok(gates)
 }
 
-fn upkeep(settings: &Settings) -> Result<UpkeepConfig, ConfigError> {
+fn upkeep(settings: &Settings) -> Result<UpkeepConfig> {
     let hash_check = settings.duration("compact-hash-check-time");
     if hash_check <= 0 {
         let text = duration::text(hash_check);
@@ -384,32 +366,21 @@ fn upkeep(settings: &Settings) -> Result<UpkeepConfig, ConfigError> {
     }
     Ok(UpkeepConfig {
         // etcd uses its default for 0 here and for slow requests, but not for slow applies.
-        watch_progress_interval: positive(settings, "watch-progress-notify-interval")
-            .unwrap_or(Duration::from_mins(10)),
-        corrupt_check_interval: positive(settings, "corrupt-check-time"),
+        watch_progress_interval: settings.positive("watch-progress-notify-interval").unwrap_or(Duration::from_mins(10)),
+        corrupt_check_interval: settings.positive("corrupt-check-time"),
         compact_hash_check_interval: Duration::from_nanos(hash_check.unsigned_abs()),
-        slow_apply: positive(settings, "warning-apply-duration").unwrap_or(Duration::ZERO),
-        slow_unary_request: positive(settings, "warning-unary-request-duration").unwrap_or(Duration::from_millis(300)),
+        slow_apply: settings.positive("warning-apply-duration").unwrap_or(Duration::ZERO),
+        slow_unary_request: settings.positive("warning-unary-request-duration").unwrap_or(Duration::from_millis(300)),
     })
 }
 
-/// `None` for 0 and less.
-fn positive(settings: &Settings, name: &str) -> Option<Duration> {
-    match u64::try_from(settings.duration(name)) {
-        Ok(0) | Err(_) => None,
-        Ok(nanoseconds) => Some(Duration::from_nanos(nanoseconds)),
-    }
-}
-
-fn backup(settings: &Settings) -> Result<BackupConfig, ConfigError> {
-    let interval =
-        |name: &str| positive(settings, name).ok_or_else(|| refused(format!("--{name} must be more than 0")));
-    let dir = settings.text("backup-dir");
+fn backup(settings: &Settings) -> Result<BackupConfig> {
+    let interval = |name: &str| settings.positive(name).ok_or_else(|| refused(format!("--{name} must be more than 0")));
     check_has_key("backup-recipients", settings.text("backup-recipients"))?;
     let recipients = settings.text("backup-recipients").split(',').map(str::trim).filter(|text| !text.is_empty());
     let recipients = recipients.map(Recipient::parse).collect::<Result<_, _>>();
     Ok(BackupConfig {
-        dir: (!dir.is_empty()).then(|| PathBuf::from(dir)),
+        dir: settings.path("backup-dir"),
         recipients: recipients.map_err(|reason| refused(format!("--backup-recipients: {reason}")))?,
         full_interval: interval("backup-full-interval")?,
         interval: interval("backup-interval")?,
@@ -417,7 +388,7 @@ fn backup(settings: &Settings) -> Result<BackupConfig, ConfigError> {
     })
 }
 
-fn restore_moment(settings: &Settings) -> Result<RestoreMoment, ConfigError> {
+fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
     let (revision, time) = (settings.unsigned("restore-revision"), settings.text("restore-time"));
     match (i64::try_from(revision), time) {
         (Ok(0), "") => Ok(RestoreMoment::Newest),
@@ -429,22 +400,18 @@ fn restore_moment(settings: &Settings) -> Result<RestoreMoment, ConfigError> {
     }
 }
 
-fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
+/// The flags that need `--restore-from`.
+const RESTORE_OPTIONS: [&str; 6] =
+    ["restore-revision", "restore-time", "restore-cluster", "restore-identity", "bump-revision", "skip-hash-check"];
+
+fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     let bump_revision = settings.unsigned("bump-revision");
     if (bump_revision > 0) != settings.bool("mark-compacted") {
         return Err(refused("--mark-compacted required if --bump-revision > 0, and refused otherwise"));
     }
     let file = settings.text("restore-from");
     if file.is_empty() {
-        let dependent = [
-            "restore-revision",
-            "restore-time",
-            "restore-cluster",
-            "restore-identity",
-            "bump-revision",
-            "skip-hash-check",
-        ];
-        let dependent = dependent.into_iter().find(|name| settings.is_set(name));
+        let dependent = RESTORE_OPTIONS.into_iter().find(|name| settings.is_set(name));
         return dependent.map_or(Ok(None), |name| Err(refused(format!("--{name} goes with --restore-from"))));
     }
     if settings.text("initial-cluster-state") == "existing" {
@@ -458,30 +425,22 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
             refused(format!("--restore-cluster: {text:?} is not a cluster id, such as cdf818194e3a8c32"))
         })?),
     };
-    let identity = settings.text("restore-identity");
     Ok(Some(RestoreConfig {
         file: PathBuf::from(file),
         moment: restore_moment(settings)?,
         cluster,
         skip_hash_check: settings.bool("skip-hash-check"),
-        identity: (!identity.is_empty()).then(|| PathBuf::from(identity)),
+        identity: settings.path("restore-identity"),
         bump_revision,
     }))
 }
 
-fn member(settings: &Settings, name: String) -> MemberConfig {
-    let data_dir = match settings.text("data-dir") {
-        "" => PathBuf::from(format!("{name}.etcd")),
-        dir => PathBuf::from(dir),
-    };
-    let wal_dir = match settings.text("wal-dir") {
-        "" => None,
-        dir => Some(PathBuf::from(dir)),
-    };
+fn member(settings: &Settings) -> MemberConfig {
+    let name = settings.text("name");
     MemberConfig {
-        name,
-        data_dir,
-        wal_dir,
+        name: name.to_owned(),
+        data_dir: settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
+        wal_dir: settings.path("wal-dir"),
         fsync: !settings.bool("unsafe-no-fsync"),
         rebuild_if_damaged: settings.bool("rebuild-if-damaged"),
     }
@@ -490,19 +449,16 @@ fn member(settings: &Settings, name: String) -> MemberConfig {
 fn limits(settings: &mut Settings) -> LimitConfig {
     let requested_bytes = settings.unsigned("max-request-bytes");
     let request_bytes = requested_bytes.min(REQUEST_BYTES_MAX);
+    let mut warn = |message: &str, fields: [(&'static str, u64); 2]| {
+        settings.warn(message, fields.map(|(name, bytes)| (name, bytes.to_string())).to_vec());
+    };
     if request_bytes < requested_bytes {
         let fields = [("asked", requested_bytes), ("max-request-bytes", request_bytes)];
-        let fields = fields.map(|(name, bytes)| (name, bytes.to_string())).to_vec();
-        settings.warn("--max-request-bytes is more than the peer protocol allows", fields);
+        warn("--max-request-bytes is more than the peer protocol allows", fields);
     }
     if request_bytes > REQUEST_BYTES_RECOMMENDED {
-        settings.warn(
-            "exceeded recommended request limit",
-            vec![
-                ("max-request-bytes", request_bytes.to_string()),
-                ("recommended-request-bytes", REQUEST_BYTES_RECOMMENDED.to_string()),
-            ],
-        );
+        let fields = [("max-request-bytes", request_bytes), ("recommended-request-bytes", REQUEST_BYTES_RECOMMENDED)];
+        warn("exceeded recommended request limit", fields);
     }
     LimitConfig {
         quota_bytes: match u64::try_from(settings.signed("quota-backend-bytes")) {
@@ -520,16 +476,16 @@ fn limits(settings: &mut Settings) -> LimitConfig {
 }
 
 fn grpc(settings: &Settings) -> GrpcConfig {
-    let timeout = positive(settings, "grpc-keepalive-timeout");
+    let timeout = settings.positive("grpc-keepalive-timeout");
     GrpcConfig {
         // As in etcd, 0 means unlimited.
         concurrent_streams_max: match settings.unsigned("max-concurrent-streams") {
             0 => u32::MAX,
             limit => u32::try_from(limit).expect("the flag and the file take 32-bit numbers only"),
         },
-        keepalive_time_min: positive(settings, "grpc-keepalive-min-time").unwrap_or(KEEPALIVE_TIME_MIN_UNSET),
+        keepalive_time_min: settings.positive("grpc-keepalive-min-time").unwrap_or(KEEPALIVE_TIME_MIN_UNSET),
         // As in etcd, pings need both an interval and a timeout.
-        keepalive_interval: timeout.and(positive(settings, "grpc-keepalive-interval")),
+        keepalive_interval: timeout.and(settings.positive("grpc-keepalive-interval")),
         keepalive_timeout: timeout.unwrap_or(Duration::from_secs(20)),
     }
 }

@@ -72,11 +72,7 @@ pub(super) fn parse(text: &str) -> Result<Document, YamlError> {
         && let Some(later) = composer.document()?
     {
         if let Yaml::Mapping(entries) = &*later.value {
-            dropped.extend(entries.iter().map(|(key, node)| DroppedKey {
-                key: key.clone(),
-                node: node.clone(),
-                replaced_by: None,
-            }));
+            dropped.extend(entries.clone().into_iter().map(|(key, node)| DroppedKey { key, node, replaced_by: None }));
         }
     }
     Ok(Document { root, dropped })

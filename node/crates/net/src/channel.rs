@@ -8,6 +8,7 @@ use kuorum_proto::etcdserverpb::auth_client::AuthClient;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -19,9 +20,6 @@ use tower::service_fn;
 use crate::tls::{self, TlsCredentials};
 
 /// Connects to the server at a URL, with TLS if the URL begins with `https://`.
-///
-/// # Errors
-/// When the connection fails, or a certificate can't be used.
 pub async fn connect(
     url: &str,
     tls_config: &SecurityConfig,
@@ -40,10 +38,7 @@ pub async fn connect(
     channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
 }
 
-async fn connect_tls(
-    uri: Uri,
-    connector: TlsConnector,
-) -> std::io::Result<TokioIo<tokio_rustls::client::TlsStream<TcpStream>>> {
+async fn connect_tls(uri: Uri, connector: TlsConnector) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
     let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
     let socket = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or(443))).await?;
     socket.set_nodelay(true)?;
@@ -59,8 +54,6 @@ pub type AuthChannel = InterceptedService<Channel, TokenInterceptor>;
 pub struct TokenInterceptor(Option<AsciiMetadataValue>);
 
 impl TokenInterceptor {
-    /// # Errors
-    /// When the server refuses the user.
     pub async fn authenticate(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Self> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match AuthClient::new(channel.clone()).authenticate(request).await {

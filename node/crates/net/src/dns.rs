@@ -23,10 +23,7 @@ const HEADER_BYTES: usize = 12;
 /// The reserved bit Z, in the fourth byte of the header.
 const RESERVED_FLAG: u8 = 0x40;
 
-/// Looks up the SRV records of a name. Returns their targets as hosts and ports.
-///
-/// # Errors
-/// When no name server responds, or there is no such record.
+/// Looks up the SRV records of a name. Returns their targets as hosts and ports. Finding none is an error.
 pub fn lookup_srv(name: &str) -> io::Result<Vec<(String, u16)>> {
     let resolv_conf = files::named::read_text(Path::new(RESOLV_CONF)).unwrap_or_default();
     let mut last_error = ErrorKind::NotFound.into();
@@ -39,10 +36,7 @@ pub fn lookup_srv(name: &str) -> io::Result<Vec<(String, u16)>> {
     Err(last_error)
 }
 
-/// Looks up all PTR records of an address. The OS's resolver returns only one.
-///
-/// # Errors
-/// When no name server responds, or the address has no name.
+/// Looks up all PTR records of an address. The OS's resolver returns only one. Finding none is an error.
 pub(crate) fn lookup_ptr(address: IpAddr) -> io::Result<Vec<String>> {
     let resolv_conf = files::named::read_text(Path::new(RESOLV_CONF)).unwrap_or_default();
     let records = lookup(TYPE::PTR, &reverse_name(address), &resolv_conf)?;

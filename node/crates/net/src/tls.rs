@@ -1,8 +1,8 @@
 //! TLS: the certificates that this member presents, and those that it trusts.
 //!
-//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which [`MemberTls::start_reloading`]
-//! polls every second. A new connection uses the latest files, including new CAs. Established connections are not affected.
-//! Unusable files are logged and change nothing.
+//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which are polled every second
+//! after [`MemberTls::start_reloading`]. A new connection uses the latest files, including new CAs. Established connections are
+//! not affected. Unusable files are logged and change nothing.
 //!
 //! Session resumption is off. Each connection is verified anew, so that an expired or revoked certificate is useless.
 //!
@@ -112,19 +112,13 @@ impl ClientCertificate {
 }
 
 impl MemberTls {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// A message that names the file, what is wrong with it, and what to do.
+    /// Reads the files. An error names the file, what is wrong with it, and what to do.
     pub fn load(config: &TlsConfig) -> Result<Self, String> {
         Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
     /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
     /// process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
-    ///
-    /// # Errors
-    /// When a file can't be written, or the thread can't be started.
     pub fn start_reloading(self) -> Result<(), String> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
@@ -144,10 +138,7 @@ impl MemberTls {
 }
 
 impl TlsCredentials {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// A message that names the file, what is wrong with it, and what to do.
+    /// Reads the files. An error names the file, what is wrong with it, and what to do.
     pub fn load(settings: &SecurityConfig) -> Result<Self, String> {
         let provider = Arc::new(provider(&settings.suites));
         let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
@@ -156,8 +147,6 @@ impl TlsCredentials {
         Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
     }
 
-    /// # Errors
-    /// A message that names the file that can't be written.
     fn save_self_signed(&self) -> Result<(), String> {
         match (&self.0.generated, &self.0.settings.self_signed) {
             (Some(generated), Some(settings)) => generated.save(&settings.dir),
@@ -193,21 +182,17 @@ impl TlsCredentials {
 
     /// The TLS configuration for one outgoing connection.
     pub fn for_outgoing(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
-        let loaded = Arc::clone(&self.0.loaded.read());
-        self.client_config(
-            &loaded,
-            ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: false },
-            protocols,
-        )
+        self.client_config(protocols, false)
     }
 
     /// Like [`Self::for_outgoing`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
     pub fn for_outgoing_with_system_cas(&self) -> Arc<ClientConfig> {
-        let loaded = Arc::clone(&self.0.loaded.read());
-        self.client_config(&loaded, ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: true }, &[])
+        self.client_config(&[], true)
     }
 
-    fn client_config(&self, loaded: &LoadedTls, verifier: ServerVerifier, protocols: &[&[u8]]) -> Arc<ClientConfig> {
+    fn client_config(&self, protocols: &[&[u8]], trusts_system_cas: bool) -> Arc<ClientConfig> {
+        let loaded = Arc::clone(&self.0.loaded.read());
+        let verifier = ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite")
@@ -230,9 +215,6 @@ impl TlsCredentials {
     }
 
     /// The name that the certificate of the server at this URL must have.
-    ///
-    /// # Errors
-    /// When the URL's host is not a valid server name.
     pub fn server_name(&self, url: &Url) -> Result<ServerName<'static>, String> {
         let host = match (&self.0.settings.called_as, url.scheme()) {
             (Some(name), _) => name,
@@ -266,14 +248,17 @@ impl TlsCredentials {
                 *last_error = None;
                 info!(
                     "certificates have changed; new connections use them",
-                    certificate =
-                        loaded.identity.as_ref().map_or_else(String::new, |identity| identity.leaf.to_string())
+                    certificate = loaded.identity.as_ref().map_or_else(String::new, |new| new.leaf.to_string())
                 );
                 *self.0.loaded.write() = Arc::new(loaded);
             }
             Err(message) => match last_error {
                 // Warn only at the second failure: a certificate and its key are rarely replaced at the same moment.
-                Some(before) if before.message == message => before.warn_once(),
+                Some(before) if before.message == message => {
+                    if !std::mem::replace(&mut before.is_logged, true) {
+                        warn!("new certificates can't be used; the previous ones stay in use", error = message);
+                    }
+                }
                 _ => *last_error = Some(ReloadError { message, is_logged: false }),
             },
         }
@@ -284,14 +269,6 @@ impl TlsCredentials {
 struct ReloadError {
     message: String,
     is_logged: bool,
-}
-
-impl ReloadError {
-    fn warn_once(&mut self) {
-        if !std::mem::replace(&mut self.is_logged, true) {
-            warn!("new certificates can't be used; the previous ones stay in use", error = self.message);
-        }
-    }
 }
 
 impl LoadedTls {

@@ -44,12 +44,8 @@ pub fn parse_compact(text: &str) -> Option<u64> {
         return None;
     }
     let date = calendar_date(&date[..4], &date[4..6], &date[6..])?;
-    let time = Time::from_hms_milli(
-        two_digits(&time[..2])?,
-        two_digits(&time[2..4])?,
-        two_digits(&time[4..6])?,
-        time[6..].parse().ok()?,
-    );
+    let (hour, minute, second) = (two_digits(&time[..2])?, two_digits(&time[2..4])?, two_digits(&time[4..6])?);
+    let time = Time::from_hms_milli(hour, minute, second, time[6..].parse().ok()?);
     unix_ms(date.with_time(time.ok()?).assume_utc())
 }
 
@@ -155,9 +151,7 @@ impl DateFields {
 
     /// Parses `18:20`, `18:20:00.123` or `182000`, and an optional zone after it.
     fn add_time(&mut self, word: &str) -> Option<()> {
-        let end = word
-            .find(|character: char| !character.is_ascii_digit() && !":.,".contains(character))
-            .unwrap_or(word.len());
+        let end = word.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(word.len());
         let (clock, zone) = word.split_at(end);
         let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
         let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {

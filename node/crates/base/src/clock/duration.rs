@@ -31,10 +31,7 @@ pub fn parse(text: &str) -> Result<i64, String> {
     let mut total: i128 = 0;
     while !rest.is_empty() {
         let (whole, after) = leading_digits(rest);
-        let (fraction, after) = match after.strip_prefix('.') {
-            Some(after) => leading_digits(after),
-            None => ("", after),
-        };
+        let (fraction, after) = after.strip_prefix('.').map_or(("", after), leading_digits);
         if whole.is_empty() && fraction.is_empty() {
             return Err(invalid());
         }

@@ -56,10 +56,7 @@ fn available(disk: &StatVfs, file: Option<Stat>, reserve_bytes_min: u64) -> u64 
     (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes.max(reserve_bytes_min))
 }
 
-/// Checks that this many bytes can be written without using the reserve.
-///
-/// # Errors
-/// `StorageFull`.
+/// Checks that this many bytes can be written without using the reserve. The error is `StorageFull`.
 pub fn check(dir: &Path, bytes: u64) -> io::Result<()> {
     // Other disks have no reserve: the OS reports when they are full.
     let file = if reserved_bytes() > 0 { stat(dir).ok().filter(|file| is_on_store_disk(*file)) } else { None };

@@ -2,10 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
-/// Parses JSON text.
-///
-/// # Errors
-/// A message with the line and column.
+/// Parses JSON text. The error has the line and column.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| match likely_mistake(text, &error) {
         Some(mistake) => format!("{mistake}, at line {} column {}", error.line(), error.column()),

@@ -37,14 +37,8 @@ fn effective_limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
 /// The lowest limit from a cgroup up to the root, since each applies to all groups below it. In a container the path may
 /// be the host's, and only the root exists.
 fn lowest_limit(read: &impl Fn(&str) -> Option<String>, root: &str, path: &str, file: &str) -> Option<u64> {
-    let mut group = Some(path.trim_end_matches('/'));
-    let mut lowest = None;
-    while let Some(path) = group {
-        let limit = read(&format!("{root}{path}/{file}")).and_then(|text| text.trim().parse::<u64>().ok());
-        lowest = lowest.into_iter().chain(limit).min();
-        group = path.rsplit_once('/').map(|(above, _)| above);
-    }
-    lowest
+    let groups = std::iter::successors(Some(path.trim_end_matches('/')), |group| Some(group.rsplit_once('/')?.0));
+    groups.filter_map(|group| read(&format!("{root}{group}/{file}"))?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]

@@ -11,27 +11,19 @@ use rustix::fs::OFlags;
 const BYTES_MAX: u64 = 16 << 20;
 
 /// Opens a regular file. Its contents stay readable until it is closed, even if Kuorum deletes it meanwhile.
-///
-/// # Errors
-/// When it can't be read, or is not a regular file.
 pub fn open(path: &Path) -> io::Result<File> {
     // A blocking open of a pipe would wait for a writer.
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("open flags fit an int");
     let file = File::options().read(true).custom_flags(flags).open(path)?;
-    match file.metadata()?.is_file() {
-        true => {
-            // The lock keeps `removal` from truncating the file. Not every file system supports it.
-            file.try_lock_shared().ok();
-            Ok(file)
-        }
-        false => Err(io::Error::new(ErrorKind::InvalidInput, "it is a directory, a pipe or a device, and no file")),
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::new(ErrorKind::InvalidInput, "it is a directory, a pipe or a device, and no file"));
     }
+    // The lock keeps `removal` from truncating the file. Not every file system supports it.
+    file.try_lock_shared().ok();
+    Ok(file)
 }
 
-/// Reads all of a small file.
-///
-/// # Errors
-/// When it can't be read, is not a regular file, or is too large.
+/// Reads all of a regular file, unless it is too large.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -42,9 +34,6 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Reads a small text file, in any encoding that [`super::text`] supports.
-///
-/// # Errors
-/// The errors of [`read`], and invalid text.
 pub fn read_text(path: &Path) -> io::Result<String> {
     super::text::decode(&read(path)?)
 }

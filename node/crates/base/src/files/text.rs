@@ -8,9 +8,6 @@ use std::path::Path;
 const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads a text file, or a pipe, for a CLI command. The server reads its files through [`super::named`].
-///
-/// # Errors
-/// When it can't be read, and the errors of [`decode`].
 pub fn read(path: &Path) -> io::Result<String> {
     decode(&std::fs::read(path)?)
 }
@@ -66,10 +63,8 @@ fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     // Appended PEM or DER would decode to other characters without an error. Dashes or the OID of a common name reveal it.
     if bytes.windows(5).any(|five| five == b"-----" || five == b"\x06\x03\x55\x04\x03") {
-        return Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "it mixes UTF-16 with another encoding: save all parts as UTF-8",
-        ));
+        let message = "it mixes UTF-16 with another encoding: save all parts as UTF-8";
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
     let (pairs, odd) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());

@@ -135,33 +135,22 @@ pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &LogEvent<'_>) 
 }
 
 fn build_json(out: &mut Vec<u8>, event: &LogEvent<'_>) {
-    out.extend_from_slice(b"{\"level\":\"");
-    out.extend_from_slice(event.level.as_str().as_bytes());
-    out.extend_from_slice(b"\",\"ts\":\"");
-    push_time(out, event.at);
-    out.extend_from_slice(b"\",\"caller\":");
+    push_display(out, format_args!(r#"{{"level":"{}","ts":"{}","caller":"#, event.level.as_str(), timestamp(event.at)));
     push_string(out, format_args!("{}:{}", short_path(event.caller.file), event.caller.line));
     out.extend_from_slice(b",\"msg\":");
     push_string(out, format_args!("{}", event.message));
     for field in event.fields {
         out.push(b',');
-        push_field(out, field);
+        push_key(out, field);
+        out.push(b':');
+        field.value.write_json(out);
     }
     out.push(b'}');
 }
 
 fn build_console(out: &mut Vec<u8>, event: &LogEvent<'_>) {
-    push_time(out, event.at);
-    push_display(
-        out,
-        format_args!(
-            "\t{}\t{}:{}\t{}",
-            event.level.as_str(),
-            short_path(event.caller.file),
-            event.caller.line,
-            escaped(event.message)
-        ),
-    );
+    let (time, level, Caller { file, line }) = (timestamp(event.at), event.level.as_str(), event.caller);
+    push_display(out, format_args!("{time}\t{level}\t{}:{line}\t{}", short_path(file), escaped(event.message)));
     if event.fields.is_empty() {
         return;
     }
@@ -177,12 +166,6 @@ fn build_console(out: &mut Vec<u8>, event: &LogEvent<'_>) {
     out.push(b'}');
 }
 
-fn push_field(out: &mut Vec<u8>, field: &Field<'_>) {
-    push_key(out, field);
-    out.push(b':');
-    field.value.write_json(out);
-}
-
 /// Appends the name of a field. etcd spells its fields with dashes, which no Rust name can have.
 fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
     let start = out.len();
@@ -196,10 +179,7 @@ fn short_path(path: &str) -> &str {
     if let Some(ours) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) {
         return ours.split_once("src/").map(|(_, below)| below).filter(|below| below.contains('/')).unwrap_or(ours);
     }
-    match path.rmatch_indices('/').nth(1) {
-        Some((at, _)) => &path[at + 1..],
-        None => path,
-    }
+    path.rmatch_indices('/').nth(1).map_or(path, |(at, _)| &path[at + 1..])
 }
 
 fn push_display(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
@@ -233,9 +213,9 @@ pub fn time(unix_ms: u64) -> String {
     date::with_microseconds(Duration::from_millis(unix_ms))
 }
 
-/// Appends a time as `2026-12-01T01:02:03.456789Z`. A clock before 1970 reads as 1970.
-fn push_time(out: &mut Vec<u8>, at: SystemTime) {
-    out.extend_from_slice(date::with_microseconds(at.duration_since(UNIX_EPOCH).unwrap_or_default()).as_bytes());
+/// Formats a time as `2026-12-01T01:02:03.456789Z`. A clock before 1970 reads as 1970.
+fn timestamp(at: SystemTime) -> String {
+    date::with_microseconds(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ mod tests {
     fn no_line_is_lost_or_split() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("logs/k.log");
-        let mut log = Rotated::open(&path, KEEP_ALL).unwrap();
+        let mut log = RotatingFile::open(&path, KEEP_ALL).unwrap();
         for line in ["longer than a file\n", "1234\n", "5678\n", "9\n"] {
             log.write(line.as_bytes()).unwrap();
         }

@@ -25,9 +25,7 @@ pub struct ServerMetrics {
     pub read_indexes_failed: Counter,
     pub learner_promotions: Counter,
     pub quota_backend_bytes: Gauge,
-    /// Heartbeats that this leader sent late.
     pub late_heartbeats: Counter,
-    /// 1 while a Raft snapshot is being applied, else 0.
     pub snapshot_applies: Gauge,
 }
 
@@ -66,13 +64,11 @@ impl ServerMetrics {
     }
 }
 
-/// Metrics of the store.
 pub struct MvccMetrics {
     pub ranges: Counter,
     pub puts: Counter,
     pub deletes: Counter,
     pub txns: Counter,
-    /// Bytes of all keys and values put since the start.
     pub put_bytes: Gauge,
     /// Set by the scrape.
     pub keys: Gauge,
@@ -85,7 +81,6 @@ pub struct MvccMetrics {
     /// Set by the scrape.
     pub db_in_use_bytes: Gauge,
     pub compacted_keys: Counter,
-    /// The time of the last compaction, in Unix seconds.
     pub compaction_last_seconds: Gauge,
     pub compaction_pause_ms: Histogram,
     pub compaction_total_ms: Histogram,
@@ -149,13 +144,11 @@ impl LeaseMetrics {
     }
 }
 
-/// Metrics of the watch hub.
 pub struct WatchMetrics {
     pub streams: Gauge,
     pub watchers: Gauge,
     /// Unsynced watchers, which are catching up from the store.
     pub slow_watchers: Gauge,
-    /// Events sent to watchers.
     pub events: Counter,
 }
 
@@ -198,7 +191,6 @@ impl DiskMetrics {
     }
 }
 
-/// Metrics of the API layer.
 pub struct ClientMetrics {
     pub received_bytes: Counter,
     pub sent_bytes: Counter,

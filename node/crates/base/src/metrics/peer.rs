@@ -19,7 +19,6 @@ pub struct PeerMetrics {
     pub sent_failures: Counter,
     pub received_bytes: Counter,
     pub received_failures: Counter,
-    /// The time from a heartbeat to its response.
     pub round_trip_seconds: Histogram,
     pub active: Gauge,
     pub disconnected: Counter,
@@ -55,7 +54,6 @@ impl PeerMetrics {
     }
 }
 
-/// The direction of a Raft snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TransferDirection {
     Outgoing,

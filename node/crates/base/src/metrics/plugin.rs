@@ -46,10 +46,8 @@ pub struct PolicyMetrics {
 impl PolicyMetrics {
     pub(super) fn register(r: &Registrar) -> Self {
         const RECHECKED: &str = "plugin_judged_again_total";
-        r.describe_counter(
-            RECHECKED,
-            "Admission checks repeated because the policy epoch or the read set changed before apply.",
-        );
+        let help = "Admission checks repeated because the policy epoch or the read set changed before apply.";
+        r.describe_counter(RECHECKED, help);
         let rechecked = |cause| r.labelled_counter(RECHECKED, [("cause", cause)]);
         Self {
             epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is active on this member."),
@@ -73,15 +71,12 @@ impl PolicyMetrics {
 
 /// Metrics of compaction planning. All revisions of a plugin share the series.
 pub struct PlanMetrics {
-    /// Results of plans in enforce mode.
     pub enforced: PlanCounters,
-    /// Results of plans in shadow mode.
     pub shadow: PlanCounters,
     pub defragmented: Counter,
     pub not_defragmented: Counter,
 }
 
-/// Counts of compaction plans by their result.
 pub struct PlanCounters {
     pub compacted: Counter,
     /// A safety limit shortened or stopped the plan.
@@ -95,12 +90,8 @@ impl PlanMetrics {
     pub(super) fn register(r: &Registrar, plugin: &str) -> Self {
         let outcomes = |mode| {
             let of = |outcome| r.labelled_counter(PLANS, [("plugin", plugin), ("mode", mode), ("outcome", outcome)]);
-            PlanCounters {
-                compacted: of("compacted"),
-                clamped: of("clamped"),
-                nothing: of("nothing"),
-                failed: of("failed"),
-            }
+            let [compacted, clamped, nothing, failed] = ["compacted", "clamped", "nothing", "failed"].map(of);
+            PlanCounters { compacted, clamped, nothing, failed }
         };
         let defragments = |outcome| r.labelled_counter(DEFRAGMENTS, [("plugin", plugin), ("outcome", outcome)]);
         Self {
@@ -149,7 +140,6 @@ pub struct CallMetrics {
     pub seconds: Histogram,
 }
 
-/// Counts of verdicts by their kind.
 #[derive(Clone)]
 pub struct VerdictCounters {
     pub allow: Counter,
@@ -185,11 +175,8 @@ impl PluginMetrics {
             VerdictCounters { allow: of("allow"), warn: of("warn"), deny: of("deny") }
         };
         let labels = [("plugin", plugin)];
-        let quarantined = r.labelled_gauge(
-            "plugin_quarantined",
-            "1 while the plugin is quarantined for its failures, else 0.",
-            labels,
-        );
+        let help = "1 while the plugin is quarantined for its failures, else 0.";
+        let quarantined = r.labelled_gauge("plugin_quarantined", help, labels);
         Self {
             admissions: with(CALLS, "kind", "admission"),
             admission_seconds: seconds("admission"),
@@ -293,12 +280,7 @@ impl CustomMetrics {
         let labels = series.1.clone();
         table.series.insert(series);
         table.names.insert(name.to_owned(), kind);
-        let full_name = format!("plugin_user_{name}");
-        Some(match kind {
-            CustomMetricKind::Counter => CustomSeries::Counter(r.user_counter(full_name, labels)),
-            CustomMetricKind::Gauge => CustomSeries::Gauge(r.user_gauge(full_name, labels)),
-            CustomMetricKind::Histogram => CustomSeries::Histogram(r.user_histogram(full_name, labels)),
-        })
+        Some(r.custom(kind, format!("plugin_user_{name}"), &labels))
     }
 }
 

@@ -58,13 +58,9 @@ fn append_descriptors(text: &mut String) {
         line(text, "os_fd_used", "gauge", "Open file descriptors.", open);
     }
     if let Some(limit) = limit("Max address space") {
-        #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; unlimited is exported as 2^64")]
-        let limit = limit as f64;
         line(text, "process_virtual_memory_max_bytes", "gauge", "The limit of virtual memory in bytes.", limit);
     }
     if let Some(limit) = limit("Max open files") {
-        #[expect(clippy::cast_precision_loss, reason = "a limit of open files is far below 2^53")]
-        let limit = limit as f64;
         line(text, "process_max_fds", "gauge", "The limit of open file descriptors.", limit);
         line(text, "os_fd_limit", "gauge", "The limit of open file descriptors.", limit);
     }
@@ -82,12 +78,13 @@ fn append_network(text: &mut String, devices: &str) {
 }
 
 /// A resource limit by its name in /proc/self/limits. `None` if it is not listed.
-fn limit(name: &str) -> Option<u64> {
+#[expect(clippy::cast_precision_loss, reason = "a gauge is a float; unlimited is exported as 2^64")]
+fn limit(name: &str) -> Option<f64> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix(name))?;
     match line.split_ascii_whitespace().next()? {
-        "unlimited" => Some(u64::MAX),
-        number => number.parse().ok(),
+        "unlimited" => Some(u64::MAX as f64),
+        number => number.parse::<u64>().ok().map(|limit| limit as f64),
     }
 }
 

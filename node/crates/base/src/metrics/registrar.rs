@@ -3,45 +3,25 @@
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 
+use super::{CustomMetricKind, CustomSeries};
 use crate::logging::escaped;
 
-/// The upper bounds of histogram buckets. The first is `first`, and each next one doubles it. All come from a running
-/// etcd 3.7.3.
-struct Buckets {
-    first: f64,
-    count: i32,
-    names: &'static [&'static str],
-}
-
-const DOUBLING: &[Buckets] = &[
-    Buckets {
-        first: 0.001,
-        count: 14,
-        names: &[
-            "etcd_disk_backend_commit_duration_seconds",
-            "etcd_disk_wal_fsync_duration_seconds",
-            "etcd_disk_wal_write_duration_seconds",
-        ],
-    },
-    Buckets { first: 0.0001, count: 16, names: &["etcd_network_peer_round_trip_time_seconds"] },
-    Buckets {
-        first: 0.01,
-        count: 15,
-        names: &["etcd_mvcc_hash_duration_seconds", "etcd_mvcc_hash_rev_duration_seconds"],
-    },
-    Buckets { first: 0.01, count: 17, names: &["etcd_disk_backend_snapshot_duration_seconds"] },
-    Buckets {
-        first: 0.1,
-        count: 10,
-        names: &[
-            "etcd_network_snapshot_send_total_duration_seconds",
-            "etcd_network_snapshot_receive_total_duration_seconds",
-        ],
-    },
-    Buckets { first: 0.1, count: 13, names: &["etcd_disk_backend_defrag_duration_seconds"] },
-    Buckets { first: 1.0, count: 13, names: &["etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds"] },
-    Buckets { first: 100.0, count: 14, names: &["etcd_debugging_mvcc_db_compaction_total_duration_milliseconds"] },
-    Buckets { first: 1.0, count: 24, names: &["etcd_debugging_lease_ttl_total"] },
+/// Histograms with the upper bound of their first bucket, and the number of buckets. Each next bound is doubled. All come from
+/// a running etcd 3.7.3.
+const DOUBLING: [(&str, f64, i32); 13] = [
+    ("etcd_disk_backend_commit_duration_seconds", 0.001, 14),
+    ("etcd_disk_wal_fsync_duration_seconds", 0.001, 14),
+    ("etcd_disk_wal_write_duration_seconds", 0.001, 14),
+    ("etcd_network_peer_round_trip_time_seconds", 0.0001, 16),
+    ("etcd_mvcc_hash_duration_seconds", 0.01, 15),
+    ("etcd_mvcc_hash_rev_duration_seconds", 0.01, 15),
+    ("etcd_disk_backend_snapshot_duration_seconds", 0.01, 17),
+    ("etcd_network_snapshot_send_total_duration_seconds", 0.1, 10),
+    ("etcd_network_snapshot_receive_total_duration_seconds", 0.1, 10),
+    ("etcd_disk_backend_defrag_duration_seconds", 0.1, 13),
+    ("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", 1.0, 13),
+    ("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", 100.0, 14),
+    ("etcd_debugging_lease_ttl_total", 1.0, 24),
 ];
 
 /// Prometheus' default bounds, which etcd's per-method latency uses.
@@ -49,31 +29,25 @@ const HANDLING_SECONDS: (&str, [f64; 11]) =
     ("grpc_server_handling_seconds", [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]);
 
 /// The buckets for plugin calls. They range from one microsecond, the order of a warm call, to half a second.
-const PLUGIN_SECONDS: Buckets = Buckets { first: 0.000_001, count: 20, names: &["plugin_call_duration_seconds"] };
+const PLUGIN_SECONDS: (&str, f64, i32) = ("plugin_call_duration_seconds", 0.000_001, 20);
 /// The buckets for custom histograms of plugins, in microseconds.
-const PLUGIN_USER: (&str, f64, i32) = ("plugin_user_", 1.0, 24);
+const PLUGIN_CUSTOM: (&str, f64, i32) = ("plugin_user_", 1.0, 24);
 
 /// Builds the recorder with the buckets of every histogram.
 pub(super) fn recorder() -> PrometheusRecorder {
-    let set = |builder: PrometheusBuilder, name: &str, bounds: &[f64]| {
-        builder.set_buckets_for_metric(Matcher::Full(name.to_owned()), bounds).expect("the bounds are not empty")
+    let set = |builder: PrometheusBuilder, matcher, bounds: &[f64]| {
+        builder.set_buckets_for_metric(matcher, bounds).expect("the bounds are not empty")
     };
-    let mut builder = set(PrometheusBuilder::new(), HANDLING_SECONDS.0, &HANDLING_SECONDS.1);
-    for group in DOUBLING {
-        let bounds: Vec<f64> = (0..group.count).map(|step| doubled(group.first, step)).collect();
-        for name in group.names {
-            builder = set(builder, name, &bounds);
-        }
+    let mut builder = set(PrometheusBuilder::new(), Matcher::Full(HANDLING_SECONDS.0.to_owned()), &HANDLING_SECONDS.1);
+    for (name, first, count) in DOUBLING {
+        let bounds: Vec<f64> = (0..count).map(|step| doubled(first, step)).collect();
+        builder = set(builder, Matcher::Full(name.to_owned()), &bounds);
     }
-    let bounds: Vec<f64> = (0..PLUGIN_SECONDS.count).map(|step| PLUGIN_SECONDS.first * 2_f64.powi(step)).collect();
-    for name in PLUGIN_SECONDS.names {
-        builder = set(builder, name, &bounds);
-    }
-    let (prefix, first, count) = PLUGIN_USER;
-    let bounds: Vec<f64> = (0..count).map(|step| first * 2_f64.powi(step)).collect();
-    builder =
-        builder.set_buckets_for_metric(Matcher::Prefix(prefix.to_owned()), &bounds).expect("the bounds are not empty");
-    builder.build_recorder()
+    let unrounded = |first: f64, count| (0..count).map(|step| first * 2_f64.powi(step)).collect::<Vec<_>>();
+    let (name, first, count) = PLUGIN_SECONDS;
+    builder = set(builder, Matcher::Full(name.to_owned()), &unrounded(first, count));
+    let (prefix, first, count) = PLUGIN_CUSTOM;
+    set(builder, Matcher::Prefix(prefix.to_owned()), &unrounded(first, count)).build_recorder()
 }
 
 /// Computes `first * 2^step` and rounds away the float noise, so that 0.0001 doubles to 0.0008.
@@ -136,30 +110,18 @@ impl Registrar {
         self.recorder.register_histogram(&key(name, labels), &METADATA)
     }
 
-    pub(super) fn user_counter(&self, name: String, labels: Vec<(String, String)>) -> Counter {
-        self.recorder.register_counter(&user_key(name, labels), &METADATA)
-    }
-
-    pub(super) fn user_gauge(&self, name: String, labels: Vec<(String, String)>) -> Gauge {
-        self.recorder.register_gauge(&user_key(name, labels), &METADATA)
-    }
-
-    pub(super) fn user_histogram(&self, name: String, labels: Vec<(String, String)>) -> Histogram {
-        self.recorder.register_histogram(&user_key(name, labels), &METADATA)
-    }
-
-    /// Registers an info gauge: its value is always 1, and its label carries the information.
-    pub(super) fn info_gauge(&self, name: &'static str, help: &'static str, [label, value]: [&str; 2]) {
-        self.labelled_gauge(name, help, [(label, value)]).set(1.0);
+    pub(super) fn custom(&self, kind: CustomMetricKind, name: String, labels: &[(String, String)]) -> CustomSeries {
+        let key = Key::from_parts(name, sorted(labels.iter().map(|(label, value)| (label.as_str(), value.as_str()))));
+        match kind {
+            CustomMetricKind::Counter => CustomSeries::Counter(self.recorder.register_counter(&key, &METADATA)),
+            CustomMetricKind::Gauge => CustomSeries::Gauge(self.recorder.register_gauge(&key, &METADATA)),
+            CustomMetricKind::Histogram => CustomSeries::Histogram(self.recorder.register_histogram(&key, &METADATA)),
+        }
     }
 }
 
 fn key<const N: usize>(name: &'static str, labels: [(&str, &str); N]) -> Key {
     Key::from_parts(name, sorted(labels.into_iter()))
-}
-
-fn user_key(name: String, labels: Vec<(String, String)>) -> Key {
-    Key::from_parts(name, sorted(labels.iter().map(|(label, value)| (label.as_str(), value.as_str()))))
 }
 
 /// Sorts labels by name as etcd does, since scripts match whole lines. Clients and plugins choose some of the values.

@@ -93,8 +93,7 @@ impl<'a> PathBuilder<'a> {
         PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
     }
 
-    /// # Errors
-    /// When no valid path leads from the leaf to a root.
+    /// Looks for a valid path from the leaf to a root.
     pub(super) fn verify(mut self, leaf: &'a Certificate) -> Result<(), TlsRefusal> {
         check_certificate(leaf, "its certificate", self.now_unix_s)?;
         if self.roots.contains(leaf) {

@@ -39,8 +39,6 @@ pub(super) struct TlsIdentity {
 }
 
 impl TlsFiles {
-    /// # Errors
-    /// A message about the first file that can't be read.
     pub(super) fn read(settings: &SecurityConfig) -> Result<Self, String> {
         let pairs = [&settings.own, &settings.when_calling].into_iter().flatten();
         let paths = pairs.flat_map(|files| [&files.certificate, &files.key]);
@@ -97,17 +95,13 @@ impl TlsFiles {
             }
         }
         if certificates.is_empty() || (unparsable == Unparsable::Refused && !flaws.is_empty()) {
-            return Err(with_path(
-                path,
-                &flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate")),
-            ));
+            let flaw = flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate"));
+            return Err(with_path(path, &flaw));
         }
         flaws.iter().for_each(|flaw| warn(flaw));
         Ok(certificates)
     }
 
-    /// # Errors
-    /// When the file holds no CRL, or a corrupt one.
     pub(super) fn crls(&self, path: &Path) -> Result<CrlSet, String> {
         CrlSet::parse(self.get(path)).map_err(|message| with_path(path, &message))
     }

@@ -109,9 +109,8 @@ fn is_host_name(name: &str) -> bool {
 impl NameConstraints {
     /// `None` if the extension is malformed or empty.
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
-        let parsed = x509_cert::ext::pkix::NameConstraints::from_der(der).ok()?;
-        let [permitted, excluded] =
-            [parsed.permitted_subtrees, parsed.excluded_subtrees].map(Option::unwrap_or_default);
+        let raw = x509_cert::ext::pkix::NameConstraints::from_der(der).ok()?;
+        let [permitted, excluded] = [raw.permitted_subtrees, raw.excluded_subtrees].map(Option::unwrap_or_default);
         let count = permitted.len() + excluded.len();
         let (permitted, excluded) = (Subtrees::parse(permitted)?, Subtrees::parse(excluded)?);
         let has_unknown_kind = permitted.count() + excluded.count() < count;
@@ -159,9 +158,7 @@ impl NameConstraints {
     fn allows_email(&self, email: &str) -> bool {
         let Some((local, domain)) = mailbox(email) else { return false };
         let covers = |subtree: &str, test: fn(&str, &str) -> bool| match mailbox(subtree) {
-            Some((subtree_local, subtree_domain)) => {
-                subtree_local == local && subtree_domain.eq_ignore_ascii_case(domain)
-            }
+            Some((user, host)) => user == local && host.eq_ignore_ascii_case(domain),
             None => test(domain, subtree),
         };
         let (permitted, excluded) = (&self.permitted.emails, &self.excluded.emails);

@@ -35,8 +35,7 @@ impl GeneratedCertificate {
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
             let found = Self { certificate, key, is_saved: true };
             let now_unix_s = OffsetDateTime::now_utc().unix_timestamp();
-            if found.identity().is_ok_and(|saved| check_certificate(&saved.leaf, CERTIFICATE_FILE, now_unix_s).is_ok())
-            {
+            if found.identity().is_ok_and(|old| check_certificate(&old.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
                 return Ok(found);
             }
         }
@@ -61,17 +60,12 @@ impl GeneratedCertificate {
         Ok(Self { certificate: certificate.pem(), key: key.serialize_pem(), is_saved: false })
     }
 
-    /// # Errors
-    /// When the certificate or the key is unusable.
     pub(super) fn identity(&self) -> Result<TlsIdentity, String> {
         let files = CertificateFiles { certificate: CERTIFICATE_FILE.into(), key: KEY_FILE.into() };
         TlsIdentity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut TlsWarnings::new())
     }
 
-    /// Saves the certificate and the key in a directory, unless they were loaded from there.
-    ///
-    /// # Errors
-    /// A message that names the file.
+    /// Saves the certificate and the key in a directory, unless they were loaded from there. An error names the file.
     pub(super) fn save(&self, dir: &Path) -> Result<(), String> {
         if self.is_saved {
             return Ok(());

@@ -359,7 +359,7 @@ fn a_self_signed_certificate_is_saved_and_reused() {
         TlsCredentials::load(&rules).unwrap()
     };
     let shown =
-        |credentials: &TlsCredentials| credentials.0.loaded.read().own.as_ref().unwrap().certified.cert[0].clone();
+        |credentials: &TlsCredentials| credentials.0.loaded.read().identity.as_ref().unwrap().certified.cert[0].clone();
     let first = made(1);
     assert!(handshake(&made(1), &first).is_ok());
     assert_ne!(shown(&first), shown(&made(1)), "nothing is on disk yet");

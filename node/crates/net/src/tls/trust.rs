@@ -39,8 +39,6 @@ pub(super) struct TrustPolicy {
 }
 
 impl TrustPolicy {
-    /// # Errors
-    /// A message that names the file, and what is wrong with it.
     pub(super) fn new(
         contents: &TlsFiles,
         settings: &SecurityConfig,

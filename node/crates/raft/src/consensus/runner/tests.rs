@@ -7,9 +7,7 @@ use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::Applier;
-use kuorum_state::apply::CompactionQueue;
-use kuorum_state::apply::ProposalResult;
+use kuorum_state::apply::{Applier, CompactionQueue, ProposalResult};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members};
 use kuorum_state::command::{AdmissionStamp, Command};
 use kuorum_state::lease::Leases;
@@ -67,15 +65,7 @@ impl TestNode {
         let floor = CompactionFloor::new();
         let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
         let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::new(PathBuf::new(), 1)).unwrap();
-        let options = watch::WatchOptions {
-            fragment_bytes: 1 << 20,
-            progress_interval_ms: 1_000,
-            feed_bytes_max: 1 << 20,
-            recent_bytes_max: 1 << 20,
-            stream_bytes_max: 1 << 20,
-            budget: Budget::new(1 << 20),
-        };
-        let (hub, feed, turns) = watch::without_thread(store.clone(), Arc::clone(&header_fields), options);
+        let (hub, feed, turns) = watch::without_thread(store.clone(), Arc::clone(&header_fields), watch_options());
         let members = Members::new(Vec::new());
         let compactions = CompactionQueue::new(store.compacted());
         let apply = apply_thread::ApplyQueue::new(apply_thread::ApplyParts {
@@ -167,6 +157,17 @@ impl TestNode {
             std::thread::yield_now();
         }
         answer
+    }
+}
+
+fn watch_options() -> watch::WatchOptions {
+    watch::WatchOptions {
+        fragment_bytes: 1 << 20,
+        progress_interval_ms: 1_000,
+        feed_bytes_max: 1 << 20,
+        recent_bytes_max: 1 << 20,
+        stream_bytes_max: 1 << 20,
+        budget: Budget::new(1 << 20),
     }
 }
 

@@ -10,10 +10,8 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, metrics, warn};
 use kuorum_state::admission::space::DiskUsage;
-use kuorum_state::apply::CompactionQueue;
-use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::tap::BackupTap;
-use kuorum_state::apply::{Applier, EntryOrigin, Reply};
+use kuorum_state::apply::{Applier, CompactionQueue, EntryOrigin, ProposalResult, Reply};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchFeed;
@@ -33,7 +31,6 @@ const BATCH_ENTRIES_MAX: usize = 1_024;
 /// How long the thread sleeps when idle. Work wakes it, so this is only a bound.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 
-/// A task of the apply thread.
 #[derive(Debug)]
 pub enum ApplyTask {
     /// Committed entries, in index order.
@@ -156,7 +153,6 @@ impl ApplyQueue {
         stop
     }
 
-    /// Whether no task is queued.
     #[cfg(any(test, feature = "testing"))]
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty()
@@ -197,10 +193,9 @@ impl ApplyLoop {
         for CommittedEntry { entry, waiter } in waiting {
             entries += 1;
             bytes += entry.data.len() as u64;
-            let LastApplied { index: applied, .. } = self.parts.applied;
-            assert!(entry.index == applied.next(), "entry {} applied after {}", entry.index, applied);
-            self.parts.applied = LastApplied { index: entry.index, term: entry.term };
-            let index = entry.index;
+            let (index, applied) = (entry.index, self.parts.applied.index);
+            assert!(index == applied.next(), "entry {index} applied after {applied}");
+            self.parts.applied = LastApplied { index, term: entry.term };
             let origin = if matches!(waiter, Waiter::None) { EntryOrigin::Remote } else { EntryOrigin::Local };
             tapped.begin_entry(&entry);
             let answer = self.parts.applier.apply(entry, origin);
@@ -224,14 +219,10 @@ impl ApplyLoop {
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
-        if took > self.parts.slow_after {
+        let slow_after = self.parts.slow_after;
+        if took > slow_after {
             metrics::get().server.slow_applies.increment(1);
-            warn!(
-                "apply request took too long",
-                took = took,
-                "expected-duration" = self.parts.slow_after,
-                entries = entries
-            );
+            warn!("apply request took too long", took = took, "expected-duration" = slow_after, entries = entries);
         }
         assert!(
             answers.len() + reconfigured.len() == entries,

@@ -187,7 +187,6 @@ impl Peers {
         Ok(())
     }
 
-    /// Whether `id` is still a member.
     pub(crate) fn is_member(&self, id: MemberId) -> bool {
         self.0.members.get(id).is_some()
     }
@@ -369,47 +368,39 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     let MemberIdentity { cluster_id, member_id } = identity;
     let from = hello.from;
     if hello.cluster != cluster_id {
-        return Err((
-            RefusalReason::Stranger,
-            format!(
-                "cluster ID mismatch: member {from} belongs to cluster {}, member {member_id} to cluster {cluster_id}; give \
-                 all members the same --initial-cluster, --initial-cluster-token and --restore-from, or another peer URL",
-                hello.cluster
-            ),
-        ));
+        let detail = format!(
+            "cluster ID mismatch: member {from} belongs to cluster {}, member {member_id} to cluster {cluster_id}; give \
+             all members the same --initial-cluster, --initial-cluster-token and --restore-from, or another peer URL",
+            hello.cluster
+        );
+        return Err((RefusalReason::Stranger, detail));
     }
     if hello.to != member_id {
-        return Err((
-            RefusalReason::Stranger,
-            format!("member {from} asks for member {}, but here is member {member_id}; correct its peer URL", hello.to),
-        ));
+        let detail =
+            format!("member {from} asks for member {}, but here is member {member_id}; correct its peer URL", hello.to);
+        return Err((RefusalReason::Stranger, detail));
     }
     if from == member_id || from.0 == 0 {
-        return Err((
-            RefusalReason::Stranger,
-            format!("here is member {member_id} itself; correct the peer URL at which member {from} looks for another"),
-        ));
+        let detail =
+            format!("here is member {member_id} itself; correct the peer URL at which member {from} looks for another");
+        return Err((RefusalReason::Stranger, detail));
     }
     if members.was_removed(from) {
-        return Err((
-            RefusalReason::Removed,
-            format!(
-                "member {from} has been permanently removed from cluster {cluster_id}: its data directory is of no more use; \
-                 to run it again, add it anew (member add) and start it with an empty one. If `kuorum member rebuild` was cut \
-                 short there, run that again instead"
-            ),
-        ));
+        let detail = format!(
+            "member {from} has been permanently removed from cluster {cluster_id}: its data directory is of no more use; \
+             to run it again, add it anew (member add) and start it with an empty one. If `kuorum member rebuild` was cut \
+             short there, run that again instead"
+        );
+        return Err((RefusalReason::Removed, detail));
     }
     // An unknown peer passes: this member may not have applied its addition yet.
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
-        return Err((
-            RefusalReason::Wiped,
-            format!(
-                "member {from} has another data directory than the one it joined with, so what it acknowledged is gone: \
-                 remove the member from the cluster and add it anew (member remove {from}, member add)"
-            ),
-        ));
+        let detail = format!(
+            "member {from} has another data directory than the one it joined with, so what it acknowledged is gone: \
+             remove the member from the cluster and add it anew (member remove {from}, member add)"
+        );
+        return Err((RefusalReason::Wiped, detail));
     }
     Ok(())
 }

@@ -21,13 +21,11 @@ pub(super) fn to_snapshot(mark: &SnapshotMark) -> Snapshot {
 
 pub(super) fn from_snapshot(snapshot: &Snapshot) -> SnapshotMark {
     let metadata = snapshot.get_metadata();
-    let conf_state = metadata.get_conf_state();
-    SnapshotMark {
-        index: Index::new(metadata.index),
-        term: Term::new(metadata.term),
-        voters: conf_state.get_voters().to_vec(),
-        learners: conf_state.get_learners().to_vec(),
-    }
+    to_mark(Index::new(metadata.index), Term::new(metadata.term), metadata.get_conf_state())
+}
+
+pub(super) fn to_mark(index: Index, term: Term, conf_state: &ConfState) -> SnapshotMark {
+    SnapshotMark { index, term, voters: conf_state.voters.clone(), learners: conf_state.learners.clone() }
 }
 
 pub(super) fn to_hard_state(state: &wal::HardState) -> HardState {

@@ -179,29 +179,24 @@ enum Submission {
 }
 
 impl Submission {
-    /// The Raft entry for the command.
-    fn entry(&self) -> Entry {
-        let (kind, data) = match self {
+    fn kind_and_data(&self) -> (EntryKind, &Bytes) {
+        match self {
             Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => (payload.kind, &payload.data),
             Self::Internal(data) => (EntryKind::Normal, data),
-        };
+        }
+    }
+
+    fn entry(&self) -> Entry {
+        let (kind, data) = self.kind_and_data();
         convert::to_entry(LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() })
     }
 
     fn bytes(&self) -> usize {
-        match self {
-            Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => payload.data.len(),
-            Self::Internal(data) => data.len(),
-        }
+        self.kind_and_data().1.len()
     }
 
     fn is_conf_change(&self) -> bool {
-        match self {
-            Self::Local(Proposal { payload, .. }, _) | Self::Forwarded { payload, .. } => {
-                payload.kind != EntryKind::Normal
-            }
-            Self::Internal(_) => false,
-        }
+        self.kind_and_data().0 != EntryKind::Normal
     }
 }
 
@@ -418,7 +413,6 @@ impl RaftDriver {
         }
     }
 
-    /// Whether this member is the only voter.
     pub(crate) fn is_sole_voter(&self) -> bool {
         self.node.store().conf_state().get_voters() == [self.options.member_id.0]
     }
@@ -450,11 +444,8 @@ impl RaftDriver {
         let is_large = held_bytes > TAIL_BYTES_MAX;
         self.compaction_held_bytes = self.compaction_held_bytes.min(held_bytes);
         let grew = held_bytes - self.compaction_held_bytes > LARGE_TAIL_STEP_BYTES;
-        let step = if is_large {
-            self.options.snapshot_entries.min(LARGE_TAIL_ENTRIES)
-        } else {
-            self.options.snapshot_entries
-        };
+        let snapshot_entries = self.options.snapshot_entries;
+        let step = if is_large { snapshot_entries.min(LARGE_TAIL_ENTRIES) } else { snapshot_entries };
         let due =
             applied >= self.compaction_requested + step || (is_large && grew && applied > self.compaction_requested);
         if due {
@@ -731,12 +722,8 @@ impl RaftDriver {
     }
 
     fn persisted(&mut self, number: u64) {
-        let last = self.node.store().last();
-        assert!(
-            self.dispatched <= last,
-            "entry {} is handed to apply, and the log ends at entry {last}",
-            self.dispatched
-        );
+        let (dispatched, last) = (self.dispatched, self.node.store().last());
+        assert!(dispatched <= last, "entry {dispatched} is handed to apply, and the log ends at entry {last}");
         while self.appends.outstanding.pop_front_if(|(first, _)| *first <= number).is_some() {}
         self.appends.self_elected.take_if(|first| *first <= number);
         self.node.on_persist_ready(number);
@@ -752,12 +739,8 @@ impl RaftDriver {
 
     fn commit(&mut self, entries: Vec<Entry>) {
         if let Some(first) = entries.first() {
-            assert!(
-                Index::new(first.index) == self.dispatched.next(),
-                "entry {} is committed, and entry {} was the last before it",
-                first.index,
-                self.dispatched
-            );
+            let (first, last) = (Index::new(first.index), self.dispatched);
+            assert!(first == last.next(), "entry {first} is committed, and entry {last} was the last before it");
         }
         for entry in entries {
             let entry = convert::from_entry(&entry);

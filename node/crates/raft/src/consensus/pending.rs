@@ -181,10 +181,8 @@ impl PendingTable {
     }
 
     fn slot(&mut self, ticket: Ticket) -> Option<&mut SlotState> {
-        match self.entries.get_mut(ticket.slot as usize) {
-            Some(entry) if entry.generation == ticket.generation => Some(&mut entry.slot),
-            _ => None,
-        }
+        let entry = self.entries.get_mut(ticket.slot as usize)?;
+        (entry.generation == ticket.generation).then_some(&mut entry.slot)
     }
 
     fn answer(&mut self, ticket: Ticket, answer: ProposalResult) {

@@ -255,10 +255,15 @@ impl Proposals {
         while let Some(first) = self.in_log.pop_front_if(|first| first.index <= index) {
             effects.fail_proposal(first.waiter, Refusal::Timeout);
         }
-        while let Some((_, request_id)) = self.positions.first().copied().filter(|(position, _)| *position <= index) {
+        self.fail_placed(index, &Refusal::Timeout, effects);
+    }
+
+    /// Fails the forwarded proposals that leaders have placed at or before `through`.
+    fn fail_placed(&mut self, through: Index, refusal: &Refusal, effects: &mut Effects) {
+        while let Some((_, request_id)) = self.positions.first().copied().filter(|(index, _)| *index <= through) {
             self.positions.pop_first();
-            if let Some(passed) = self.take_sent(request_id) {
-                effects.fail_proposal(passed.waiter, Refusal::Timeout);
+            if let Some(sent) = self.take_sent(request_id) {
+                effects.fail_proposal(sent.waiter, refusal.clone());
             }
         }
     }
@@ -280,12 +285,7 @@ impl Proposals {
         {
             found = sent.waiter;
         }
-        while let Some((_, request_id)) = self.positions.first().copied().filter(|(index, _)| *index <= entry.index) {
-            self.positions.pop_first();
-            if let Some(lost) = self.take_sent(request_id) {
-                effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
-            }
-        }
+        self.fail_placed(entry.index, &Refusal::LeaderChanged, effects);
         if self.orphaned_in.take_if(|term| entry.term > *term).is_some() {
             // This is the first entry of a later leader, so every entry of the exited one has been seen.
             for (_, lost) in self.sent.extract_if(.., |_, sent| sent.is_orphan) {

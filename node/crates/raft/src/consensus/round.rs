@@ -19,14 +19,13 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use kuorum_base::inbox::Inbox;
-use kuorum_base::metrics;
-use kuorum_base::warn;
+use kuorum_base::{metrics, warn};
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::Index;
 use raft::eraftpb::Message;
 
-use crate::apply_thread;
+use crate::apply_thread::{ApplyQueue, ApplyTask};
 use crate::consensus::driver::{DriverStatus, RaftDriver};
 use crate::consensus::effects::{CommittedEntry, Effects, ForwardedProposals, SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
@@ -89,7 +88,7 @@ pub struct FrameRoute {
 pub struct RoundParts<O> {
     pub driver: RaftDriver,
     pub inbox: Arc<Inbox<RaftEvent>>,
-    pub apply: apply_thread::ApplyQueue,
+    pub apply: ApplyQueue,
     pub delivery: ResultBatch,
     pub shared: Arc<SharedStatus>,
     /// Signalled when the store should be synced so that the Raft log can be compacted.
@@ -131,7 +130,6 @@ impl<O: RaftIo> RaftRound<O> {
         &self.parts.driver
     }
 
-    /// When the next tick is due.
     pub(crate) fn next_tick(&self) -> Duration {
         self.next_tick
     }
@@ -216,7 +214,7 @@ impl<O: RaftIo> RaftRound<O> {
             self.parts.io.read_entries(request);
         }
         if let Some(index) = effects.install {
-            self.parts.apply.push(apply_thread::ApplyTask::Install(index));
+            self.parts.apply.push(ApplyTask::Install(index));
         }
         if let Some(release) = effects.compaction {
             self.parts.io.enqueue(WalJob::Compact(release));
@@ -284,14 +282,14 @@ impl<O: RaftIo> RaftRound<O> {
         }
         let committed = if is_inline { apply.try_apply(committed).err().unwrap_or_default() } else { committed };
         if !committed.is_empty() {
-            apply.push(apply_thread::ApplyTask::Apply(committed));
+            apply.push(ApplyTask::Apply(committed));
         }
         let applied = shared.applied();
         for (_, waiter) in reads.extract_if(.., |(index, _)| *index <= applied) {
             delivery.add(waiter, Ok(Reply::Empty));
         }
         if !reads.is_empty() {
-            apply.push(apply_thread::ApplyTask::Read(reads));
+            apply.push(ApplyTask::Read(reads));
         }
     }
 

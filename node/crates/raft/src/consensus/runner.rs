@@ -15,8 +15,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::inbox::Inbox;
-use kuorum_base::metrics;
-use kuorum_base::{fatal, info};
+use kuorum_base::{fatal, info, metrics};
 use kuorum_state::admission::space::FreeSpace;
 use kuorum_state::cluster::{HeaderFields, MemberId};
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -30,7 +29,7 @@ use crate::consensus::event::RaftEvent;
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::handle::SharedStatus;
 use crate::consensus::pending::ResultBatch;
-use crate::consensus::round::{self, FrameRoute, RaftIo, RaftRound};
+use crate::consensus::round::{FrameRoute, RaftIo, RaftRound, RoundParts};
 use crate::consensus::wal_writer::{self, DISK_FULL_RETRY, WalJob, WalWriter};
 use crate::snapshot_transfer;
 use crate::transport::Peers;
@@ -110,16 +109,8 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
         peer_metrics: BTreeMap::new(),
         monitor: HeartbeatMonitor::new(tick),
     };
-    let round = RaftRound::new(round::RoundParts {
-        driver,
-        inbox: Arc::clone(&inbox),
-        apply,
-        delivery,
-        shared,
-        sync_requests,
-        tick,
-        io,
-    });
+    let parts = RoundParts { driver, inbox: Arc::clone(&inbox), apply, delivery, shared, sync_requests, tick, io };
+    let round = RaftRound::new(parts);
     let thread = RaftThread { round, inbox: Arc::clone(&inbox), stopping: Arc::clone(&stopping) };
     let builder = std::thread::Builder::new().name("raft".into()).stack_size(TXN_STACK_BYTES);
     let raft = builder.spawn(move || thread.run(wal))?;

@@ -95,7 +95,6 @@ impl LogTail {
         self.held_bytes
     }
 
-    /// The memory of the unapplied entries.
     pub(crate) fn unapplied_bytes(&self) -> u64 {
         self.unapplied_bytes
     }
@@ -177,12 +176,8 @@ impl LogTail {
             self.before = (Index::new(entry.index), Term::new(entry.term));
             self.evicted.push(&entry);
         }
-        assert!(
-            self.applied >= self.before.0,
-            "entry {} is evicted, and only {} are applied",
-            self.before.0,
-            self.applied
-        );
+        let (evicted, applied) = (self.before.0, self.applied);
+        assert!(applied >= evicted, "entry {evicted} is evicted, and only {applied} are applied");
     }
 
     /// The entries to read from the WAL for a lagging member.

@@ -19,7 +19,6 @@ const JOINED_BYTES_MAX: usize = 8 << 20;
 /// The retry interval of a write that found the disk full.
 pub const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// A job for the WAL thread.
 pub enum WalJob {
     Append(WalAppend),
     Compact(LogCompaction),
@@ -98,12 +97,8 @@ impl WalWriter {
             wal.restart_at(mark, append.hard_state.as_ref())?;
         }
         if let Some(first) = append.entries.first() {
-            let last = wal.last_index();
-            assert!(
-                first.index <= last.next(),
-                "entry {} would leave a hole in a log that ends at {last}",
-                first.index
-            );
+            let (first, last) = (first.index, wal.last_index());
+            assert!(first <= last.next(), "entry {first} would leave a hole in a log that ends at {last}");
         }
         wal.append(&append.entries, append.hard_state.as_ref(), append.sync)
     }
@@ -120,10 +115,8 @@ impl WalWriter {
         match wal.mark_snapshot(&release.mark).and_then(|()| wal.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
-                warn!(
-                    "the disk is full: the WAL is not truncated until there is free space",
-                    error = error.to_string()
-                );
+                let error = error.to_string();
+                warn!("the disk is full: the WAL is not truncated until there is free space", error = error);
                 Ok(())
             }
             Err(error) => Err(error),

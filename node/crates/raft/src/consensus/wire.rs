@@ -158,13 +158,14 @@ fn entry(bytes: &mut &[u8]) -> Result<Entry, &'static str> {
     });
     entry.term = bytes.get_u64_le();
     entry.index = bytes.get_u64_le();
-    let length = usize::try_from(bytes.get_u32_le()).unwrap_or(usize::MAX);
-    if bytes.remaining() < length {
-        return Err("cut short");
-    }
-    entry.data = Bytes::copy_from_slice(&bytes[..length]);
-    bytes.advance(length);
+    entry.data = decode_data(bytes)?;
     Ok(entry)
+}
+
+/// Reads a length, which the caller has checked to be there, and copies that many bytes.
+fn decode_data(bytes: &mut &[u8]) -> Result<Bytes, &'static str> {
+    let length = usize::try_from(bytes.get_u32_le()).unwrap_or(usize::MAX);
+    bytes.split_off(..length).map(Bytes::copy_from_slice).ok_or("cut short")
 }
 
 /// Checks the facts that raft takes for granted in every message.
@@ -221,23 +222,15 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<ProposalPayload>, &
             1 => EntryKind::ConfChange,
             _ => return Err("of an unknown kind"),
         };
-        let length = usize::try_from(bytes.get_u32_le()).unwrap_or(usize::MAX);
-        if bytes.remaining() < length {
-            return Err("cut short");
-        }
+        let data = decode_data(&mut bytes)?;
         // Only a leader appends empty entries.
-        if length == 0 {
+        if data.is_empty() {
             return Err("with an empty command");
         }
-        let data = Bytes::copy_from_slice(&bytes[..length]);
-        bytes.advance(length);
         // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a network.
         let data = match kind {
             EntryKind::Normal => data,
-            _ => match MemberChange::decode(&data) {
-                Ok(change) => change.encode(request_id),
-                Err(_) => return Err("with a malformed ConfChange"),
-            },
+            _ => MemberChange::decode(&data).map_err(|_| "with a malformed ConfChange")?.encode(request_id),
         };
         entries.push(ProposalPayload { request_id, kind, data });
     }

@@ -110,12 +110,9 @@ impl SnapshotReceiver {
                 connection.send(FrameKind::Taken, |_| ()).ok();
             }
             Err(error) => {
-                warn!(
-                    "failed to receive a Raft snapshot",
-                    "remote-peer-id" = from.to_string(),
-                    error = error.to_string()
-                );
-                connection.refuse(&error.to_string());
+                let error = error.to_string();
+                warn!("failed to receive a Raft snapshot", "remote-peer-id" = from.to_string(), error = error.as_str());
+                connection.refuse(&error);
             }
         }
     }
@@ -150,11 +147,8 @@ impl SnapshotReceiver {
             self.clear(&name).ok();
         })?;
         fs::File::open(&self.0.dir)?.sync_all()?;
-        info!(
-            "received and saved database snapshot",
-            "remote-peer-id" = from.to_string(),
-            "snapshot-index" = mark.index.get()
-        );
+        let (peer, index) = (from.to_string(), mark.index.get());
+        info!("received and saved database snapshot", "remote-peer-id" = peer, "snapshot-index" = index);
         let snapshot = ReceivedSnapshot { mark: mark.clone(), name, store, writer, applied };
         self.0.state.lock().received.push_back(snapshot);
         self.0.inbox.push(RaftEvent::SnapshotReceived { from, term: header.term, mark });

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_state::cluster::{self, MemberId, Members};
@@ -43,7 +44,7 @@ struct SenderInner {
     shared: Arc<SharedStatus>,
     inbox: Arc<Inbox<RaftEvent>>,
     // A lock between the raft thread and the one running transfer. It is held only briefly.
-    transfer: Mutex<Option<crossbeam_channel::Sender<SendSnapshot>>>,
+    transfer: Mutex<Option<Sender<SendSnapshot>>>,
 }
 
 impl SnapshotSender {
@@ -86,10 +87,7 @@ impl SnapshotSender {
     }
 
     /// Runs one transfer. Returns its receiver, if there was one, and on failure the backoff.
-    fn transfer(
-        &self,
-        ordered: &crossbeam_channel::Receiver<SendSnapshot>,
-    ) -> (Option<MemberId>, Result<(), Duration>) {
+    fn transfer(&self, ordered: &Receiver<SendSnapshot>) -> (Option<MemberId>, Result<(), Duration>) {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
@@ -99,18 +97,19 @@ impl SnapshotSender {
         };
         self.0.inbox.push(RaftEvent::SnapshotReady(mark.clone()));
         let Ok(order) = ordered.recv_timeout(READY_TIMEOUT) else { return (None, Err(Duration::ZERO)) };
-        let (to, index) = (order.to, mark.index);
+        let (to, index) = (order.to, mark.index.get());
         if order.mark != mark {
             return (Some(to), Err(FAILURE_BACKOFF));
         }
         let header = SnapshotHeader { term: order.term, mark };
-        let transfers = metrics::get().transfers(metrics::TransferDirection::Outgoing, &to.to_string());
+        let peer = to.to_string();
+        let transfers = metrics::get().transfers(metrics::TransferDirection::Outgoing, &peer);
         match transfers.count(|| self.stream(to, &header, export)) {
             Ok(bytes) => {
                 info!(
                     "sent database snapshot",
-                    "remote-peer-id" = to.to_string(),
-                    "snapshot-index" = index.get(),
+                    "remote-peer-id" = peer.as_str(),
+                    "snapshot-index" = index,
                     bytes = bytes
                 );
                 (Some(to), Ok(()))
@@ -120,8 +119,8 @@ impl SnapshotSender {
                 let backoff = if error.contains(payload::NO_SPACE) { NO_SPACE_BACKOFF } else { FAILURE_BACKOFF };
                 warn!(
                     "failed to send database snapshot",
-                    "remote-peer-id" = to.to_string(),
-                    "snapshot-index" = index.get(),
+                    "remote-peer-id" = peer.as_str(),
+                    "snapshot-index" = index,
                     error = error
                 );
                 (Some(to), Err(backoff))
@@ -166,28 +165,27 @@ impl SnapshotSender {
         export: StoreExport,
     ) -> io::Result<u64> {
         connection.send(FrameKind::Head, |out| header.encode(out))?;
-        let mut throttle = TransferThrottle::begin();
+        let mut writer = RecordWriter::new(connection);
         // The record with the size counts too.
-        let (mut records, mut checksum, mut open) = (1, 0, None);
-        let mut frame = Vec::new();
-        payload::encode_size(self.0.store.get().sizes().in_use_bytes, &mut frame);
+        let (mut records, mut open) = (1, None);
+        payload::encode_size(self.0.store.get().sizes().in_use_bytes, &mut writer.frame);
         for found in export.into_records() {
             let (keyspace, record) = found.map_err(io::Error::other)?;
-            if open != Some(keyspace) || frame.len() >= FRAME_BYTES {
+            if open != Some(keyspace) || writer.frame.len() >= FRAME_BYTES {
                 if !self.0.shared.leads_in(header.term) {
                     // The receiver's Raft would refuse this snapshot, and the next leader's would have to wait.
                     return Err(io::Error::other("this member is no longer the leader"));
                 }
-                flush(connection, &mut frame, &mut checksum, &mut throttle)?;
-                payload::encode_keyspace(keyspace, &mut frame);
-                open = Some::<Keyspace>(keyspace);
+                writer.flush()?;
+                payload::encode_keyspace(keyspace, &mut writer.frame);
+                open = Some(keyspace);
             }
-            payload::encode_record(&record, &mut frame);
+            payload::encode_record(&record, &mut writer.frame);
             records += 1;
         }
-        flush(connection, &mut frame, &mut checksum, &mut throttle)?;
-        connection.send(FrameKind::End, |out| payload::encode_end(records, checksum, out))?;
-        Ok(throttle.bytes)
+        writer.flush()?;
+        writer.connection.send(FrameKind::End, |out| payload::encode_end(records, writer.checksum, out))?;
+        Ok(writer.bytes)
     }
 }
 
@@ -206,37 +204,31 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-fn flush(
-    connection: &mut TransferConnection,
-    frame: &mut Vec<u8>,
-    checksum: &mut u32,
-    throttle: &mut TransferThrottle,
-) -> io::Result<()> {
-    if frame.is_empty() {
-        return Ok(());
-    }
-    *checksum = crc32c::crc32c_append(*checksum, frame);
-    connection.send(FrameKind::Rows, |out| out.extend_from_slice(frame))?;
-    throttle.wait_for(frame.len() as u64);
-    frame.clear();
-    Ok(())
-}
-
-/// Throttles a transfer to [`BYTES_PER_SECOND`].
-struct TransferThrottle {
+/// Sends frames of records, throttled to [`BYTES_PER_SECOND`].
+struct RecordWriter<'a> {
+    connection: &'a mut TransferConnection,
+    frame: Vec<u8>,
+    checksum: u32,
     begun: Instant,
     bytes: u64,
 }
 
-impl TransferThrottle {
+impl<'a> RecordWriter<'a> {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of transfers: their pace")]
-    fn begin() -> Self {
-        Self { begun: Instant::now(), bytes: 0 }
+    fn new(connection: &'a mut TransferConnection) -> Self {
+        Self { connection, frame: Vec::new(), checksum: 0, begun: Instant::now(), bytes: 0 }
     }
 
-    fn wait_for(&mut self, bytes: u64) {
-        self.bytes += bytes;
+    fn flush(&mut self) -> io::Result<()> {
+        if self.frame.is_empty() {
+            return Ok(());
+        }
+        self.checksum = crc32c::crc32c_append(self.checksum, &self.frame);
+        self.connection.send(FrameKind::Rows, |out| out.extend_from_slice(&self.frame))?;
+        self.bytes += self.frame.len() as u64;
         let due = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
         std::thread::sleep(due.saturating_sub(self.begun.elapsed()));
+        self.frame.clear();
+        Ok(())
     }
 }

@@ -21,7 +21,6 @@ use super::socket::PeerSocket;
 
 /// The timeout of connecting, and of each read until the handshake is complete.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The TCP keepalive interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The handshake message for a peer, and the TLS credentials.
@@ -31,7 +30,6 @@ pub(super) struct DialParams {
     pub(super) credentials: TlsCredentials,
 }
 
-/// A resolved peer URL.
 #[derive(Clone)]
 pub(super) struct ResolvedPeer {
     address: PeerAddress,
@@ -46,7 +44,6 @@ enum PeerAddress {
     File(PathBuf),
 }
 
-/// Why dialling failed.
 pub(super) enum DialError {
     Io(String),
     /// Nothing listens at the address, or the other side closed the connection without a response.

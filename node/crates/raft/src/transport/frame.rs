@@ -18,7 +18,6 @@ const READ_BYTES: usize = if cfg!(fuzzing) { 32 } else { 256 << 10 };
 /// A buffer that has grown beyond this for one large frame is freed afterwards.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
-/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameKind {
     /// A keepalive without payload.
@@ -49,21 +48,10 @@ pub enum FrameKind {
     Taken,
 }
 
-const KINDS: [FrameKind; 13] = [
-    FrameKind::Ping,
-    FrameKind::Message,
-    FrameKind::Forward,
-    FrameKind::Placed,
-    FrameKind::Ask,
-    FrameKind::Answer,
-    FrameKind::Hello,
-    FrameKind::Welcome,
-    FrameKind::Refused,
-    FrameKind::Head,
-    FrameKind::Rows,
-    FrameKind::End,
-    FrameKind::Taken,
-];
+const KINDS: [FrameKind; 13] = {
+    use FrameKind::*;
+    [Ping, Message, Forward, Placed, Ask, Answer, Hello, Welcome, Refused, Head, Rows, End, Taken]
+};
 
 /// Appends a frame to `out` whose payload `write` appends.
 ///

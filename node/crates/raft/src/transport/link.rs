@@ -154,7 +154,6 @@ impl PeerLink {
         queue.claimed_urls = urls.iter().filter(is_new).take(CLAIMED_MAX).cloned().collect();
     }
 
-    /// How long the link has been connected.
     pub(super) fn connected_for(&self) -> Option<Duration> {
         self.shared.queue.lock().since.map(|since| since.elapsed())
     }
@@ -246,6 +245,7 @@ struct Dialer {
 
 impl Dialer {
     fn run(mut self) {
+        let (to, stream) = (self.params.hello.to, self.params.hello.stream);
         let mut backoff = BACKOFF_MIN;
         let (mut attempt, mut failed) = (0, 0);
         loop {
@@ -256,11 +256,10 @@ impl Dialer {
                 Ok((mut connection, peer)) => {
                     self.last_warnings = Default::default();
                     backoff = BACKOFF_MIN;
-                    if self.params.hello.stream == PeerStream::Messages {
-                        self.handler.connected(self.params.hello.to);
+                    if stream == PeerStream::Messages {
+                        self.handler.connected(to);
                     }
-                    let ended = self.write_all(&mut connection);
-                    let Some(error) = ended else { return };
+                    let Some(error) = self.write_all(&mut connection) else { return };
                     self.ended(peer, &error);
                 }
                 Err(DialError::Io(error)) => {
@@ -270,25 +269,25 @@ impl Dialer {
                 Err(DialError::NotListening(error)) => {
                     self.count_failure();
                     self.warn_once(&error);
-                    if last_peer.is_some() && self.params.hello.stream == PeerStream::Messages {
-                        self.handler.exited(self.params.hello.to);
+                    if last_peer.is_some() && stream == PeerStream::Messages {
+                        self.handler.exited(to);
                     }
                 }
                 Err(DialError::Refused(reason, detail)) => {
                     self.warn_once(&detail);
                     // Anyone can make this member dial them, so only a known member at its listed URL is trusted.
                     if self.shared.peer_metrics.get().is_some() && self.is_listed_url() {
-                        self.handler.refused(self.params.hello.to, reason, &detail);
+                        self.handler.refused(to, reason, &detail);
                     }
                 }
             }
             for frames in self.shared.disconnect() {
                 self.report_unsent(&frames);
             }
-            match self.params.hello.stream {
-                PeerStream::Messages => self.handler.unreachable(self.params.hello.to),
+            match stream {
+                PeerStream::Messages => self.handler.unreachable(to),
                 // Raft messages use another connection.
-                PeerStream::Requests | PeerStream::Snapshot => self.handler.requests_lost(self.params.hello.to),
+                PeerStream::Requests | PeerStream::Snapshot => self.handler.requests_lost(to),
             }
             attempt += 1;
             let delay = if self.last_peer.is_some() { Duration::ZERO } else { backoff };
@@ -305,13 +304,16 @@ impl Dialer {
         let lasted = self.shared.queue.lock().since.map(|since| since.elapsed());
         let should_redial = lasted.is_some_and(|lasted| lasted >= BACKOFF_MIN) && !self.is_claimed;
         self.last_peer = should_redial.then_some(last_peer);
-        if let Some(peer_metrics) = self.shared.peer_metrics.get() {
-            peer_metrics.sent_failures.increment(1);
-            if self.params.hello.stream == PeerStream::Messages {
-                peer_metrics.active.set(0.0);
-                peer_metrics.disconnected.increment(1);
-            }
+        self.count_failure();
+        if let Some(peer_metrics) = self.connection_metrics() {
+            peer_metrics.active.set(0.0);
+            peer_metrics.disconnected.increment(1);
         }
+    }
+
+    /// The peer's metrics, on the one stream that reports whether the peer is connected.
+    fn connection_metrics(&self) -> Option<&metrics::PeerMetrics> {
+        self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages)
     }
 
     /// etcd counts each message that it can't send. Alerts check whether the counter grows.
@@ -364,9 +366,7 @@ impl Dialer {
         queue.connection = Some(connection.closer());
         queue.since = Some(now());
         drop(queue);
-        if let Some(peer_metrics) =
-            self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages)
-        {
+        if let Some(peer_metrics) = self.connection_metrics() {
             peer_metrics.active.set(1.0);
         }
         info!(

@@ -71,7 +71,6 @@ impl PeerSocket {
         }
     }
 
-    /// Sets the timeout of each read.
     pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.tcp.set_read_timeout(Some(timeout))
     }
@@ -90,7 +89,6 @@ impl PeerSocket {
         }
     }
 
-    /// Sets the timeout of each write.
     pub(super) fn set_write_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.tcp.set_write_timeout(Some(timeout))
     }
@@ -125,7 +123,6 @@ impl PeerSocket {
         Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent data on a one-way connection"))
     }
 
-    /// Shuts down the writing side.
     pub(super) fn shutdown_write(&mut self) {
         // Errors are ignored, because the peer may be gone.
         if let Some(tls) = &mut self.tls {

@@ -19,7 +19,7 @@ use kuorum_wal::{Index, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
-use super::RaftDriver;
+use super::{RaftDriver, ticks_to_usize};
 use crate::consensus::pending::Waiter;
 
 /// The delay between the campaigns of successive members. An election takes two writes and two round trips: a few milliseconds.
@@ -71,7 +71,6 @@ pub(super) struct LeaderTransfer {
 }
 
 impl RaftDriver {
-    /// Handles the exit of a peer's process.
     pub(super) fn peer_exited(&mut self, member: MemberId) {
         let term = self.term();
         self.proposals.orphan(member, term);
@@ -84,15 +83,13 @@ impl RaftDriver {
         self.node.raft.become_follower(term.get(), 0);
         self.draw_election_timeout();
         self.schedule_campaign(Some(member));
-        if let Some((_, request)) =
-            self.early_election.vote_request.take_if(|(ticks, _)| *ticks + STAGGER_TICKS > self.now_ticks)
-        {
+        let is_recent = |(ticks, _): &mut (u64, Message)| *ticks + STAGGER_TICKS > self.now_ticks;
+        if let Some((_, request)) = self.early_election.vote_request.take_if(is_recent) {
             self.step(request);
         }
         self.campaign_if_due();
     }
 
-    /// Handles a new connection to a peer.
     pub(super) fn peer_connected(&mut self, member: MemberId) {
         let knows_leader = self.leader().is_some() || self.early_election.leader.is_some();
         let voters = self.node.store().conf_state().get_voters();
@@ -172,8 +169,7 @@ impl RaftDriver {
         if self.jitter.drawn_for != now {
             self.jitter.drawn_for = now;
             let ticks = self.options.election_ticks + self.jitter.next() % self.options.election_ticks;
-            let ticks = usize::try_from(ticks).expect("a tick count fits in memory");
-            self.node.raft.set_randomized_election_timeout(ticks);
+            self.node.raft.set_randomized_election_timeout(ticks_to_usize(ticks));
         }
     }
 

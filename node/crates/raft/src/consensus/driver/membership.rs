@@ -1,8 +1,7 @@
 //! Membership in Raft: applying a ConfChange, when a learner may be promoted, and how a removed leader leaves.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
-use kuorum_state::apply::ProposalResult;
-use kuorum_state::apply::Reply;
+use kuorum_state::apply::{ProposalResult, Reply};
 use kuorum_state::cluster::{MemberId, Reconfiguration};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::Index;

@@ -107,9 +107,8 @@ impl RaftDriver {
     /// Whether an append agrees with the entries that are committed here.
     fn are_entries_valid(&mut self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
-        let held = message.entries.iter().take_while(|entry| entry.index <= log.committed);
-        let differs = held
-            .into_iter()
+        let mut committed = message.entries.iter().take_while(|entry| entry.index <= log.committed);
+        let differs = committed
             .find(|entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term))
             .filter(|_| log.match_term(message.index, message.log_term));
         let Some(entry) = differs else {

@@ -91,11 +91,8 @@ impl RaftDriver {
 
     /// The snapshot is installed. Records it in the WAL, and releases the work that waited for it.
     pub(super) fn finish_install(&mut self, index: Index) {
-        let Some(done) =
-            self.installing.take_if(|installing| installing.mark.mark.as_ref().is_some_and(|mark| mark.index == index))
-        else {
-            return;
-        };
+        let is_done = |pending: &mut PendingInstall| pending.mark.mark.as_ref().is_some_and(|mark| mark.index == index);
+        let Some(done) = self.installing.take_if(is_done) else { return };
         self.effects.appends.push(done.mark);
         self.effects.appends.extend(done.appends);
         done.committed.into_iter().for_each(|committed| self.dispatch(committed));
@@ -159,13 +156,7 @@ impl RaftDriver {
         let tail = self.node.store();
         // A later compaction has passed this index already.
         let Some(term) = tail.term_of(index).filter(|_| index.next() >= tail.first()) else { return };
-        let conf_state = tail.conf_state();
-        let mark = SnapshotMark {
-            index,
-            term,
-            voters: conf_state.get_voters().to_vec(),
-            learners: conf_state.get_learners().to_vec(),
-        };
+        let mark = convert::to_mark(index, term, tail.conf_state());
         let held_bytes = tail.held_bytes();
         // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges after
         // the applied index that it knows, so those entries must stay.

@@ -5,8 +5,7 @@ use crossbeam_channel::{Receiver, bounded};
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{MemberChange, MemberId, Reconfiguration};
 use kuorum_state::command::Command;
-use kuorum_wal::EntryKind;
-use kuorum_wal::SnapshotMark;
+use kuorum_wal::{EntryKind, SnapshotMark};
 
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;

@@ -16,7 +16,7 @@ use wasmtime::Store;
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
 use super::engine;
-use super::instance::{self, CallCost, CallKind, HostState, InstanceTemplate, LiveInstance, PluginFailure};
+use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::manifest::InlineValue;
 use super::{PolicyKind, PreparedInner, PreparedPlugin};
@@ -98,7 +98,6 @@ impl Verdict {
 }
 
 impl Code {
-    /// The code with this name.
     pub fn named(name: &str) -> Option<Self> {
         let all = [Self::PermissionDenied, Self::InvalidArgument, Self::FailedPrecondition, Self::ResourceExhausted];
         all.into_iter().find(|code| code.as_str() == name)
@@ -141,7 +140,6 @@ impl InstancePool {
         Self((0..slots).map(|_| Mutex::default()).collect())
     }
 
-    /// Drops all instances.
     fn clear(&self) {
         for slot in &self.0 {
             let idle = slot.lock().take();
@@ -180,24 +178,19 @@ impl InstancePool {
     }
 
     /// Adds a configured instance.
-    pub(super) fn add(&self, template: &InstanceTemplate, started: LiveInstance) -> Result<(), PluginFailure> {
+    pub(super) fn add(&self, template: &InstanceTemplate, started: LiveInstance) -> CallResult<()> {
         self.put(warm(template, started)?);
         Ok(())
     }
 }
 
 /// Looks up the admission functions of an instance.
-pub(super) fn guest_of(
-    template: &InstanceTemplate,
-    LiveInstance { store, instance, .. }: &mut LiveInstance,
-) -> Result<Guest, PluginFailure> {
+pub(super) fn guest_of(template: &InstanceTemplate, started: &mut LiveInstance) -> CallResult<Guest> {
     let indices = template.admission.as_ref().ok_or(PluginFailure::NotImplemented)?;
-    indices
-        .load(store, instance)
-        .map_err(|error| PluginFailure::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() })
+    indices.load(&mut started.store, &started.instance).map_err(PluginFailure::of_export)
 }
 
-fn warm(template: &InstanceTemplate, mut started: LiveInstance) -> Result<WarmInstance, PluginFailure> {
+fn warm(template: &InstanceTemplate, mut started: LiveInstance) -> CallResult<WarmInstance> {
     let guest = guest_of(template, &mut started)?;
     Ok(WarmInstance { store: started.store, guest, is_used: false })
 }
@@ -228,7 +221,7 @@ impl PreparedPlugin {
     }
 
     /// Calls the plugin on a thread that may block. At least one operation should match.
-    pub fn admission(&self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+    pub fn admission(&self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         self.admission_with(input, |template| template.start(SETUP))
     }
 
@@ -236,7 +229,7 @@ impl PreparedPlugin {
     ///
     /// # Errors
     /// `StartsSlowly` if the call has to move to a thread pool.
-    pub fn admission_inline(&self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+    pub fn admission_inline(&self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         self.admission_with(input, InstanceTemplate::start_inline)
     }
 
@@ -244,8 +237,9 @@ impl PreparedPlugin {
     fn admission_with(
         &self,
         input: &AdmissionInput<'_>,
-        start: impl FnOnce(&InstanceTemplate) -> Result<LiveInstance, PluginFailure>,
-    ) -> Result<AdmissionResult, PluginFailure> {
+        start: impl FnOnce(&InstanceTemplate) -> CallResult<LiveInstance>,
+    ) -> CallResult<AdmissionResult> {
+        use PluginFailure::{OutOfFuel, OutOfTime, Trapped};
         let inner = &*self.0;
         if inner.template.admission.is_none() {
             return Err(PluginFailure::NotImplemented);
@@ -266,11 +260,7 @@ impl PreparedPlugin {
         }
         match &outcome {
             // Any client can send a request that is too large for a plugin. That must not open the circuit breaker.
-            Err(
-                failure @ (PluginFailure::OutOfFuel { .. }
-                | PluginFailure::OutOfTime { .. }
-                | PluginFailure::Trapped { .. }),
-            ) if is_large(input.ops) => {
+            Err(failure @ (OutOfFuel { .. } | OutOfTime { .. } | Trapped { .. })) if is_large(input.ops) => {
                 breaker.withdraw();
                 failure.count(&inner.template.plugin.counts);
             }
@@ -283,8 +273,8 @@ impl PreparedPlugin {
     fn check(
         &self,
         input: &AdmissionInput<'_>,
-        start: impl FnOnce(&InstanceTemplate) -> Result<LiveInstance, PluginFailure>,
-    ) -> Result<AdmissionResult, PluginFailure> {
+        start: impl FnOnce(&InstanceTemplate) -> CallResult<LiveInstance>,
+    ) -> CallResult<AdmissionResult> {
         let PreparedInner { template, lacks_memory, .. } = &*self.0;
         if let Some(checked) = self.check_warm(input) {
             return checked;
@@ -307,7 +297,7 @@ impl PreparedPlugin {
     }
 
     /// Calls a warm instance. `None` if there is none, or if it was worn out ([`is_exhausted`]).
-    fn check_warm(&self, input: &AdmissionInput<'_>) -> Option<Result<AdmissionResult, PluginFailure>> {
+    fn check_warm(&self, input: &AdmissionInput<'_>) -> Option<CallResult<AdmissionResult>> {
         let warm = self.0.pool.take()?;
         let is_used = warm.is_used;
         let checked = self.check_with(warm, input);
@@ -315,7 +305,7 @@ impl PreparedPlugin {
     }
 
     /// Calls this instance, and returns it to the pool unless the call faulted.
-    fn check_with(&self, mut warm: WarmInstance, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+    fn check_with(&self, mut warm: WarmInstance, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         let checked = self.check_in(&mut warm.store, &warm.guest, input);
         if checked.as_ref().err().is_none_or(|failure| !failure.is_fault()) {
             warm.store.data_mut().call.values.clear();
@@ -331,7 +321,7 @@ impl PreparedPlugin {
         store: &mut Store<HostState>,
         guest: &Guest,
         input: &AdmissionInput<'_>,
-    ) -> Result<AdmissionResult, PluginFailure> {
+    ) -> CallResult<AdmissionResult> {
         let inner = &*self.0;
         let template = &inner.template;
         let call = instance::begin(store, CallKind::Admission, input.ctx.revision);
@@ -377,7 +367,7 @@ impl Verdict {
 
 /// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an instance
 /// through no fault of this request.
-pub(super) fn is_exhausted(is_used: bool, checked: &Result<AdmissionResult, PluginFailure>) -> bool {
+pub(super) fn is_exhausted(is_used: bool, checked: &CallResult<AdmissionResult>) -> bool {
     is_used && matches!(checked, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
 }
 

@@ -10,14 +10,13 @@ use bytes::Bytes;
 use wasmparser::Parser;
 
 use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
-use super::backup_schedule;
 use super::compaction::{CompactionResult, Input};
-use super::instance::{CallCost, LiveInstance, PluginFailure};
+use super::instance::{CallCost, CallResult, LiveInstance, PluginFailure};
 use super::kv::{KvError, KvPair, KvReader};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
-use super::{PolicyKind, PreparedPlugin, check_interfaces, compile, inspect};
+use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, compile, inspect};
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -77,7 +76,7 @@ pub struct TestInstance<'a> {
 
 impl PreparedPlugin {
     /// Starts a configured instance.
-    pub fn test_instance(&self) -> Result<TestInstance<'_>, PluginFailure> {
+    pub fn test_instance(&self) -> CallResult<TestInstance<'_>> {
         Ok(TestInstance { prepared: self, started: self.0.template.start(SETUP)?, is_used: false })
     }
 }
@@ -87,7 +86,6 @@ impl TestInstance<'_> {
         self.prepared
     }
 
-    /// The cost of starting the instance.
     pub fn start_cost(&self) -> CallCost {
         self.started.spent
     }
@@ -97,7 +95,7 @@ impl TestInstance<'_> {
         self.started.store.data().limiter.memory_bytes()
     }
 
-    pub fn admission(&mut self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+    pub fn admission(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         let mut checked = self.admission_once(input);
         if is_exhausted(self.is_used, &checked) {
             self.started = self.prepared.0.template.start(SETUP)?;
@@ -107,26 +105,23 @@ impl TestInstance<'_> {
         checked
     }
 
-    fn admission_once(&mut self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+    fn admission_once(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         let guest = guest_of(&self.prepared.0.template, &mut self.started)?;
         self.prepared.check_in(&mut self.started.store, &guest, input)
     }
 
     /// Calls the plugin for a compaction plan. A node would use a new instance each time.
-    pub fn compaction(&mut self, input: &Input<'_>) -> Result<CompactionResult, PluginFailure> {
+    pub fn compaction(&mut self, input: &Input<'_>) -> CallResult<CompactionResult> {
         self.prepared.plan_in(&mut self.started, input)
     }
 
     /// Calls the plugin for a backup plan.
-    pub fn backup_schedule(
-        &mut self,
-        input: &backup_schedule::Input<'_>,
-    ) -> Result<(backup_schedule::Plan, CallCost), PluginFailure> {
+    pub fn backup_schedule(&mut self, input: &backups::Input<'_>) -> CallResult<(backups::Plan, CallCost)> {
         self.prepared.plan_backup_in(&mut self.started, input)
     }
 
     /// Calls the plugin for a quota decision. A node would use a new instance each time.
-    pub fn quota(&mut self, input: &quota::Input<'_>) -> Result<QuotaResult, PluginFailure> {
+    pub fn quota(&mut self, input: &quota::Input<'_>) -> CallResult<QuotaResult> {
         self.prepared.decide_in(&mut self.started, input)
     }
 }

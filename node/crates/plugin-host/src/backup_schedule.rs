@@ -1,8 +1,6 @@
 //! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
-use super::engine;
-use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
-use super::limits::SETUP;
+use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
@@ -14,27 +12,16 @@ const PLAN_BYTES_MAX: usize = 8 << 20;
 
 impl PreparedPlugin {
     /// Calls the plugin for a plan. The caller applies the guard rails.
-    pub fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, CallCost), PluginFailure> {
-        let inner = &*self.0;
-        if inner.template.backup_schedule.is_none() {
+    pub fn backup_schedule(&self, input: &Input<'_>) -> CallResult<(Plan, CallCost)> {
+        if self.0.template.backup_schedule.is_none() {
             return Err(PluginFailure::NotImplemented);
         }
-        if !self.breaker(PolicyKind::BackupSchedule).permits(engine::now) {
-            return Err(PluginFailure::Quarantined);
-        }
-        let started = inner.template.start(SETUP);
-        let outcome = started.and_then(|mut started| self.plan_backup_in(&mut started, input));
-        self.record_outcome(PolicyKind::BackupSchedule, outcome.as_ref().err());
-        inner.template.plugin.counts.backup_schedules.increment(1);
-        outcome
+        let calls = &self.counts().backup_schedules;
+        self.call_fresh(PolicyKind::BackupSchedule, calls, |started| self.plan_backup_in(started, input))
     }
 
     /// Calls this instance.
-    pub(super) fn plan_backup_in(
-        &self,
-        started: &mut LiveInstance,
-        input: &Input<'_>,
-    ) -> Result<(Plan, CallCost), PluginFailure> {
+    pub(super) fn plan_backup_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<(Plan, CallCost)> {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

@@ -16,7 +16,7 @@ use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine;
 use super::external::HttpFailure;
-use super::instance::{self, CallKind, HostState, LiveInstance, PluginFailure};
+use super::instance::{self, CallKind, CallResult, HostState, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::{PolicyKind, PreparedPlugin};
 
@@ -57,51 +57,39 @@ pub struct PluginDownload {
 }
 
 impl PreparedPlugin {
-    /// Lists the backups at the target.
-    pub fn list_backups(&self) -> Result<Vec<ListedBackup>, PluginFailure> {
+    pub fn list_backups(&self) -> CallResult<Vec<ListedBackup>> {
         self.target()?.invoke_with_retries(|store, guest| guest.call_list_objects(store))
     }
 
-    /// Deletes a backup at the target.
-    pub fn remove_backup(&self, id: &str) -> Result<(), PluginFailure> {
+    pub fn remove_backup(&self, id: &str) -> CallResult<()> {
         self.target()?.invoke_with_retries(|store, guest| guest.call_remove(store, id))
     }
 
-    pub fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, PluginFailure> {
+    pub fn begin_backup(&self, meta: BackupMeta<'_>) -> CallResult<PluginUpload> {
         let mut target = self.target()?;
         let id = meta.id.to_owned();
         let upload = target.invoke(|store, guest| guest.call_begin(store, meta))?;
         Ok(PluginUpload { target, id, upload, is_finished: false, bytes: 0 })
     }
 
-    pub fn open_backup(&self, id: &str) -> Result<PluginDownload, PluginFailure> {
+    pub fn open_backup(&self, id: &str) -> CallResult<PluginDownload> {
         let mut target = self.target()?;
         let download = target.invoke_with_retries(|store, guest| guest.call_open(store, id))?;
         Ok(PluginDownload { target, download, bytes: 0 })
     }
 
-    fn target(&self) -> Result<TargetInstance, PluginFailure> {
+    fn target(&self) -> CallResult<TargetInstance> {
         let inner = &*self.0;
         let indices = inner.template.backup_target.as_ref().ok_or(PluginFailure::NotImplemented)?;
         if !self.breaker(PolicyKind::BackupTarget).permits(engine::now) {
             return Err(PluginFailure::Quarantined);
         }
-        let started = inner.template.start(SETUP).and_then(|mut started| {
-            let guest = indices.load(&mut started.store, &started.instance);
-            let guest = guest.map_err(|error| PluginFailure::Trapped {
-                cause: one_line(&format!("{error:#}")),
-                backtrace: String::new(),
-            })?;
+        let target = inner.template.start(SETUP).and_then(|mut started| {
+            let guest = indices.load(&mut started.store, &started.instance).map_err(PluginFailure::of_export)?;
             started.store.set_hostcall_fuel(CALL_BYTES_MAX);
-            Ok((started, guest))
+            Ok(TargetInstance { prepared: self.clone(), started, guest })
         });
-        match started {
-            Ok((started, guest)) => Ok(TargetInstance { prepared: self.clone(), started, guest }),
-            Err(failure) => {
-                self.record_outcome(PolicyKind::BackupTarget, Some(&failure));
-                Err(failure)
-            }
-        }
+        target.inspect_err(|failure| self.record_outcome(PolicyKind::BackupTarget, Some(failure)))
     }
 }
 
@@ -111,7 +99,7 @@ impl TargetInstance {
     fn invoke_with_retries<R>(
         &mut self,
         call: impl Fn(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<R, PluginFailure> {
+    ) -> CallResult<R> {
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
             let outcome = self.invoke(&call);
@@ -130,7 +118,7 @@ impl TargetInstance {
     fn invoke<R>(
         &mut self,
         call: impl FnOnce(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<R, PluginFailure> {
+    ) -> CallResult<R> {
         let Self { prepared, started, guest } = self;
         let template = &prepared.0.template;
         instance::begin(&mut started.store, CallKind::BackupTarget, 0);
@@ -159,8 +147,7 @@ fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailur
 }
 
 impl PluginUpload {
-    /// Writes the next bytes.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), PluginFailure> {
+    pub fn write(&mut self, bytes: &[u8]) -> CallResult<()> {
         for piece in bytes.chunks(PIECE_BYTES_MAX) {
             let (upload, offset) = (self.upload, self.bytes);
             self.target.invoke(|store, guest| guest.upload().call_write(store, upload, offset, piece))?;
@@ -170,20 +157,17 @@ impl PluginUpload {
     }
 
     /// Completes the upload, which the plugin then reports as durable. Returns the backup's location, for display.
-    pub fn finish(mut self, sha256: &[u8; 32]) -> Result<String, PluginFailure> {
+    pub fn finish(mut self, sha256: &[u8; 32]) -> CallResult<String> {
         let upload = self.upload;
         let Stored { id, bytes, sha256: stored_sha256, location } =
             self.target.invoke(|store, guest| guest.upload().call_finish(store, upload, sha256))?;
         self.is_finished = true;
-        match id == self.id && bytes == self.bytes && stored_sha256 == sha256 {
-            true => Ok(one_line(&location)),
-            false => {
-                // No increment may build on it. If the removal fails, verification finds the backup unusable.
-                let id = self.id.clone();
-                self.target.invoke(|store, guest| guest.call_remove(store, &id)).ok();
-                Err(PluginFailure::Permanent("it says that it keeps something else than it was handed".to_owned()))
-            }
+        if id == self.id && bytes == self.bytes && stored_sha256 == sha256 {
+            return Ok(one_line(&location));
         }
+        // No increment may build on it. If the removal fails, verification finds the backup unusable.
+        self.target.invoke(|store, guest| guest.call_remove(store, &self.id)).ok();
+        Err(PluginFailure::Permanent("it says that it keeps something else than it was handed".to_owned()))
     }
 }
 
@@ -199,7 +183,7 @@ impl Drop for PluginUpload {
 
 impl PluginDownload {
     /// Returns up to `max` of the next bytes, and none at the end.
-    pub fn read(&mut self, max: usize) -> Result<Vec<u8>, PluginFailure> {
+    pub fn read(&mut self, max: usize) -> CallResult<Vec<u8>> {
         let max = u32::try_from(max.min(PIECE_BYTES_MAX)).expect("a piece is small");
         let (download, offset) = (self.download, self.bytes);
         let bytes =

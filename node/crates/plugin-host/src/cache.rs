@@ -36,7 +36,6 @@ pub(super) struct CodeCache {
     fingerprint: [u8; 32],
 }
 
-/// The result of a cache lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CacheLookup {
     Found(Vec<u8>),
@@ -143,11 +142,8 @@ fn has_extension(path: &Path, extension: &str) -> bool {
 }
 
 fn is_intact(bytes: &[u8]) -> bool {
-    let Some((sum, code)) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>())
-    else {
-        return false;
-    };
-    Sha256::digest(code)[..] == sum[..]
+    let parts = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>());
+    parts.is_some_and(|(sum, code)| Sha256::digest(code)[..] == sum[..])
 }
 
 #[cfg(test)]

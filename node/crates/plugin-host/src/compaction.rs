@@ -1,6 +1,6 @@
 //! Calls compaction plugins, which decide what to compact and which members to defragment.
 
-use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
+use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
@@ -17,18 +17,13 @@ pub struct CompactionResult {
 const DEFRAGMENT_MAX: usize = 64;
 
 impl PreparedPlugin {
-    /// Calls the plugin for a plan.
-    pub fn compaction(&self, input: &Input<'_>) -> Result<CompactionResult, PluginFailure> {
-        let calls = &self.0.template.plugin.counts.compactions;
+    pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {
+        let calls = &self.counts().compactions.count;
         self.call_fresh(PolicyKind::Compaction, calls, |started| self.plan_in(started, input))
     }
 
     /// Calls this instance.
-    pub(super) fn plan_in(
-        &self,
-        started: &mut LiveInstance,
-        input: &Input<'_>,
-    ) -> Result<CompactionResult, PluginFailure> {
+    pub(super) fn plan_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<CompactionResult> {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

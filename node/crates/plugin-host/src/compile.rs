@@ -25,8 +25,8 @@ use wit_component::ComponentEncoder;
 use super::engine;
 use super::inspect::{self, FILE_BYTES_MAX, WasmFormat};
 
-/// The hidden first argument.
-pub(super) const ARGUMENT: &str = "plugin-compile";
+/// The hidden first argument that makes the binary run as the plugin compiler.
+pub const COMPILE_ARGUMENT: &str = "plugin-compile";
 /// The hidden second argument for SCHED_IDLE.
 const WHEN_IDLE: &str = "when-idle";
 /// The hidden second argument for a higher nice value.
@@ -54,7 +54,6 @@ const ERROR_BYTES_MAX: u64 = 2 * 1024;
 /// The nice increment. Next to one CPU-bound process, the child then gets a quarter of a core.
 const NICE_INCREMENT: i32 = 5;
 
-/// Why compilation failed.
 #[derive(Debug)]
 pub(super) enum CompileError {
     /// The compiler rejected the file, with this message.
@@ -89,7 +88,7 @@ pub enum Compiler {
 impl Compiler {
     /// Compiles with the node's own binary.
     pub fn own() -> Self {
-        Self::Process { program: None, arguments: vec![ARGUMENT.to_owned()], wall: None }
+        Self::Process { program: None, arguments: vec![COMPILE_ARGUMENT.to_owned()], wall: None }
     }
 
     /// Compiles a file. Returns within a bounded time.
@@ -201,9 +200,8 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
                 "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {stderr_line}"
             );
             // Transient if this member's limit is reduced: members with more memory may succeed.
-            Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Transient } else { CompileError::OverLimit }(
-                text,
-            ))
+            let is_reduced = bytes_max < ADDRESS_SPACE_BYTES_MAX;
+            Err(if is_reduced { CompileError::Transient(text) } else { CompileError::OverLimit(text) })
         }
         Some(signal) => Err(CompileError::OverLimit(format!("the compiler was ended by signal {}", signal.as_raw()))),
         None => Err(CompileError::Refused(stderr_line)),
@@ -222,13 +220,14 @@ pub(super) fn one_line(text: &str) -> String {
 }
 
 /// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to stdout.
-pub(super) fn child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+/// `args` are the arguments after the first.
+pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let yields = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
     let outcome = yields.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {
         let mut file = Vec::new();
         let read = io::stdin().lock().take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file);
         read.map_err(|error| error.to_string())?;
-        limit_cpu(cpu_seconds(file.len())).map_err(|error| error.to_string())?;
+        limit(Resource::Cpu, cpu_seconds(file.len())).map_err(|error| error.to_string())?;
         let code = compile_file(&file)?;
         io::stdout().lock().write_all(&code).map_err(|error| error.to_string())
     });
@@ -263,7 +262,7 @@ fn set_rlimits() -> io::Result<()> {
     // The process writes only to its pipe, and leaves no core dump.
     limit(Resource::Fsize, 0)?;
     limit(Resource::Core, 0)?;
-    limit_cpu(CPU_SECONDS_BASE)
+    limit(Resource::Cpu, CPU_SECONDS_BASE)
 }
 
 #[expect(unsafe_code, reason = "the scheduling policy is set by a system call that no safe library here has")]
@@ -274,10 +273,6 @@ fn run_when_idle() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
-}
-
-fn limit_cpu(seconds: u64) -> io::Result<()> {
-    limit(Resource::Cpu, seconds)
 }
 
 /// Sets a soft limit. The hard limit stays, so that the CPU limit can be raised once the file's size is known.

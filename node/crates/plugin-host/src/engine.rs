@@ -39,7 +39,6 @@ const SELF_TESTS: usize = 3;
 /// Fuel that ends the loop within some seconds if the ticker does not.
 const SELF_TEST_FUEL: u64 = 5_000_000_000;
 
-/// The engine with its epoch ticker.
 pub(super) struct WasmRuntime {
     engine: Engine,
     ticker: Arc<EpochTicker>,

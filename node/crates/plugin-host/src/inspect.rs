@@ -42,7 +42,6 @@ const LOOPED_USES_FREE: u64 = 50_000;
 /// Further uses for each byte of the function's body. The output of compilers stays below 3.
 const LOOPED_USES_PER_BYTE: u64 = 16;
 
-/// The format of a plugin's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WasmFormat {
     Component,
@@ -87,8 +86,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     };
     let mut totals = FileTotals::default();
     for payload in Parser::new(0).parse_all(bytes) {
-        let payload = payload.map_err(|error| parse_error(&error))?;
-        totals.add(payload)?;
+        totals.add(payload.map_err(parse_error)?)?;
     }
     let manifest = totals.manifest.ok_or_else(|| {
         format!("the file has no section \"{}\": build it with `kuorum plugin build`", manifest::SECTION)
@@ -97,7 +95,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
 }
 
 /// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
-pub(super) fn parse_error(error: &BinaryReaderError) -> String {
+fn parse_error(error: BinaryReaderError) -> String {
     format!("the file is corrupt or truncated: {error}")
 }
 
@@ -133,7 +131,7 @@ impl FileTotals {
                 Ok(CoreType::Module(declarations)) => declarations.into_iter().try_for_each(|declaration| {
                     if let ModuleTypeDeclaration::Type(group) = declaration { check_types(Ok(group)) } else { Ok(()) }
                 }),
-                Err(error) => Err(parse_error(&error)),
+                Err(error) => Err(parse_error(error)),
             }),
             Payload::FunctionSection(functions) => {
                 self.functions += functions.count() as usize;
@@ -146,16 +144,10 @@ impl FileTotals {
                 check_function(&body).map_err(|problem| format!("function {number} is too complex: {problem}"))
             }
             Payload::MemorySection(memories) => {
-                for memory in memories {
-                    self.add_memory(&memory.map_err(|error| parse_error(&error))?)?;
-                }
-                Ok(())
+                memories.into_iter().try_for_each(|memory| self.add_memory(&memory.map_err(parse_error)?))
             }
             Payload::TableSection(tables) => {
-                for table in tables {
-                    self.add_table(&table.map_err(|error| parse_error(&error))?.ty)?;
-                }
-                Ok(())
+                tables.into_iter().try_for_each(|table| self.add_table(&table.map_err(parse_error)?.ty))
             }
             Payload::CustomSection(section) if section.name() == manifest::SECTION => {
                 // The outermost section comes first in the file. A different second one may be a mistake, so it is
@@ -172,7 +164,7 @@ impl FileTotals {
     }
 
     fn add_export(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
-        let name = name.map_err(|error| parse_error(&error))?;
+        let name = name.map_err(parse_error)?;
         let interface = name.split('#').next().unwrap_or(name);
         if interface.starts_with(super::PACKAGE) {
             self.interfaces.insert(interface.to_owned());
@@ -197,7 +189,7 @@ impl FileTotals {
 /// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host that
 /// compiled them anyway could be made to abort (CVE-2026-140416).
 fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String> {
-    for ty in group.map_err(|error| parse_error(&error))?.into_types() {
+    for ty in group.map_err(parse_error)?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
             return Err("it has types of garbage collection, which plugins do not have".to_owned());
         };
@@ -218,8 +210,8 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
         return excess("bytes", bytes as u64, FUNCTION_BYTES_MAX as u64);
     }
     let mut locals = 0_u64;
-    for group in body.get_locals_reader().map_err(|error| parse_error(&error))? {
-        locals += u64::from(group.map_err(|error| parse_error(&error))?.0);
+    for group in body.get_locals_reader().map_err(parse_error)? {
+        locals += u64::from(group.map_err(parse_error)?.0);
     }
     if locals > LOCALS_MAX {
         return excess("locals", locals, LOCALS_MAX);
@@ -250,8 +242,8 @@ fn flow_of(body: &FunctionBody<'_>) -> Result<ControlFlowStats, String> {
     // has bytes.
     let mut enclosing = Vec::new();
     let mut loops = 0_u64;
-    for operator in body.get_operators_reader().map_err(|error| parse_error(&error))? {
-        match operator.map_err(|error| parse_error(&error))? {
+    for operator in body.get_operators_reader().map_err(parse_error)? {
+        match operator.map_err(parse_error)? {
             Operator::Block { .. } | Operator::If { .. } | Operator::TryTable { .. } => enclosing.push(false),
             Operator::Loop { .. } => {
                 enclosing.push(true);
@@ -281,12 +273,12 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
     // Modules and components in the component have imports and exports too.
     let mut depth = 0_usize;
     for payload in Parser::new(0).parse_all(component) {
-        match payload.map_err(|error| parse_error(&error))? {
+        match payload.map_err(parse_error)? {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) => depth = depth.saturating_sub(1),
             Payload::ComponentImportSection(imports) if depth == 0 => {
                 for import in imports {
-                    let import = import.map_err(|error| parse_error(&error))?;
+                    let import = import.map_err(parse_error)?;
                     if !matches!(import.ty, ComponentTypeRef::Type(_)) {
                         interfaces.imports.push(import.name.name.to_owned());
                     }
@@ -294,7 +286,7 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
             }
             Payload::ComponentExportSection(exports) if depth == 0 => {
                 for export in exports {
-                    interfaces.exports.push(export.map_err(|error| parse_error(&error))?.name.name.to_owned());
+                    interfaces.exports.push(export.map_err(parse_error)?.name.name.to_owned());
                 }
             }
             _ => {}

@@ -165,7 +165,6 @@ impl DeadlineGrace {
     }
 }
 
-/// The CPU time of the calling thread.
 fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
@@ -177,6 +176,8 @@ pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let worked = thread_cpu_time().saturating_sub(began);
     (done, u64::try_from(worked.as_millis()).unwrap_or(u64::MAX))
 }
+
+pub(crate) type CallResult<T> = Result<T, PluginFailure>;
 
 /// Why a plugin call has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -244,6 +245,11 @@ impl PluginFailure {
         }
     }
 
+    /// The failure to look up an instance's exported functions.
+    pub(super) fn of_export(error: wasmtime::Error) -> Self {
+        Self::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() }
+    }
+
     /// The message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
@@ -286,7 +292,6 @@ impl PluginFailure {
     }
 }
 
-/// The cost of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallCost {
     pub elapsed: Duration,
@@ -335,7 +340,7 @@ pub(super) struct LiveInstance {
 impl InstanceTemplate {
     /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once if less
     /// memory is free than the last instance needed.
-    pub(super) fn start(&self, budget: CallBudget) -> Result<LiveInstance, PluginFailure> {
+    pub(super) fn start(&self, budget: CallBudget) -> CallResult<LiveInstance> {
         let free = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
         free.map_err(|NoMemoryLeft { bytes_max }| PluginFailure::OutOfMemory { bytes_max })?;
         let mut started = self.instantiate(budget)?;
@@ -347,7 +352,7 @@ impl InstanceTemplate {
     ///
     /// # Errors
     /// `StartsSlowly` if that budget is not enough, or if it would have to wait for memory.
-    pub(super) fn start_inline(&self) -> Result<LiveInstance, PluginFailure> {
+    pub(super) fn start_inline(&self) -> CallResult<LiveInstance> {
         self.start(SETUP_INLINE).map_err(|failure| match failure {
             PluginFailure::OutOfFuel { .. } | PluginFailure::OutOfTime { .. } => {
                 self.plugin.slowness.record_slow_start();
@@ -359,7 +364,7 @@ impl InstanceTemplate {
     }
 
     /// Makes the store and runs the component's start functions.
-    pub(super) fn instantiate(&self, budget: CallBudget) -> Result<LiveInstance, PluginFailure> {
+    pub(super) fn instantiate(&self, budget: CallBudget) -> CallResult<LiveInstance> {
         let mut store = Store::new(self.instance_pre.engine(), HostState::new(&self.plugin));
         store.epoch_deadline_callback(|mut store| Ok(store.data_mut().on_epoch_deadline()));
         store.limiter(|state| &mut state.limiter);
@@ -369,23 +374,18 @@ impl InstanceTemplate {
     }
 
     /// Calls `validate-config`. The outer error means that the call itself failed.
-    pub(super) fn validate_config(
-        &self,
-        started: &mut LiveInstance,
-    ) -> Result<Result<(), Vec<FieldProblem>>, PluginFailure> {
+    pub(super) fn validate_config(&self, started: &mut LiveInstance) -> CallResult<Result<(), Vec<FieldProblem>>> {
         let (outcome, _) = self.run(&mut started.store, SETUP, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
             guest.call_validate_config(store, &self.config)
         });
-        Ok(outcome?.map_err(|problems| {
-            let problems = problems.into_iter().take(FIELD_PROBLEMS_MAX);
-            problems
-                .map(|problem| FieldProblem { path: one_line(&problem.path), message: one_line(&problem.message) })
-                .collect()
-        }))
+        let Err(problems) = outcome? else { return Ok(Ok(())) };
+        let problems = problems.into_iter().take(FIELD_PROBLEMS_MAX);
+        let problems = problems.map(|it| FieldProblem { path: one_line(&it.path), message: one_line(&it.message) });
+        Ok(Err(problems.collect()))
     }
 
-    pub(super) fn configure(&self, started: &mut LiveInstance, budget: CallBudget) -> Result<(), PluginFailure> {
+    pub(super) fn configure(&self, started: &mut LiveInstance, budget: CallBudget) -> CallResult<()> {
         let (outcome, spent) = self.run(&mut started.store, budget, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
             guest.call_configure(store, &self.config)
@@ -424,7 +424,7 @@ impl InstanceTemplate {
         store: &mut Store<HostState>,
         budget: CallBudget,
         call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<R>,
-    ) -> (Result<R, PluginFailure>, CallCost) {
+    ) -> (CallResult<R>, CallCost) {
         if let Err(error) = store.set_fuel(budget.fuel) {
             return (Err(trapped(store, &error)), CallCost::default());
         }
@@ -450,7 +450,7 @@ impl InstanceTemplate {
         store: &mut Store<HostState>,
         seconds: &Histogram,
         call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<(R, CallCost), PluginFailure> {
+    ) -> CallResult<(R, CallCost)> {
         let (outcome, spent) = self.run(store, self.plugin.limits.budget(), call);
         seconds.record(spent.elapsed.as_secs_f64());
         if store.data().call.kind == CallKind::Admission {
@@ -467,16 +467,18 @@ pub(super) fn begin(store: &mut Store<HostState>, kind: CallKind, revision: i64)
     call
 }
 
+/// Whether the OS caused an error, for example by a lack of memory. Such an error may be transient.
+pub(super) fn is_os_error(error: &wasmtime::Error) -> bool {
+    error.is::<std::io::Error>() || error.is::<rustix::io::Errno>()
+}
+
 fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailure {
     if let Some(NoMemoryLeft { bytes_max }) = error.downcast_ref::<NoMemoryLeft>() {
         return PluginFailure::OutOfMemory { bytes_max: *bytes_max };
     }
-    if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
-        // An OS error, such as a lack of memory, may be transient.
-        return PluginFailure::Transient {
-            text: one_line(&format!("the OS refused a resource: {error:#}")),
-            retry_ms: 0,
-        };
+    if is_os_error(error) {
+        let text = one_line(&format!("the OS refused a resource: {error:#}"));
+        return PluginFailure::Transient { text, retry_ms: 0 };
     }
     // The cause is last in the error chain, after the Wasm backtrace.
     let cause = error.root_cause().to_string();

@@ -39,13 +39,10 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::ffi::OsString;
 use std::fmt;
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::PluginOutside;
@@ -63,7 +60,7 @@ pub mod backups {
 }
 pub use self::breaker::BreakerState;
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
-pub use self::compile::{Compiler, Urgency};
+pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
 pub use self::external::ExternalConfig;
 pub use self::host_calls::PluginLogListener;
 pub use self::inspect::{Interfaces, read_interfaces};
@@ -83,7 +80,7 @@ use self::compile::{CompileError, one_line};
 use self::engine::WasmRuntime;
 use self::external::ExternalAccess;
 use self::host_calls::{LogRateLimit, UserMetrics};
-use self::instance::{HostState, InstanceTemplate, LiveInstance, RevisionShared};
+use self::instance::{CallResult, HostState, InstanceTemplate, LiveInstance, RevisionShared};
 use self::limits::{SETUP, TotalMemory};
 use self::manifest::InlineValue;
 use self::rules::Prefixes;
@@ -92,14 +89,6 @@ use self::slowness::Slowness;
 /// The WIT package of the plugin interface, and its version.
 const PACKAGE: &str = "kuorum:policy/";
 const VERSION: &str = "@0.1.0";
-
-/// The first argument that makes the binary run as the plugin compiler.
-pub const COMPILE_ARGUMENT: &str = compile::ARGUMENT;
-
-/// Runs the plugin compiler in this process. `words` are the arguments after the first.
-pub fn compile_child(words: impl Iterator<Item = OsString>) -> ExitCode {
-    compile::child(words)
-}
 
 /// The policy interfaces that a plugin can export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -312,11 +301,9 @@ impl PluginHost {
             CompileError::Transient(text) => PrepareError::Member(text),
             CompileError::Io(error) => PrepareError::Member(error.to_string()),
         })?;
-        let took: Duration = engine::now().saturating_duration_since(began);
+        let took = engine::now().saturating_duration_since(began);
         info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
-        let is_os_error = |error: &wasmtime::Error| error.is::<std::io::Error>() || error.is::<rustix::io::Errno>();
-        let component = self.load_code(&code).map_err(|error| match is_os_error(&error) {
-            // An OS error, such as a lack of memory.
+        let component = self.load_code(&code).map_err(|error| match instance::is_os_error(&error) {
             true => PrepareError::Member(format!("{error:#}")),
             false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
         })?;
@@ -360,11 +347,8 @@ impl PluginHost {
         let exported: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
         let kinds = kinds_of(&exported).map_err(PrepareError::World)?;
         // A type import needs nothing from the host.
-        let foreign = ty.imports(engine).find(|(name, import)| {
-            let asks = !matches!(import.ty, ComponentItem::Type(_));
-            asks && !is_ours(name)
-        });
-        match foreign {
+        let mut imports = ty.imports(engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
+        match imports.find(|(name, _)| !is_ours(name)) {
             Some((name, _)) => Err(PrepareError::World(foreign_import(name))),
             None => Ok(kinds),
         }
@@ -516,12 +500,9 @@ impl PluginScope {
         let inspected = inspect::inspect(file)?;
         let is_exported = |kind: &PolicyKind| inspected.interfaces.contains(&interface(kind.as_str()));
         let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();
-        Ok(match Manifest::parse(&inspected.manifest)?.admission {
-            Some(admission) => {
-                Self { rules: Some(MatchRules::of(&admission.rules)), on_failure: admission.on_failure, kinds }
-            }
-            None => Self { rules: None, on_failure: OnFailure::Closed, kinds },
-        })
+        let admission = Manifest::parse(&inspected.manifest)?.admission;
+        let on_failure = admission.as_ref().map_or(OnFailure::Closed, |admission| admission.on_failure);
+        Ok(Self { rules: admission.map(|admission| MatchRules::of(&admission.rules)), on_failure, kinds })
     }
 
     /// Whether the file declares this kind.
@@ -592,8 +573,7 @@ impl PreparedPlugin {
     /// The worst state among the circuit breakers of all kinds.
     pub fn health(&self) -> BreakerState {
         let now = engine::now();
-        let healths = self.0.breakers.iter().map(|breaker| breaker.health(now));
-        healths.max().expect("there are kinds")
+        self.0.breakers.iter().map(|breaker| breaker.health(now)).max().expect("there are kinds")
     }
 
     fn breaker(&self, kind: PolicyKind) -> &CircuitBreaker {
@@ -604,15 +584,15 @@ impl PreparedPlugin {
     fn call_fresh<R>(
         &self,
         kind: PolicyKind,
-        calls: &metrics::CallMetrics,
-        call: impl FnOnce(&mut LiveInstance) -> Result<R, PluginFailure>,
-    ) -> Result<R, PluginFailure> {
+        calls: &::metrics::Counter,
+        call: impl FnOnce(&mut LiveInstance) -> CallResult<R>,
+    ) -> CallResult<R> {
         if !self.breaker(kind).permits(engine::now) {
             return Err(PluginFailure::Quarantined);
         }
         let outcome = self.0.template.start(SETUP).and_then(|mut started| call(&mut started));
         self.record_outcome(kind, outcome.as_ref().err());
-        calls.count.increment(1);
+        calls.increment(1);
         outcome
     }
 
@@ -620,7 +600,6 @@ impl PreparedPlugin {
     fn record_outcome(&self, kind: PolicyKind, failure: Option<&PluginFailure>) {
         let breaker = self.breaker(kind);
         let plugin = &self.0.template.plugin;
-        let fault = failure.filter(|failure| failure.is_fault());
         if let Some(failure) = failure {
             failure.count(&plugin.counts);
         }
@@ -628,28 +607,20 @@ impl PreparedPlugin {
             // Other plugins hold the memory. This one must not be quarantined when they release it.
             return breaker.withdraw();
         }
-        match fault {
-            None => {
-                if breaker.record_success() {
-                    let (plugin, revision) = (plugin.name.as_str(), plugin.number);
-                    info!("a plugin answers again", plugin = plugin, revision = revision, kind = kind.as_str());
-                }
+        let (name, revision, kind) = (plugin.name.as_str(), plugin.number, kind.as_str());
+        match failure.filter(|failure| failure.is_fault()) {
+            None if breaker.record_success() => {
+                info!("a plugin answers again", plugin = name, revision = revision, kind = kind)
             }
-            Some(failure) if breaker.record_failure(engine::now()) => {
-                let (plugin, revision) = (plugin.name.as_str(), plugin.number);
-                let error = failure.to_string();
-                warn!(
-                    "a plugin failed too often, and is quarantined for a while",
-                    plugin = plugin,
-                    revision = revision,
-                    kind = kind.as_str(),
-                    error = error
-                );
-            }
-            Some(failure) => {
-                let (plugin, revision) = (plugin.name.as_str(), plugin.number);
-                debug!("a plugin failed", plugin = plugin, revision = revision, error = failure.to_string());
-            }
+            None => {}
+            Some(failure) if breaker.record_failure(engine::now()) => warn!(
+                "a plugin failed too often, and is quarantined for a while",
+                plugin = name,
+                revision = revision,
+                kind = kind,
+                error = failure.to_string()
+            ),
+            Some(failure) => debug!("a plugin failed", plugin = name, revision = revision, error = failure.to_string()),
         }
     }
 }

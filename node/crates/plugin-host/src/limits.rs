@@ -74,7 +74,6 @@ pub struct PluginLimits {
     pub deadline_ms: u32,
 }
 
-/// The budget of one call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallBudget {
     pub(super) fuel: u64,
@@ -84,24 +83,13 @@ pub(super) struct CallBudget {
 impl PluginLimits {
     /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
     pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, String> {
-        let requested =
-            |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
-        let deadline_ms = requested(
-            operator.deadline_ms.map(u64::from),
-            manifest.deadline_ms.map(u64::from),
-            u64::from(DEADLINE_MS_DEFAULT),
-        );
-        let limits = Self {
-            fuel: within("fuel", requested(operator.fuel, manifest.fuel, FUEL_DEFAULT), FUEL_MAX)?,
-            memory_bytes: within(
-                "memory_bytes",
-                requested(operator.memory_bytes, manifest.memory_bytes, MEMORY_BYTES_DEFAULT),
-                MEMORY_BYTES_MAX,
-            )?,
-            deadline_ms: u32::try_from(within("deadline_ms", deadline_ms, u64::from(DEADLINE_MS_MAX))?)
-                .expect("the greatest deadline fits"),
-        };
-        Ok(limits)
+        let fuel = operator.fuel.or(manifest.fuel).unwrap_or(FUEL_DEFAULT);
+        let memory_bytes = operator.memory_bytes.or(manifest.memory_bytes).unwrap_or(MEMORY_BYTES_DEFAULT);
+        let deadline_ms = operator.deadline_ms.or(manifest.deadline_ms).unwrap_or(DEADLINE_MS_DEFAULT);
+        check_range("fuel", fuel, FUEL_MAX)?;
+        check_range("memory_bytes", memory_bytes, MEMORY_BYTES_MAX)?;
+        check_range("deadline_ms", deadline_ms.into(), DEADLINE_MS_MAX.into())?;
+        Ok(Self { fuel, memory_bytes, deadline_ms })
     }
 
     pub(super) fn budget(&self) -> CallBudget {
@@ -109,9 +97,9 @@ impl PluginLimits {
     }
 }
 
-fn within(name: &str, requested: u64, max: u64) -> Result<u64, String> {
+fn check_range(name: &str, requested: u64, max: u64) -> Result<(), String> {
     match requested {
-        1.. if requested <= max => Ok(requested),
+        1.. if requested <= max => Ok(()),
         _ => Err(format!("limits.{name} is {requested}, and must be from 1 to {max}")),
     }
 }
@@ -148,10 +136,8 @@ impl TotalMemory {
 
     /// Checks that this many bytes are free, without reserving them.
     pub(super) fn check(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
-        match self.sum(self.bytes.load(Ordering::Relaxed), bytes) {
-            Some(_) => Ok(()),
-            None => Err(NoMemoryLeft { bytes_max: self.bytes_max }),
-        }
+        let sum = self.sum(self.bytes.load(Ordering::Relaxed), bytes);
+        sum.map(drop).ok_or(NoMemoryLeft { bytes_max: self.bytes_max })
     }
 
     /// `None` if the sum exceeds the limit.
@@ -160,10 +146,8 @@ impl TotalMemory {
     }
 
     fn take(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
-        match self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| self.sum(taken, bytes)) {
-            Ok(_) => Ok(()),
-            Err(_) => Err(NoMemoryLeft { bytes_max: self.bytes_max }),
-        }
+        let updated = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| self.sum(taken, bytes));
+        updated.map(drop).map_err(|_| NoMemoryLeft { bytes_max: self.bytes_max })
     }
 
     fn release(&self, bytes: usize) {
@@ -188,7 +172,6 @@ impl StoreLimiter {
         Self { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
     }
 
-    /// Memory that the store has now.
     pub(super) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }

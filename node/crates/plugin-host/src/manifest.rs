@@ -133,13 +133,8 @@ impl ManifestKey {
             return Ok(Self(text.as_bytes().to_vec()));
         };
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
-        digits
-            .as_bytes()
-            .chunks(2)
-            .map(byte)
-            .collect::<Option<Vec<u8>>>()
-            .map(ManifestKey)
-            .ok_or_else(|| format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
+        let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
+        bytes.map(Self).ok_or_else(|| format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use kuorum_base::bounds;
 
-use super::instance::{self, CallCost, CallKind, LiveInstance, PluginFailure};
+use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::quota::{
@@ -17,18 +17,13 @@ pub struct QuotaResult {
 }
 
 impl PreparedPlugin {
-    /// Calls the plugin for a decision.
-    pub fn quota(&self, input: &Input<'_>) -> Result<QuotaResult, PluginFailure> {
-        let calls = &self.0.template.plugin.counts.quotas;
+    pub fn quota(&self, input: &Input<'_>) -> CallResult<QuotaResult> {
+        let calls = &self.counts().quotas.count;
         self.call_fresh(PolicyKind::Quota, calls, |started| self.decide_in(started, input))
     }
 
     /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
-    pub(super) fn decide_in(
-        &self,
-        started: &mut LiveInstance,
-        input: &Input<'_>,
-    ) -> Result<QuotaResult, PluginFailure> {
+    pub(super) fn decide_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<QuotaResult> {
         let template = &self.0.template;
         let indices = template.quota.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = started;

@@ -4,7 +4,6 @@
 use super::admission::Op;
 use super::manifest::{MatchRule, OpKind};
 
-/// The rules of one plugin.
 #[derive(Debug, Default)]
 pub struct MatchRules {
     puts: Prefixes,

@@ -127,10 +127,8 @@ impl AwsConfig {
             KeySource::WebIdentity => temporary(KeyIssuer::sts(self, &region, env)?)?,
             KeySource::Container => temporary(KeyIssuer::container(self, env)?)?,
         };
-        Ok(SigV4Signer {
-            scope: CredentialScope { region, service: self.service.clone().unwrap_or_else(|| "s3".to_owned()) },
-            key,
-        })
+        let service = self.service.clone().unwrap_or_else(|| "s3".to_owned());
+        Ok(SigV4Signer { scope: CredentialScope { region, service }, key })
     }
 }
 

@@ -24,7 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 
-/// Connections to a server.
 pub(super) struct HttpClient {
     agent: Agent,
     /// Scheme, host and port that are connected to. For plain HTTP through a proxy they are the proxy's.
@@ -94,12 +93,8 @@ impl HttpClient {
         }
         let connector = connector.chain(AbsoluteForm(origin));
         let scheme = if is_proxy_https { "https" } else { "http" };
-        Ok(Self {
-            agent: Agent::with_parts(config, connector, DefaultResolver::default()),
-            origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()),
-            headers,
-            via,
-        })
+        let agent = Agent::with_parts(config, connector, DefaultResolver::default());
+        Ok(Self { agent, origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()), headers, via })
     }
 
     /// The headers that the client adds by itself. One of them may be `Proxy-Authorization`.

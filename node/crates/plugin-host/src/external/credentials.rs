@@ -103,9 +103,8 @@ impl CredentialsFile {
     pub(super) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
         let SharedFile { path, read: loaded } = &*self.0;
         let mut loaded = loaded.lock();
-        if let Some(version) =
-            fs::metadata(path).ok().map(|now| FileVersion::of(&now)).filter(|now| *now != loaded.version)
-        {
+        let version = fs::metadata(path).ok().map(|metadata| FileVersion::of(&metadata));
+        if let Some(version) = version.filter(|version| *version != loaded.version) {
             match read(path) {
                 Ok(read) => *loaded = read,
                 Err(error) if loaded.refused.as_ref() != Some(&version) => {
@@ -204,10 +203,8 @@ impl Credential {
 
     fn has_secret(&self) -> bool {
         let has_proxy_login = self.proxy.as_ref().is_some_and(|url| url.contains('@'));
-        self.bearer.is_some()
-            || self.basic.is_some()
-            || has_proxy_login
-            || self.aws.as_ref().is_some_and(AwsConfig::has_secret)
+        let has_aws_secret = self.aws.as_ref().is_some_and(AwsConfig::has_secret);
+        self.bearer.is_some() || self.basic.is_some() || has_proxy_login || has_aws_secret
     }
 
     /// Checks that these credentials may be sent to a URL. The error is a sentence.

@@ -95,7 +95,7 @@ impl GrantedDirectory {
         let mut bytes = Vec::new();
         let read = file.seek(SeekFrom::Start(offset));
         let read = read.and_then(|_| file.take(max.min(READ_BYTES_MAX).into()).read_to_end(&mut bytes));
-        read.map(|_| bytes).map_err(|error| of_io(&error))
+        read.map(|_| bytes).map_err(of_io)
     }
 
     pub(crate) fn remove(&self, path: &str) -> FsResult<()> {
@@ -109,13 +109,13 @@ impl GrantedDirectory {
     /// Lists the files whose path begins with `under`, in order.
     pub(crate) fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
         let mut listing = BoundedListing::new(ENTRIES_MAX);
-        list_below(&self.open_root()?, "", under, DEPTH_MAX, &mut listing)?;
+        walk(&self.open_root()?, "", under, DEPTH_MAX, &mut listing)?;
         Ok(listing.into_entries())
     }
 
     /// Opens the directory again each time, since another disk may have been mounted there.
     fn open_root(&self) -> FsResult<OwnedFd> {
-        File::open(&self.0).map(OwnedFd::from).map_err(|error| of_io(&error))
+        File::open(&self.0).map(OwnedFd::from).map_err(of_io)
     }
 
     fn parent(&self, parents: &[&str]) -> FsResult<OwnedFd> {
@@ -128,12 +128,12 @@ impl Writer {
         if disk_reserve::available_for_file(&self.file, FREE_BYTES_MIN) < chunk.len() as u64 {
             return Err(FsError::NoSpace);
         }
-        self.unsynced.write(chunk, &self.file).map_err(|error| of_io(&error))
+        self.unsynced.write(chunk, &self.file).map_err(of_io)
     }
 
     /// Syncs the file and renames it to its final name.
     pub(crate) fn commit(mut self) -> FsResult<()> {
-        self.file.sync_all().map_err(|error| of_io(&error))?;
+        self.file.sync_all().map_err(of_io)?;
         renameat(&self.directory, &self.temp, &self.directory, &self.name).map_err(of_errno)?;
         self.temp.clear();
         rustix::fs::fsync(&self.directory).map_err(of_errno)
@@ -244,13 +244,7 @@ fn is_stale(directory: BorrowedFd<'_>, temp: &str) -> bool {
 }
 
 /// Adds the files below a directory. `path` is its own, with a slash at the end, or empty.
-fn list_below(
-    directory: &OwnedFd,
-    path: &str,
-    under: &str,
-    depth: usize,
-    listing: &mut BoundedListing,
-) -> FsResult<()> {
+fn walk(directory: &OwnedFd, path: &str, under: &str, depth: usize, listing: &mut BoundedListing) -> FsResult<()> {
     for entry in Dir::read_from(directory).map_err(of_errno)? {
         let entry = entry.map_err(of_errno)?;
         // A name that plugins cannot use is not one of their files.
@@ -268,13 +262,8 @@ fn list_below(
         };
         match FileType::from_raw_mode(found.st_mode) {
             FileType::Directory if depth > 1 => {
-                list_below(
-                    &open_subdirectory(directory.as_fd(), name)?,
-                    &format!("{path}/"),
-                    under,
-                    depth - 1,
-                    listing,
-                )?;
+                let subdirectory = open_subdirectory(directory.as_fd(), name)?;
+                walk(&subdirectory, &format!("{path}/"), under, depth - 1, listing)?;
             }
             FileType::RegularFile if path.starts_with(under) => {
                 let modified_ms = u64::try_from(found.st_mtime).unwrap_or_default().saturating_mul(1000);
@@ -286,7 +275,7 @@ fn list_below(
     Ok(())
 }
 
-fn of_io(error: &io::Error) -> FsError {
+fn of_io(error: io::Error) -> FsError {
     error.raw_os_error().map_or(FsError::Io, |code| of_errno(Errno::from_raw_os_error(code)))
 }
 

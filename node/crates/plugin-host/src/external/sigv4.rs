@@ -8,6 +8,8 @@ use super::base_url::RequestTarget;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
+type Headers = Vec<(String, String)>;
+
 /// An access key with its secret. It has no `Debug`, so that it gets into no log.
 pub(super) struct AccessKey {
     pub(super) id: String,
@@ -16,13 +18,11 @@ pub(super) struct AccessKey {
     pub(super) session_token: Option<String>,
 }
 
-/// The credential scope of a signature.
 pub(super) struct CredentialScope {
     pub(super) region: String,
     pub(super) service: String,
 }
 
-/// A request before it is signed.
 pub(super) struct UnsignedRequest<'a> {
     pub(super) method: &'a str,
     /// The header `PluginHost`.
@@ -34,12 +34,7 @@ pub(super) struct UnsignedRequest<'a> {
 
 impl AccessKey {
     /// Returns the SigV4 headers for a request. They are valid for some minutes from `unix_ms` on.
-    pub(super) fn sign(
-        &self,
-        scope: &CredentialScope,
-        request: &UnsignedRequest<'_>,
-        unix_ms: u64,
-    ) -> Vec<(String, String)> {
+    pub(super) fn sign(&self, scope: &CredentialScope, request: &UnsignedRequest<'_>, unix_ms: u64) -> Headers {
         let timestamp = amz_date(unix_ms);
         let day = &timestamp[..8];
         let content = hex(&Sha256::digest(request.body));
@@ -48,10 +43,8 @@ impl AccessKey {
         added.extend(self.session_token.iter().map(|token| ("x-amz-security-token".to_owned(), token.clone())));
 
         let host = ("host".to_owned(), request.authority.to_owned());
-        let mut signed: Vec<(String, String)> = request.headers.iter().chain(&added).chain([&host]).cloned().collect();
-        signed
-            .iter_mut()
-            .for_each(|(name, value)| (*name, *value) = (name.to_ascii_lowercase(), collapse_spaces(value)));
+        let normalize = |(name, value): &(String, String)| (name.to_ascii_lowercase(), collapse_spaces(value));
+        let mut signed: Headers = request.headers.iter().chain(&added).chain([&host]).map(normalize).collect();
         signed.sort();
         let names = signed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(";");
         let lines: String = signed.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();

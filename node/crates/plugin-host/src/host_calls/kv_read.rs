@@ -2,7 +2,7 @@
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
 
-use super::super::admission::ReadKey;
+use crate::admission::ReadKey;
 use crate::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
 use crate::instance::{CallKind, HostState};
 use crate::kv::{KvError, KvPair};
@@ -51,7 +51,6 @@ impl HostState {
         })
     }
 
-    /// Adds the key to the read set.
     fn add_to_read_set(&mut self, key: &[u8], mod_revision: i64) {
         let reads = &mut self.call.reads;
         if !reads.iter().any(|read| read.key[..] == *key) {
@@ -100,7 +99,7 @@ impl Host for HostState {
     fn scan(
         &mut self,
         prefix: Vec<u8>,
-        after: Option<Vec<u8>>,
+        mut after: Option<Vec<u8>>,
         limit: u32,
         keys_only: bool,
     ) -> wasmtime::Result<Result<Vec<Kv>, ReadError>> {
@@ -111,7 +110,6 @@ impl Host for HostState {
         }
         let limit = usize::try_from(limit).unwrap_or(SCAN_KEYS_MAX).min(SCAN_KEYS_MAX);
         let mut kvs: Vec<Kv> = Vec::new();
-        let mut after = after;
         while kvs.len() < limit {
             let batch = SCAN_BATCH.min(limit - kvs.len());
             let pairs = match self.plugin.reader.scan(&prefix, after.as_deref(), batch, keys_only, self.call.revision) {

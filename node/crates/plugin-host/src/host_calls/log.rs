@@ -72,25 +72,18 @@ impl Host for HostState {
         };
         let plugin = &self.plugin;
         let listener = plugin.listener.as_ref().filter(|listener| listener.is_listening());
-        if !logging::is_enabled(level) && listener.is_none() {
-            return Ok(());
-        }
-        if !plugin.may_log() {
+        let is_wanted = logging::is_enabled(level) || listener.is_some();
+        if !is_wanted || !plugin.may_log() {
             return Ok(());
         }
         let mut bytes_left = LINE_BYTES_MAX;
         // Each text stays on one line, in the console too.
-        let sanitize = |text: &str| text.replace(char::is_control, " ");
-        let message = sanitize(cut(&message, &mut bytes_left));
+        let mut sanitize = |text: &str| cut(text, &mut bytes_left).replace(char::is_control, " ");
+        let message = sanitize(&message);
         let (name, number) = (plugin.name.as_str(), plugin.number);
         let mut shown = vec![Field::new("plugin", &name), Field::new("revision", &number)];
-        let fields: Vec<(String, String)> = fields
-            .iter()
-            .take(FIELDS_MAX)
-            .map(|(name, value)| {
-                (safe_field_name(&sanitize(cut(name, &mut bytes_left))), sanitize(cut(value, &mut bytes_left)))
-            })
-            .collect();
+        let fields = fields.iter().take(FIELDS_MAX);
+        let fields: Vec<_> = fields.map(|(name, value)| (safe_field_name(&sanitize(name)), sanitize(value))).collect();
         if let Some(listener) = listener {
             let fields = fields.iter().map(|(name, value)| format!(" {name}={value}"));
             listener.on_line(name, number, level_text, format!("{message}{}", fields.collect::<String>()));

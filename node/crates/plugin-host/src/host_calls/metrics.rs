@@ -16,21 +16,16 @@ const NAME_BYTES_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 128;
 
 type Labels = Vec<(String, String)>;
+type SeriesKey = (String, Labels);
 
 /// The series of one plugin.
 // A lock, since several threads call the same plugin. It is held for one lookup among at most 64 series.
 #[derive(Default)]
-pub(crate) struct UserMetrics(Mutex<HashMap<(String, Labels), CustomSeries>>);
+pub(crate) struct UserMetrics(Mutex<HashMap<SeriesKey, CustomSeries>>);
 
 impl UserMetrics {
     /// Updates a series, creating it if the limit allows. Returns false if the series is refused.
-    fn record(
-        &self,
-        kind: CustomMetricKind,
-        plugin: &str,
-        key: (String, Labels),
-        update: impl FnOnce(&CustomSeries),
-    ) -> bool {
+    fn record(&self, kind: CustomMetricKind, plugin: &str, key: SeriesKey, update: impl FnOnce(&CustomSeries)) -> bool {
         let mut table = self.0.lock();
         if let Some(series) = table.get(&key) {
             update(series);

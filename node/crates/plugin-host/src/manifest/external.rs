@@ -1,5 +1,7 @@
 //! The servers and directories that a manifest requests, and the check that grants match them.
 
+use std::collections::BTreeSet;
+
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Deserialize;
@@ -44,9 +46,9 @@ impl Manifest {
             }
         }
         self.http.iter().try_for_each(RequestedServer::check)?;
-        self.files
-            .iter()
-            .try_for_each(|requested| check_name(&requested.name).map_err(|problem| format!("files: {problem}")))?;
+        for requested in &self.files {
+            check_name(&requested.name).map_err(|problem| format!("files: {problem}"))?;
+        }
         let duplicate = first_duplicate(self.http.iter().map(|requested| &requested.name));
         match duplicate.or_else(|| first_duplicate(self.files.iter().map(|requested| &requested.name))) {
             Some(name) => Err(format!("{name:?} is asked for twice")),
@@ -82,12 +84,9 @@ impl Manifest {
     }
 }
 
-fn first_duplicate<'a>(names: impl Iterator<Item = &'a String> + Clone) -> Option<&'a String> {
-    names
-        .clone()
-        .enumerate()
-        .find(|(at, name)| names.clone().take(*at).any(|before| before == *name))
-        .map(|(_, name)| name)
+fn first_duplicate<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<&'a String> {
+    let mut seen = BTreeSet::new();
+    names.find(|name| !seen.insert(*name))
 }
 
 impl RequestedServer {

@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::files;
-use kuorum_base::{clock, warn};
+use kuorum_base::{clock, files, warn};
 use parking_lot::Mutex;
 
 use super::{AwsConfig, NO_IMDS, element, required};
@@ -101,15 +100,11 @@ impl KeyIssuer {
         let file = aws.token_file.clone().or_else(|| env("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
         let text = || env("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(IssuerToken::None, IssuerToken::Text);
         let issuer = Self::at(&url, IssuerProtocol::Container, file.map_or_else(text, IssuerToken::File))?;
-        match issuer.base_url.is_confidential()
-            || issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address))
-        {
-            true => Ok(issuer),
-            false => Err(format!(
-                "{} must have https, or be on loopback or the agent of ECS or EKS; {NO_IMDS}",
-                issuer.name()
-            )),
+        let is_agent = issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address));
+        if issuer.base_url.is_confidential() || is_agent {
+            return Ok(issuer);
         }
+        Err(format!("{} must have https, or be on loopback or the agent of ECS or EKS; {NO_IMDS}", issuer.name()))
     }
 
     fn at(url: &str, protocol: IssuerProtocol, token: IssuerToken) -> Result<Self, String> {

@@ -171,28 +171,28 @@ impl InstancePool {
     fn slots(&self) -> impl Iterator<Item = &Mutex<Option<WarmInstance>>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
-            static OWN_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed);
+            static THREAD_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed);
         }
-        let (before, from) = self.0.split_at(OWN_SLOT.with(|slot| *slot) % self.0.len());
+        let (before, from) = self.0.split_at(THREAD_SLOT.with(|slot| *slot) % self.0.len());
         from.iter().chain(before)
     }
 
     /// Adds a configured instance.
-    pub(super) fn add(&self, template: &InstanceTemplate, started: LiveInstance) -> CallResult<()> {
-        self.put(warm(template, started)?);
+    pub(super) fn add(&self, template: &InstanceTemplate, live: LiveInstance) -> CallResult<()> {
+        self.put(warm(template, live)?);
         Ok(())
     }
 }
 
 /// Looks up the admission functions of an instance.
-pub(super) fn guest_of(template: &InstanceTemplate, started: &mut LiveInstance) -> CallResult<Guest> {
+pub(super) fn guest_of(template: &InstanceTemplate, live: &mut LiveInstance) -> CallResult<Guest> {
     let indices = template.admission.as_ref().ok_or(PluginFailure::NotImplemented)?;
-    indices.load(&mut started.store, &started.instance).map_err(PluginFailure::of_export)
+    indices.load(&mut live.store, &live.instance).map_err(PluginFailure::of_export)
 }
 
-fn warm(template: &InstanceTemplate, mut started: LiveInstance) -> CallResult<WarmInstance> {
-    let guest = guest_of(template, &mut started)?;
-    Ok(WarmInstance { store: started.store, guest, is_used: false })
+fn warm(template: &InstanceTemplate, mut live: LiveInstance) -> CallResult<WarmInstance> {
+    let guest = guest_of(template, &mut live)?;
+    Ok(WarmInstance { store: live.store, guest, is_used: false })
 }
 
 impl PreparedPlugin {
@@ -211,8 +211,8 @@ impl PreparedPlugin {
 
     /// Whether the plugin can see more of a value than its first `bytes` bytes.
     pub fn sees_more_of_values_than(&self, bytes: usize) -> bool {
-        let shown = self.0.inline_value.bytes_max().unwrap_or(0);
-        self.0.reads_values || shown as usize > bytes
+        let inline_bytes = self.0.inline_value.bytes_max().unwrap_or(0);
+        self.0.reads_values || inline_bytes as usize > bytes
     }
 
     /// Frees the warm instances of an inactive plugin, which may hold much memory.
@@ -276,43 +276,43 @@ impl PreparedPlugin {
         start: impl FnOnce(&InstanceTemplate) -> CallResult<LiveInstance>,
     ) -> CallResult<AdmissionResult> {
         let PreparedInner { template, lacks_memory, .. } = &*self.0;
-        if let Some(checked) = self.check_warm(input) {
-            return checked;
+        if let Some(outcome) = self.check_warm(input) {
+            return outcome;
         }
-        let mut started = start(template);
+        let mut live = start(template);
         // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first waits.
         let waits = !lacks_memory.load(Ordering::Relaxed);
         let timeout_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
         let (began, timeout) = (engine::now(), Duration::from_millis(timeout_ms.into()));
         // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O worker never
         // waits here, because `start_inline` does not return `OutOfMemory`.
-        while matches!(started, Err(PluginFailure::OutOfMemory { .. })) && began.elapsed() < timeout {
+        while matches!(live, Err(PluginFailure::OutOfMemory { .. })) && began.elapsed() < timeout {
             std::thread::sleep(engine::TICK);
-            if let Some(checked) = self.check_warm(input) {
-                return checked;
+            if let Some(outcome) = self.check_warm(input) {
+                return outcome;
             }
-            started = template.start(SETUP);
+            live = template.start(SETUP);
         }
-        self.check_with(warm(template, started?)?, input)
+        self.check_with(warm(template, live?)?, input)
     }
 
     /// Calls a warm instance. `None` if there is none, or if it was worn out ([`is_exhausted`]).
     fn check_warm(&self, input: &AdmissionInput<'_>) -> Option<CallResult<AdmissionResult>> {
         let warm = self.0.pool.take()?;
         let is_used = warm.is_used;
-        let checked = self.check_with(warm, input);
-        (!is_exhausted(is_used, &checked)).then_some(checked)
+        let outcome = self.check_with(warm, input);
+        (!is_exhausted(is_used, &outcome)).then_some(outcome)
     }
 
     /// Calls this instance, and returns it to the pool unless the call faulted.
     fn check_with(&self, mut warm: WarmInstance, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        let checked = self.check_in(&mut warm.store, &warm.guest, input);
-        if checked.as_ref().err().is_none_or(|failure| !failure.is_fault()) {
+        let outcome = self.check_in(&mut warm.store, &warm.guest, input);
+        if outcome.as_ref().err().is_none_or(|failure| !failure.is_fault()) {
             warm.store.data_mut().call.values.clear();
             warm.is_used = true;
             self.0.pool.put(warm);
         }
-        checked
+        outcome
     }
 
     /// Calls the instance in `store`.
@@ -331,7 +331,7 @@ impl PreparedPlugin {
                 Op::Put { value, .. } if inner.reads_values => Bytes::clone(value),
                 _ => Bytes::new(),
             });
-            ops.push(shown(op, inner.inline_value));
+            ops.push(to_wit(op, inner.inline_value));
         }
         let mut ctx = input.ctx;
         ctx.deadline_ms = template.plugin.limits.deadline_ms;
@@ -367,8 +367,8 @@ impl Verdict {
 
 /// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an instance
 /// through no fault of this request.
-pub(super) fn is_exhausted(is_used: bool, checked: &CallResult<AdmissionResult>) -> bool {
-    is_used && matches!(checked, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
+pub(super) fn is_exhausted(is_used: bool, outcome: &CallResult<AdmissionResult>) -> bool {
+    is_used && matches!(outcome, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
 }
 
 fn is_large(ops: &[Op<'_>]) -> bool {
@@ -381,7 +381,7 @@ fn is_large(ops: &[Op<'_>]) -> bool {
 }
 
 /// The operation as the plugin sees it.
-fn shown<'a>(op: &Op<'a>, inline_value: InlineValue) -> wit::Op<'a> {
+fn to_wit<'a>(op: &Op<'a>, inline_value: InlineValue) -> wit::Op<'a> {
     match *op {
         Op::Put { key, value, lease, prev_kv } => {
             wit::Op::Put(wit::PutOp {

@@ -11,7 +11,7 @@ use wasmparser::Parser;
 
 use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
 use super::compaction::{CompactionResult, Input};
-use super::instance::{CallCost, CallResult, LiveInstance, PluginFailure};
+use super::instance::{CallCost, CallResult, LiveInstance};
 use super::kv::{KvError, KvPair, KvReader};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
@@ -70,14 +70,14 @@ pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<PolicyKind>
 /// An instance for testing a plugin. Its calls bypass the circuit breaker.
 pub struct TestInstance<'a> {
     prepared: &'a PreparedPlugin,
-    started: LiveInstance,
+    live: LiveInstance,
     is_used: bool,
 }
 
 impl PreparedPlugin {
     /// Starts a configured instance.
     pub fn test_instance(&self) -> CallResult<TestInstance<'_>> {
-        Ok(TestInstance { prepared: self, started: self.0.template.start(SETUP)?, is_used: false })
+        Ok(TestInstance { prepared: self, live: self.0.template.start(SETUP)?, is_used: false })
     }
 }
 
@@ -87,42 +87,42 @@ impl TestInstance<'_> {
     }
 
     pub fn start_cost(&self) -> CallCost {
-        self.started.spent
+        self.live.spent
     }
 
     /// The memory that the instance has now.
     pub fn memory_bytes(&self) -> usize {
-        self.started.store.data().limiter.memory_bytes()
+        self.live.store.data().limiter.memory_bytes()
     }
 
     pub fn admission(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        let mut checked = self.admission_once(input);
-        if is_exhausted(self.is_used, &checked) {
-            self.started = self.prepared.0.template.start(SETUP)?;
-            checked = self.admission_once(input);
+        let mut outcome = self.admission_once(input);
+        if is_exhausted(self.is_used, &outcome) {
+            self.live = self.prepared.0.template.start(SETUP)?;
+            outcome = self.admission_once(input);
         }
-        self.is_used = checked.is_ok();
-        checked
+        self.is_used = outcome.is_ok();
+        outcome
     }
 
     fn admission_once(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        let guest = guest_of(&self.prepared.0.template, &mut self.started)?;
-        self.prepared.check_in(&mut self.started.store, &guest, input)
+        let guest = guest_of(&self.prepared.0.template, &mut self.live)?;
+        self.prepared.check_in(&mut self.live.store, &guest, input)
     }
 
     /// Calls the plugin for a compaction plan. A node would use a new instance each time.
     pub fn compaction(&mut self, input: &Input<'_>) -> CallResult<CompactionResult> {
-        self.prepared.plan_in(&mut self.started, input)
+        self.prepared.plan_in(&mut self.live, input)
     }
 
     /// Calls the plugin for a backup plan.
     pub fn backup_schedule(&mut self, input: &backups::Input<'_>) -> CallResult<(backups::Plan, CallCost)> {
-        self.prepared.plan_backup_in(&mut self.started, input)
+        self.prepared.plan_backup_in(&mut self.live, input)
     }
 
     /// Calls the plugin for a quota decision. A node would use a new instance each time.
     pub fn quota(&mut self, input: &quota::Input<'_>) -> CallResult<QuotaResult> {
-        self.prepared.decide_in(&mut self.started, input)
+        self.prepared.decide_in(&mut self.live, input)
     }
 }
 
@@ -237,7 +237,7 @@ mod tests {
         let ops = [put("/a/key", &value)];
         for _ in 0..20 {
             let failure = prepared.test_instance().unwrap().admission(&admission_input(&ops)).unwrap_err();
-            assert!(matches!(failure, PluginFailure::Trapped { .. }), "{failure}");
+            assert!(matches!(failure, crate::PluginFailure::Trapped { .. }), "{failure}");
         }
     }
 }

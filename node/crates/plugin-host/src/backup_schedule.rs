@@ -17,14 +17,14 @@ impl PreparedPlugin {
             return Err(PluginFailure::NotImplemented);
         }
         let calls = &self.counts().backup_schedules;
-        self.call_fresh(PolicyKind::BackupSchedule, calls, |started| self.plan_backup_in(started, input))
+        self.call_fresh(PolicyKind::BackupSchedule, calls, |live| self.plan_backup_in(live, input))
     }
 
     /// Calls this instance.
-    pub(super) fn plan_backup_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<(Plan, CallCost)> {
+    pub(super) fn plan_backup_in(&self, live: &mut LiveInstance, input: &Input<'_>) -> CallResult<(Plan, CallCost)> {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
-        let LiveInstance { store, instance, .. } = started;
+        let LiveInstance { store, instance, .. } = live;
         instance::begin(store, CallKind::Periodic, input.ctx.revision);
         store.set_hostcall_fuel(PLAN_BYTES_MAX);
         let mut input = input.clone();

@@ -36,7 +36,7 @@ pub type ListedBackup = Object;
 /// An instance of a backup target plugin.
 struct TargetInstance {
     prepared: PreparedPlugin,
-    started: LiveInstance,
+    live: LiveInstance,
     guest: Guest,
 }
 
@@ -84,10 +84,10 @@ impl PreparedPlugin {
         if !self.breaker(PolicyKind::BackupTarget).permits(engine::now) {
             return Err(PluginFailure::Quarantined);
         }
-        let target = inner.template.start(SETUP).and_then(|mut started| {
-            let guest = indices.load(&mut started.store, &started.instance).map_err(PluginFailure::of_export)?;
-            started.store.set_hostcall_fuel(CALL_BYTES_MAX);
-            Ok(TargetInstance { prepared: self.clone(), started, guest })
+        let target = inner.template.start(SETUP).and_then(|mut live| {
+            let guest = indices.load(&mut live.store, &live.instance).map_err(PluginFailure::of_export)?;
+            live.store.set_hostcall_fuel(CALL_BYTES_MAX);
+            Ok(TargetInstance { prepared: self.clone(), live, guest })
         });
         target.inspect_err(|failure| self.record_outcome(PolicyKind::BackupTarget, Some(failure)))
     }
@@ -105,7 +105,7 @@ impl TargetInstance {
             let outcome = self.invoke(&call);
             match (&outcome, pauses.next()) {
                 (Err(PluginFailure::Transient { .. }), Some(pause))
-                    if !self.started.store.data().call.backoff.has_retried() =>
+                    if !self.live.store.data().call.backoff.has_retried() =>
                 {
                     std::thread::sleep(pause);
                 }
@@ -119,13 +119,12 @@ impl TargetInstance {
         &mut self,
         call: impl FnOnce(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
     ) -> CallResult<R> {
-        let Self { prepared, started, guest } = self;
+        let Self { prepared, live, guest } = self;
         let template = &prepared.0.template;
-        instance::begin(&mut started.store, CallKind::BackupTarget, 0);
-        let (outcome, _) =
-            template.run(&mut started.store, template.plugin.limits.budget(), |store| call(store, guest));
-        let http_failure = started.store.data().call.http_failure.as_ref();
-        let outcome = outcome.and_then(|answer| answer.map_err(|failure| with_http_cause(failure, http_failure)));
+        instance::begin(&mut live.store, CallKind::BackupTarget, 0);
+        let (outcome, _) = template.run(&mut live.store, template.plugin.limits.budget(), |store| call(store, guest));
+        let http_failure = live.store.data().call.http_failure.as_ref();
+        let outcome = outcome.and_then(|result| result.map_err(|failure| with_http_cause(failure, http_failure)));
         prepared.record_outcome(PolicyKind::BackupTarget, outcome.as_ref().err());
         template.plugin.counts.backup_calls.increment(1);
         outcome

@@ -19,14 +19,14 @@ const DEFRAGMENT_MAX: usize = 64;
 impl PreparedPlugin {
     pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {
         let calls = &self.counts().compactions.count;
-        self.call_fresh(PolicyKind::Compaction, calls, |started| self.plan_in(started, input))
+        self.call_fresh(PolicyKind::Compaction, calls, |live| self.plan_in(live, input))
     }
 
     /// Calls this instance.
-    pub(super) fn plan_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<CompactionResult> {
+    pub(super) fn plan_in(&self, live: &mut LiveInstance, input: &Input<'_>) -> CallResult<CompactionResult> {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
-        let LiveInstance { store, instance, .. } = started;
+        let LiveInstance { store, instance, .. } = live;
         instance::begin(store, CallKind::Periodic, input.ctx.revision);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;

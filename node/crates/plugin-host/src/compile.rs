@@ -222,8 +222,8 @@ pub(super) fn one_line(text: &str) -> String {
 /// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to stdout.
 /// `args` are the arguments after the first.
 pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
-    let yields = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
-    let outcome = yields.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {
+    let lowered = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
+    let outcome = lowered.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {
         let mut file = Vec::new();
         let read = io::stdin().lock().take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file);
         read.map_err(|error| error.to_string())?;
@@ -276,9 +276,9 @@ fn run_when_idle() -> io::Result<()> {
 }
 
 /// Sets a soft limit. The hard limit stays, so that the CPU limit can be raised once the file's size is known.
-fn limit(resource: Resource, most: u64) -> io::Result<()> {
+fn limit(resource: Resource, max: u64) -> io::Result<()> {
     let hard = rustix::process::getrlimit(resource).maximum;
-    let current = hard.map_or(most, |hard| hard.min(most));
+    let current = hard.map_or(max, |hard| hard.min(max));
     Ok(setrlimit(resource, Rlimit { current: Some(current), maximum: hard })?)
 }
 

@@ -173,8 +173,8 @@ fn thread_cpu_time() -> Duration {
 pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let began = thread_cpu_time();
     let done = work();
-    let worked = thread_cpu_time().saturating_sub(began);
-    (done, u64::try_from(worked.as_millis()).unwrap_or(u64::MAX))
+    let took = thread_cpu_time().saturating_sub(began);
+    (done, u64::try_from(took.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) type CallResult<T> = Result<T, PluginFailure>;
@@ -343,9 +343,9 @@ impl InstanceTemplate {
     pub(super) fn start(&self, budget: CallBudget) -> CallResult<LiveInstance> {
         let free = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
         free.map_err(|NoMemoryLeft { bytes_max }| PluginFailure::OutOfMemory { bytes_max })?;
-        let mut started = self.instantiate(budget)?;
-        self.configure(&mut started, budget)?;
-        Ok(started)
+        let mut live = self.instantiate(budget)?;
+        self.configure(&mut live, budget)?;
+        Ok(live)
     }
 
     /// Makes a configured instance within the budget for an I/O worker.
@@ -374,9 +374,9 @@ impl InstanceTemplate {
     }
 
     /// Calls `validate-config`. The outer error means that the call itself failed.
-    pub(super) fn validate_config(&self, started: &mut LiveInstance) -> CallResult<Result<(), Vec<FieldProblem>>> {
-        let (outcome, _) = self.run(&mut started.store, SETUP, |store| {
-            let guest = self.lifecycle.load(&mut *store, &started.instance)?;
+    pub(super) fn validate_config(&self, live: &mut LiveInstance) -> CallResult<Result<(), Vec<FieldProblem>>> {
+        let (outcome, _) = self.run(&mut live.store, SETUP, |store| {
+            let guest = self.lifecycle.load(&mut *store, &live.instance)?;
             guest.call_validate_config(store, &self.config)
         });
         let Err(problems) = outcome? else { return Ok(Ok(())) };
@@ -385,20 +385,20 @@ impl InstanceTemplate {
         Ok(Err(problems.collect()))
     }
 
-    pub(super) fn configure(&self, started: &mut LiveInstance, budget: CallBudget) -> CallResult<()> {
-        let (outcome, spent) = self.run(&mut started.store, budget, |store| {
-            let guest = self.lifecycle.load(&mut *store, &started.instance)?;
+    pub(super) fn configure(&self, live: &mut LiveInstance, budget: CallBudget) -> CallResult<()> {
+        let (outcome, spent) = self.run(&mut live.store, budget, |store| {
+            let guest = self.lifecycle.load(&mut *store, &live.instance)?;
             guest.call_configure(store, &self.config)
         });
-        started.spent = started.spent + spent;
+        live.spent = live.spent + spent;
         outcome?.map_err(PluginFailure::of_plugin)?;
-        self.plugin.start_bytes.store(started.store.data().limiter.memory_bytes(), Ordering::Relaxed);
+        self.plugin.start_bytes.store(live.store.data().limiter.memory_bytes(), Ordering::Relaxed);
         Ok(())
     }
 
     /// Type-checks the exported functions of each kind.
-    pub(super) fn check_exports(&self, kinds: &[PolicyKind], started: &mut LiveInstance) -> Result<(), String> {
-        let LiveInstance { store, instance, .. } = started;
+    pub(super) fn check_exports(&self, kinds: &[PolicyKind], live: &mut LiveInstance) -> Result<(), String> {
+        let LiveInstance { store, instance, .. } = live;
         let instance_pre = &self.instance_pre;
         for kind in kinds {
             macro_rules! load {
@@ -456,7 +456,7 @@ impl InstanceTemplate {
         if store.data().call.kind == CallKind::Admission {
             self.plugin.slowness.record(spent.elapsed);
         }
-        outcome?.map(|answer| (answer, spent)).map_err(PluginFailure::of_plugin)
+        outcome?.map(|result| (result, spent)).map_err(PluginFailure::of_plugin)
     }
 }
 

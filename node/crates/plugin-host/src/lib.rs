@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!             prepare: inspect -> cache or compile (child process) -> link -> start -> validate-config -> configure
-//!  revision -----------------------------------------------------------------------------------------------> Prepared
+//!  revision -----------------------------------------------------------------------------------------> PreparedPlugin
 //!                                                                      admission: a warm instance   |  others: a new one
 //!                                         circuit breaker -> budget -> call -> result or failure <--+
 //! ```
@@ -254,7 +254,7 @@ impl PluginHost {
         template.check_exports(&kinds, &mut first).map_err(PrepareError::World)?;
         // Later instances skip `validate-config`, and may start faster or slower, so one is tried here. The first is the
         // fallback, for example when there is no memory for two.
-        let started = match template.start_inline() {
+        let live = match template.start_inline() {
             Err(PluginFailure::StartsSlowly) => first,
             later => later.map_err(PrepareError::Start)?,
         };
@@ -262,7 +262,7 @@ impl PluginHost {
         let may_take_long = limits.fuel > limits::FUEL_DEFAULT || limits.deadline_ms > limits::DEADLINE_MS_DEFAULT;
         let pool = InstancePool::new(limits.memory_bytes);
         if template.admission.is_some() {
-            pool.add(&template, started).map_err(PrepareError::Start)?;
+            pool.add(&template, live).map_err(PrepareError::Start)?;
         }
         let rules =
             manifest.admission.as_ref().map_or_else(MatchRules::default, |admission| MatchRules::of(&admission.rules));
@@ -590,7 +590,7 @@ impl PreparedPlugin {
         if !self.breaker(kind).permits(engine::now) {
             return Err(PluginFailure::Quarantined);
         }
-        let outcome = self.0.template.start(SETUP).and_then(|mut started| call(&mut started));
+        let outcome = self.0.template.start(SETUP).and_then(|mut live| call(&mut live));
         self.record_outcome(kind, outcome.as_ref().err());
         calls.increment(1);
         outcome

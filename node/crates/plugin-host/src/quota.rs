@@ -19,14 +19,14 @@ pub struct QuotaResult {
 impl PreparedPlugin {
     pub fn quota(&self, input: &Input<'_>) -> CallResult<QuotaResult> {
         let calls = &self.counts().quotas.count;
-        self.call_fresh(PolicyKind::Quota, calls, |started| self.decide_in(started, input))
+        self.call_fresh(PolicyKind::Quota, calls, |live| self.decide_in(live, input))
     }
 
     /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
-    pub(super) fn decide_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> CallResult<QuotaResult> {
+    pub(super) fn decide_in(&self, live: &mut LiveInstance, input: &Input<'_>) -> CallResult<QuotaResult> {
         let template = &self.0.template;
         let indices = template.quota.as_ref().ok_or(PluginFailure::NotImplemented)?;
-        let LiveInstance { store, instance, .. } = started;
+        let LiveInstance { store, instance, .. } = live;
         instance::begin(store, CallKind::Periodic, input.ctx.revision);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;

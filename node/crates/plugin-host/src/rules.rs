@@ -55,13 +55,13 @@ impl Prefixes {
     pub(super) fn of<'a>(prefixes: impl Iterator<Item = &'a [u8]>) -> Self {
         let mut sorted: Vec<&[u8]> = prefixes.collect();
         sorted.sort_unstable();
-        let mut kept: Vec<Box<[u8]>> = Vec::with_capacity(sorted.len());
+        let mut minimal: Vec<Box<[u8]>> = Vec::with_capacity(sorted.len());
         for prefix in sorted {
-            if kept.last().is_none_or(|last| !prefix.starts_with(last)) {
-                kept.push(prefix.into());
+            if minimal.last().is_none_or(|last| !prefix.starts_with(last)) {
+                minimal.push(prefix.into());
             }
         }
-        Self { cover_all: kept.first().is_some_and(|first| first.is_empty()), sorted: kept }
+        Self { cover_all: minimal.first().is_some_and(|first| first.is_empty()), sorted: minimal }
     }
 
     /// Whether `key` begins with one of the prefixes.

@@ -6,6 +6,7 @@ mod hostile;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::admission::ReadKey;
 use super::*;

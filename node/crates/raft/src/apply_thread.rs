@@ -187,7 +187,7 @@ impl ApplyLoop {
         let begun = Instant::now();
         let mut stopwatch = Stopwatch::start();
         let (mut entries, mut bytes) = (0, 0);
-        let mut answers = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
+        let mut results = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
         let mut reconfigured = Vec::new();
         let mut tapped = self.parts.tap.begin(self.parts.applied.index);
         for CommittedEntry { entry, waiter } in waiting {
@@ -198,15 +198,15 @@ impl ApplyLoop {
             self.parts.applied = LastApplied { index, term: entry.term };
             let origin = if matches!(waiter, Waiter::None) { EntryOrigin::Remote } else { EntryOrigin::Local };
             tapped.begin_entry(&entry);
-            let answer = self.parts.applier.apply(entry, origin);
-            let answer = answer.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
-            self.parts.tap.finish_entry(&mut tapped, &answer);
-            self.record_metrics(&answer, &mut stopwatch);
+            let result = self.parts.applier.apply(entry, origin);
+            let result = result.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
+            self.parts.tap.finish_entry(&mut tapped, &result);
+            self.record_metrics(&result, &mut stopwatch);
             match self.parts.applier.take_reconfiguration() {
                 Some(reconfiguration) => {
-                    reconfigured.push(RaftEvent::Reconfigured { index, reconfiguration, waiter, answer });
+                    reconfigured.push(RaftEvent::Reconfigured { index, reconfiguration, waiter, result });
                 }
-                None => answers.push((waiter, answer)),
+                None => results.push((waiter, result)),
             }
             if entries == BATCH_ENTRIES_MAX || self.parts.applier.is_batch_full() {
                 break;
@@ -225,10 +225,10 @@ impl ApplyLoop {
             warn!("apply request took too long", took = took, "expected-duration" = slow_after, entries = entries);
         }
         assert!(
-            answers.len() + reconfigured.len() == entries,
+            results.len() + reconfigured.len() == entries,
             "{entries} entries up to {} have {} answers and {} ConfChanges",
             self.parts.applied.index,
-            answers.len(),
+            results.len(),
             reconfigured.len()
         );
         // Watchers get a change before its writer does, because etcd notifies inside the write.
@@ -247,16 +247,16 @@ impl ApplyLoop {
         for revision in self.parts.applier.take_compactions() {
             self.parts.compactions.push(revision);
         }
-        for (waiter, answer) in answers {
-            self.parts.delivery.add(waiter, answer);
+        for (waiter, result) in results {
+            self.parts.delivery.add(waiter, result);
         }
     }
 
     /// Records the metrics of the entry that was just applied.
-    fn record_metrics(&mut self, answer: &ProposalResult, stopwatch: &mut Stopwatch) {
+    fn record_metrics(&mut self, result: &ProposalResult, stopwatch: &mut Stopwatch) {
         let Some(command) = self.parts.applier.take_command() else { return };
         // A read of a compacted revision counts as a success, as in etcd.
-        let succeeded = matches!(answer, Ok(_) | Err(Refusal::Compacted));
+        let succeeded = matches!(result, Ok(_) | Err(Refusal::Compacted));
         metrics::get().latencies.applies.record(command, succeeded, stopwatch.lap());
     }
 

@@ -2,11 +2,11 @@
 //!
 //! Every member dials one connection to every peer for each [`PeerStream`], and writes only to those. It reads from the connections
 //! that its peers have dialled. Both kinds share the peer URL with the peer HTTP endpoints. They begin with [`MAGIC`] and a
-//! handshake that identifies both sides. This module does not interpret frames: it passes them to an [`PeerHandler`].
+//! handshake that identifies both sides. This module does not interpret frames: it passes them to a [`PeerHandler`].
 //!
-//! - [`call`]: dialling a peer
+//! - [`dial`]: dialling a peer
 //! - [`frame`]: the framing of messages
-//! - [`hello`]: the handshake, and the reasons to refuse it
+//! - [`handshake`]: the handshake, and the reasons to refuse it
 //! - [`link`]: the outbound connection to one peer; [`inbound`]: the inbound ones
 //! - [`transfer`]: a two-way connection for one snapshot transfer
 //! - [`socket`]: a TCP or TLS connection that one thread owns
@@ -157,7 +157,7 @@ impl Peers {
                 let gone = peers.0.links.write().remove(&id);
                 peers.0.inbound.close(Some(id));
                 if let Some(gone) = gone {
-                    let peer_metrics = peers.series(id);
+                    let peer_metrics = peers.peer_metrics(id);
                     if !gone.is_guest {
                         peer_metrics.known.set(0.0);
                         peer_metrics.active.set(0.0);
@@ -181,7 +181,7 @@ impl Peers {
                 }
             }
             for link in &links[&member.id].streams {
-                link.mark_member(|| self.series(member.id));
+                link.mark_member(|| self.peer_metrics(member.id));
             }
         }
         Ok(())
@@ -193,10 +193,10 @@ impl Peers {
 
     /// The metrics of a peer. `None` if it is not a member.
     fn member_metrics(&self, id: MemberId) -> Option<metrics::PeerMetrics> {
-        self.0.members.get(id).map(|_| self.series(id))
+        self.0.members.get(id).map(|_| self.peer_metrics(id))
     }
 
-    fn series(&self, id: MemberId) -> metrics::PeerMetrics {
+    fn peer_metrics(&self, id: MemberId) -> metrics::PeerMetrics {
         metrics::get().peer(&self.0.identity.member_id.to_string(), &id.to_string())
     }
 
@@ -273,10 +273,10 @@ impl Peers {
             let links = links.get(&to).ok_or_else(|| std::io::Error::other(format!("member {to} is not known")))?;
             links.streams[PeerStream::Messages as usize].urls()
         };
-        let call = self.dial_params(PeerStream::Snapshot, to);
+        let params = self.dial_params(PeerStream::Snapshot, to);
         let mut failure = std::io::Error::other(format!("member {to} has no peer URL"));
         for url in urls {
-            match call.dial_url(&url) {
+            match params.dial_url(&url) {
                 Ok((connection, _)) => return Ok(TransferConnection::new(connection, true)),
                 Err(DialError::Io(error) | DialError::NotListening(error) | DialError::Refused(_, error)) => {
                     failure = std::io::Error::other(error);

@@ -88,7 +88,7 @@ impl BaseUrl {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Host and port, as the header `PluginHost` has them.
+    /// Host and port, as the header `Host` has them.
     pub(super) fn authority(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         match (self.is_https, self.port) {

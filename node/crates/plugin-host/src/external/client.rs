@@ -145,8 +145,8 @@ pub(super) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<
 }
 
 fn tls_config(route: &HttpRoute<'_>) -> Result<Arc<ClientConfig>, String> {
-    let rules = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
-    let credentials = TlsCredentials::load(&rules).map_err(|problem| format!("the CA file {problem}"))?;
+    let security = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
+    let credentials = TlsCredentials::load(&security).map_err(|problem| format!("the CA file {problem}"))?;
     Ok(match route.keeps_system_cas {
         true => credentials.for_outgoing_with_system_cas(),
         false => credentials.for_outgoing(&[]),

@@ -15,20 +15,16 @@ use super::base_url::BaseUrl;
 pub(super) const NONE: &str = "none";
 
 /// Chooses the proxy for a server. `configured` is the `proxy` of its credentials. The error is a sentence.
-pub(super) fn choose(
-    base_url: &BaseUrl,
-    configured: Option<&str>,
-    env: EnvLookup<'_>,
-) -> Result<Option<Proxy>, String> {
+pub(super) fn choose(server: &BaseUrl, configured: Option<&str>, env: EnvLookup<'_>) -> Result<Option<Proxy>, String> {
     if let Some(configured) = configured {
         return (configured != NONE).then(|| parse("proxy", configured)).transpose();
     }
     let either = |name: &str| env(name).or_else(|| env(&name.to_ascii_lowercase()));
     let exceptions = either("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
-    if base_url.is_loopback() || exceptions.split([',', ' ']).any(|entry| covers(entry, base_url)) {
+    if server.is_loopback() || exceptions.split([',', ' ']).any(|entry| covers(entry, server)) {
         return Ok(None);
     }
-    let name = if base_url.scheme() == "https" { "HTTPS_PROXY" } else { "HTTP_PROXY" };
+    let name = if server.scheme() == "https" { "HTTPS_PROXY" } else { "HTTP_PROXY" };
     either(name).map(|url| parse(name, &url)).transpose()
 }
 
@@ -42,8 +38,8 @@ pub(super) fn parse(name: &str, url: &str) -> Result<Proxy, String> {
 }
 
 /// Whether an entry of `NO_PROXY` covers a server: `*`, a CIDR range, or an address or domain with an optional port.
-fn covers(entry: &str, base_url: &BaseUrl) -> bool {
-    let address = base_url.host().parse::<IpAddr>().ok();
+fn covers(entry: &str, server: &BaseUrl) -> bool {
+    let address = server.host().parse::<IpAddr>().ok();
     if let Some((network, bits)) = entry.split_once('/') {
         return address.is_some_and(|address| is_in_range(address, network, bits).unwrap_or(false));
     }
@@ -55,10 +51,10 @@ fn covers(entry: &str, base_url: &BaseUrl) -> bool {
     let is_host = match (address, host.trim_start_matches('*')) {
         _ if host == "*" => true,
         (Some(address), _) => host.parse() == Ok(address),
-        (None, subdomains) if subdomains.starts_with('.') => base_url.host().ends_with(subdomains),
-        (None, domain) => base_url.host() == domain || base_url.host().ends_with(&format!(".{domain}")),
+        (None, subdomains) if subdomains.starts_with('.') => server.host().ends_with(subdomains),
+        (None, domain) => server.host() == domain || server.host().ends_with(&format!(".{domain}")),
     };
-    is_host && port.is_none_or(|port| port.parse() == Ok(base_url.port()))
+    is_host && port.is_none_or(|port| port.parse() == Ok(server.port()))
 }
 
 fn is_in_range(address: IpAddr, network: &str, bits: &str) -> Option<bool> {

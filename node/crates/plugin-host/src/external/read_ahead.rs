@@ -24,7 +24,7 @@ type HttpOutcome = Result<Response, HttpFailure>;
 pub(crate) struct ReadAhead(Option<RangeDownload>);
 
 struct RangeDownload {
-    /// The last request, without its `ByteRange` header.
+    /// The last request, without its `Range` header.
     request: Request,
     /// The last range that the plugin asked for.
     last: ByteRange,

@@ -25,7 +25,7 @@ pub(super) struct CredentialScope {
 
 pub(super) struct UnsignedRequest<'a> {
     pub(super) method: &'a str,
-    /// The header `PluginHost`.
+    /// The header `Host`.
     pub(super) authority: &'a str,
     pub(super) target: &'a RequestTarget,
     pub(super) headers: &'a [(String, String)],

@@ -81,7 +81,7 @@ impl Host for HostState {
         let mut sanitize = |text: &str| cut(text, &mut bytes_left).replace(char::is_control, " ");
         let message = sanitize(&message);
         let (name, number) = (plugin.name.as_str(), plugin.number);
-        let mut shown = vec![Field::new("plugin", &name), Field::new("revision", &number)];
+        let mut line_fields = vec![Field::new("plugin", &name), Field::new("revision", &number)];
         let fields = fields.iter().take(FIELDS_MAX);
         let fields: Vec<_> = fields.map(|(name, value)| (safe_field_name(&sanitize(name)), sanitize(value))).collect();
         if let Some(listener) = listener {
@@ -91,8 +91,8 @@ impl Host for HostState {
         if !logging::is_enabled(level) {
             return Ok(());
         }
-        shown.extend(fields.iter().map(|(name, value)| Field::new(name, value)));
-        logging::write(level, Caller { file: file!(), line: line!() }, &message, &shown);
+        line_fields.extend(fields.iter().map(|(name, value)| Field::new(name, value)));
+        logging::write(level, Caller { file: file!(), line: line!() }, &message, &line_fields);
         Ok(())
     }
 }
@@ -107,9 +107,9 @@ fn safe_field_name(name: &str) -> String {
 
 /// Truncates `text` to the remaining bytes at a character boundary, and subtracts its length from them.
 fn cut<'a>(text: &'a str, bytes_left: &mut usize) -> &'a str {
-    let shown = &text[..text.floor_char_boundary(text.len().min(*bytes_left))];
-    *bytes_left -= shown.len();
-    shown
+    let head = &text[..text.floor_char_boundary(text.len().min(*bytes_left))];
+    *bytes_left -= head.len();
+    head
 }
 
 #[cfg(test)]

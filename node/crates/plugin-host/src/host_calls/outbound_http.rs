@@ -12,7 +12,7 @@ impl Host for HostState {
         // Backoff bounds the retries. Their bodies are not charged, or a large part could be retried only a few times.
         let is_free = self.call.backoff.is_retry() && self.call.kind == CallKind::BackupTarget;
         self.count_host_call(if is_free { 0 } else { texts + bytes_of(&request.headers) + request.body.len() })?;
-        let answer = self.external_io(|state| {
+        let outcome = self.external_io(|state| {
             std::thread::sleep(pause);
             let Some(server) = state.plugin.access.server(&request.grant) else {
                 return Err(HttpFailure::denied(format!("the server {:?} is not granted", request.grant)));
@@ -22,7 +22,7 @@ impl Host for HostState {
                 if failure.lacks_credentials { failure } else { HttpFailure { text, ..failure } }
             })
         })?;
-        match answer.unwrap_or_else(|| Err(HttpFailure::denied("only backup target plugins may send HTTP requests"))) {
+        match outcome.unwrap_or_else(|| Err(HttpFailure::denied("only backup target plugins may send HTTP requests"))) {
             Ok(response) => {
                 self.call.backoff.after(&response);
                 self.call.http_failure = None;

@@ -258,7 +258,7 @@ impl RaftDriver {
             ));
         }
         let config = raft_config(&options);
-        let compaction_requested = options.applied;
+        let applied = options.applied;
         let alone = tail.conf_state().get_voters() == [options.member_id.0];
         let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| error.to_string())?;
         if alone {
@@ -282,10 +282,10 @@ impl RaftDriver {
             contradictions: Contradictions::default(),
             transfer: None,
             last_role: (Term::new(0), None, StateRole::Follower),
-            compaction_requested,
+            compaction_requested: applied,
             compaction_held_bytes: 0,
-            dispatched: compaction_requested,
-            apply_progress: ApplyProgress::new(compaction_requested),
+            dispatched: applied,
+            apply_progress: ApplyProgress::new(applied),
             reconfigurations: VecDeque::new(),
             withheld: None,
             removed_ticks: None,
@@ -320,7 +320,7 @@ impl RaftDriver {
         self.leave_if_removed();
         self.submit_held();
         if let Some(late) = self.transfer.take_if(|transfer| transfer.expires_ticks <= self.now_ticks) {
-            self.effects.answers.push((late.waiter, Err(Refusal::TransferTimeout)));
+            self.effects.results.push((late.waiter, Err(Refusal::TransferTimeout)));
         }
     }
 
@@ -356,13 +356,13 @@ impl RaftDriver {
                 RaftEvent::PeerUnreachable { member } => self.node.report_unreachable(member.0),
                 RaftEvent::PeerExited { member } => self.peer_exited(member),
                 RaftEvent::TransferLeader { to, waiter } => self.transfer_leader(to, waiter),
-                RaftEvent::Reconfigured { index, reconfiguration, waiter, answer } => {
+                RaftEvent::Reconfigured { index, reconfiguration, waiter, result } => {
                     self.reconfigure(index, reconfiguration);
-                    self.effects.answers.push((waiter, answer));
+                    self.effects.results.push((waiter, result));
                 }
                 RaftEvent::CheckLearner { learner, waiter } => {
-                    let answer = self.check_caught_up(learner);
-                    self.effects.answers.push((waiter, answer));
+                    let result = self.check_caught_up(learner);
+                    self.effects.results.push((waiter, result));
                 }
                 RaftEvent::Stop => self.refuse_all(&Refusal::Stopped),
             }
@@ -532,9 +532,9 @@ impl RaftDriver {
             match submission {
                 Submission::Local(proposal, expires_ticks) => {
                     if is_enabled(Failpoint::AckBeforeCommit) {
-                        self.effects.answers.push((proposal.waiter.clone(), Ok(Reply::Empty)));
+                        self.effects.results.push((proposal.waiter.clone(), Ok(Reply::Empty)));
                     }
-                    self.proposals.add_appended(position, proposal.waiter, expires_ticks, &mut self.effects);
+                    self.proposals.add_local(position, proposal.waiter, expires_ticks, &mut self.effects);
                 }
                 Submission::Forwarded { from, payload } => {
                     self.effects.add_placement(from, payload.request_id, Ok(position))
@@ -552,7 +552,7 @@ impl RaftDriver {
             match submission {
                 Submission::Local(proposal, expires_ticks) => match declined.refusal() {
                     // As in etcd, a command that was never proposed does not count as a failed proposal.
-                    Some(refusal) => self.effects.answers.push((proposal.waiter, Err(refusal))),
+                    Some(refusal) => self.effects.results.push((proposal.waiter, Err(refusal))),
                     None => to_forward.push((proposal, expires_ticks)),
                 },
                 Submission::Forwarded { from, payload } => {
@@ -623,7 +623,7 @@ impl RaftDriver {
         if self.other_leader().is_some()
             && let Some(done) = self.transfer.take()
         {
-            self.effects.answers.push((done.waiter, Ok(Reply::Empty)));
+            self.effects.results.push((done.waiter, Ok(Reply::Empty)));
         }
         self.submit_held();
     }
@@ -666,7 +666,7 @@ impl RaftDriver {
             self.append(number, must_sync, &entries, hard_state);
         }
         self.send_persisted(persisted);
-        self.reads.answer(read_states, &mut self.effects);
+        self.reads.complete(read_states, &mut self.effects);
         self.refuse_reads_if_stalled();
     }
 
@@ -746,7 +746,7 @@ impl RaftDriver {
             let entry = convert::from_entry(&entry);
             self.dispatched = entry.index;
             if entry.term == self.term() {
-                self.reads.note_commit(entry.term);
+                self.reads.record_commit(entry.term);
             }
             if entry.kind != EntryKind::Normal {
                 self.reconfigurations.push_back(entry.index);
@@ -770,7 +770,7 @@ impl RaftDriver {
     fn refuse_all(&mut self, refusal: &Refusal) {
         let waiters = self.proposals.drain().into_iter().chain(self.reads.drain());
         let waiters = waiters.chain(self.transfer.take().map(|transfer| transfer.waiter));
-        self.effects.answers.extend(waiters.map(|waiter| (waiter, Err(refusal.clone()))));
+        self.effects.results.extend(waiters.map(|waiter| (waiter, Err(refusal.clone()))));
     }
 }
 

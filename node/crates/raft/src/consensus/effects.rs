@@ -15,11 +15,11 @@ use crate::consensus::proposals::{Declined, EntryPosition, Placement, ProposalPa
 #[derive(Default)]
 pub struct Effects {
     /// Results that need no apply, mostly refusals.
-    pub(crate) answers: Vec<(Waiter, ProposalResult)>,
+    pub(crate) results: Vec<(Waiter, ProposalResult)>,
     /// Messages to peers. Votes and append responses appear here only once the WAL is synced.
     pub(crate) messages: Vec<Message>,
     /// Proposals to forward to the leader.
-    pub(crate) forwards: Vec<ForwardedProposals>,
+    pub(crate) forwards: Vec<ForwardBatch>,
     /// Responses to forwarded proposals, each with its receiver.
     pub(crate) placements: Vec<(MemberId, Placement)>,
     /// WAL appends to persist, in this order. Each is reported back by its number.
@@ -53,26 +53,26 @@ pub struct Effects {
 
 impl Effects {
     pub(super) fn fail_proposal(&mut self, waiter: Waiter, refusal: Refusal) {
-        self.answers.push((waiter, Err(refusal)));
+        self.results.push((waiter, Err(refusal)));
         self.proposals_failed += 1;
     }
 
     /// Adds the outcome of one forwarded proposal to the response for its sender.
-    pub(super) fn add_placement(&mut self, to: MemberId, number: u64, outcome: Result<EntryPosition, Declined>) {
+    pub(super) fn add_placement(&mut self, to: MemberId, id: u64, outcome: Result<EntryPosition, Declined>) {
         if let Some((last_to, last)) = self.placements.last_mut()
             && *last_to == to
             && last.is_followed_by(&outcome)
         {
-            last.request_ids.push(number);
+            last.request_ids.push(id);
             return;
         }
-        self.placements.push((to, Placement { request_ids: vec![number], outcome }));
+        self.placements.push((to, Placement { request_ids: vec![id], outcome }));
     }
 }
 
 /// Proposals that are forwarded to the leader.
 #[derive(Debug)]
-pub struct ForwardedProposals {
+pub struct ForwardBatch {
     pub(crate) to: MemberId,
     pub(crate) entries: Vec<ProposalPayload>,
 }

@@ -19,8 +19,8 @@ pub enum RaftEvent {
     ReadIndex { waiter: Waiter },
     /// The WAL has synced this append and all before it.
     Persisted { number: u64 },
-    /// The state machine has applied the ConfChange at `index`. The waiter gets `answer` once Raft has applied it too.
-    Reconfigured { index: Index, reconfiguration: Reconfiguration, waiter: Waiter, answer: ProposalResult },
+    /// The state machine has applied the ConfChange at `index`. The waiter gets `result` once Raft has applied it too.
+    Reconfigured { index: Index, reconfiguration: Reconfiguration, waiter: Waiter, result: ProposalResult },
     /// Asks whether this learner has caught up enough to be promoted.
     CheckLearner { learner: MemberId, waiter: Waiter },
     /// The store is durable up to this index, so the Raft log may be compacted.

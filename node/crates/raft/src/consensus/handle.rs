@@ -124,9 +124,9 @@ impl ProposalTimer {
 
     /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command was
     /// never appended.
-    fn end(&mut self, answer: ProposalResult) -> ProposalResult {
+    fn end(&mut self, result: ProposalResult) -> ProposalResult {
         self.is_decided = !matches!(
-            answer,
+            result,
             Err(Refusal::TooManyRequests
                 | Refusal::NoLeader
                 | Refusal::LeaderChanged
@@ -135,7 +135,7 @@ impl ProposalTimer {
                 | Refusal::Timeout
                 | Refusal::Stopped)
         );
-        answer
+        result
     }
 }
 
@@ -202,8 +202,8 @@ impl RaftHandle {
             return Ok(());
         }
         let pending = pending::coalesce(|| {
-            let consensus = self.clone();
-            async move { consensus.read_index().await }
+            let handle = self.clone();
+            async move { handle.read_index().await }
         })?;
         pending.await.map(drop)
     }

@@ -91,8 +91,8 @@ impl Mailboxes {
                 () = mailbox.posted.notified() => {
                     let results = std::mem::take(&mut *mailbox.results.lock());
                     TABLE.with_borrow_mut(|table| {
-                        for (ticket, answer) in results {
-                            table.answer(ticket, answer);
+                        for (ticket, result) in results {
+                            table.complete(ticket, result);
                         }
                     });
                 }
@@ -114,12 +114,12 @@ impl ResultBatch {
         Self { mailboxes, by_worker }
     }
 
-    pub(crate) fn add(&mut self, waiter: Waiter, answer: ProposalResult) {
+    pub(crate) fn add(&mut self, waiter: Waiter, result: ProposalResult) {
         match waiter {
-            Waiter::Worker(ticket) => self.by_worker[usize::from(ticket.worker)].push((ticket, answer)),
+            Waiter::Worker(ticket) => self.by_worker[usize::from(ticket.worker)].push((ticket, result)),
             Waiter::Thread(sender) => {
                 // The thread may have stopped waiting, and then the result is not needed.
-                drop(sender.try_send(answer));
+                drop(sender.try_send(result));
             }
             Waiter::None => {}
         }
@@ -140,7 +140,7 @@ impl ResultBatch {
 enum SlotState {
     Free,
     Waiting(Option<Waker>),
-    Answered(ProposalResult),
+    Done(ProposalResult),
 }
 
 #[derive(Default)]
@@ -185,10 +185,10 @@ impl PendingTable {
         (entry.generation == ticket.generation).then_some(&mut entry.slot)
     }
 
-    fn answer(&mut self, ticket: Ticket, answer: ProposalResult) {
+    fn complete(&mut self, ticket: Ticket, result: ProposalResult) {
         // Without a slot the request was cancelled, though it took effect.
         if let Some(slot) = self.slot(ticket) {
-            slot.answer(answer);
+            slot.complete(result);
         }
     }
 
@@ -198,7 +198,7 @@ impl PendingTable {
         for entry in &mut self.entries {
             if matches!(entry.slot, SlotState::Waiting(_)) && self.checks.wrapping_sub(entry.since_checks) > checks_max
             {
-                entry.slot.answer(Err(Refusal::Timeout));
+                entry.slot.complete(Err(Refusal::Timeout));
             }
         }
     }
@@ -215,8 +215,8 @@ impl PendingTable {
 }
 
 impl SlotState {
-    fn answer(&mut self, answer: ProposalResult) {
-        if let Self::Waiting(Some(waker)) = std::mem::replace(self, Self::Answered(answer)) {
+    fn complete(&mut self, result: ProposalResult) {
+        if let Self::Waiting(Some(waker)) = std::mem::replace(self, Self::Done(result)) {
             waker.wake();
         }
     }
@@ -246,9 +246,9 @@ impl Future for PendingResult {
         TABLE.with_borrow_mut(|table| {
             let slot = table.slot(self.0).expect("an open request keeps its slot until it is dropped");
             match slot {
-                SlotState::Answered(_) => match std::mem::replace(slot, SlotState::Waiting(None)) {
-                    SlotState::Answered(answer) => Poll::Ready(answer),
-                    SlotState::Waiting(_) | SlotState::Free => unreachable!("matched as answered above"),
+                SlotState::Done(_) => match std::mem::replace(slot, SlotState::Waiting(None)) {
+                    SlotState::Done(result) => Poll::Ready(result),
+                    SlotState::Waiting(_) | SlotState::Free => unreachable!("matched as done above"),
                 },
                 SlotState::Waiting(waker) => {
                     if !waker.as_ref().is_some_and(|known| known.will_wake(context.waker())) {
@@ -288,10 +288,10 @@ where
         tokio::spawn(async move {
             // A request that arrives from here on needs a later result.
             let coalesced = TABLE.with_borrow_mut(|table| std::mem::take(&mut table.coalesced));
-            let answer = request.await.map(|()| Reply::Empty);
+            let result = request.await.map(|()| Reply::Empty);
             TABLE.with_borrow_mut(|table| {
                 for ticket in coalesced {
-                    table.answer(ticket, answer.clone());
+                    table.complete(ticket, result.clone());
                 }
             });
         });
@@ -322,7 +322,7 @@ mod tests {
         let mut table = PendingTable::default();
         let early = table.open().unwrap();
         let is_given_up = |table: &mut PendingTable, ticket| match table.slot(ticket) {
-            Some(SlotState::Answered(answer)) => *answer == Err(Refusal::Timeout),
+            Some(SlotState::Done(result)) => *result == Err(Refusal::Timeout),
             Some(SlotState::Waiting(_) | SlotState::Free) | None => false,
         };
         table.expire(2);

@@ -15,7 +15,7 @@ use kuorum_state::command;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
-use crate::consensus::effects::{Effects, ForwardedProposals};
+use crate::consensus::effects::{Effects, ForwardBatch};
 use crate::consensus::pending::Waiter;
 
 /// Held and forwarded proposals past which more are refused. The inbox takes as many from clients in one round.
@@ -132,18 +132,12 @@ impl Proposals {
     }
 
     /// Records that the waiter's proposal was appended to the local log at this position.
-    pub(super) fn add_appended(
-        &mut self,
-        position: EntryPosition,
-        waiter: Waiter,
-        deadline_ticks: u64,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn add_local(&mut self, at: EntryPosition, waiter: Waiter, deadline_ticks: u64, effects: &mut Effects) {
         // Proposals at or past this index are from an earlier term, and were truncated since.
-        while let Some(cut) = self.in_log.pop_back_if(|last| last.index >= position.index) {
+        while let Some(cut) = self.in_log.pop_back_if(|last| last.index >= at.index) {
             effects.fail_proposal(cut.waiter, Refusal::LeaderChanged);
         }
-        self.in_log.push_back(AppendedProposal { index: position.index, term: position.term, waiter, deadline_ticks });
+        self.in_log.push_back(AppendedProposal { index: at.index, term: at.term, waiter, deadline_ticks });
     }
 
     /// Forwards proposals to the leader, or holds them until there is one. Each comes with its deadline in ticks.
@@ -152,7 +146,7 @@ impl Proposals {
         for (proposal, deadline_ticks) in proposals {
             let count = self.sent.len() + self.held.len() + sendable.len();
             if count >= UNAPPENDED_MAX || self.unappended_bytes >= UNAPPENDED_BYTES_MAX {
-                effects.answers.push((proposal.waiter, Err(Refusal::TooManyRequests)));
+                effects.results.push((proposal.waiter, Err(Refusal::TooManyRequests)));
                 continue;
             }
             self.unappended_bytes += proposal.payload.data.len();
@@ -172,7 +166,7 @@ impl Proposals {
     pub(super) fn send_held(&mut self, leader: MemberId, effects: &mut Effects) {
         if is_enabled(Failpoint::DoubleApply) {
             let entries = self.sent.values().map(|sent| sent.payload.clone()).collect();
-            effects.forwards.push(ForwardedProposals { to: leader, entries });
+            effects.forwards.push(ForwardBatch { to: leader, entries });
         }
         let held = std::mem::take(&mut self.held).into();
         self.send_to(leader, held, effects);
@@ -198,7 +192,7 @@ impl Proposals {
                 self.unappended_bytes -= same.payload.data.len();
             }
         }
-        effects.forwards.push(ForwardedProposals { to: leader, entries });
+        effects.forwards.push(ForwardBatch { to: leader, entries });
     }
 
     fn take_sent(&mut self, request_id: u64) -> Option<ForwardedProposal> {
@@ -238,7 +232,7 @@ impl Proposals {
                         continue;
                     };
                     match declined.refusal() {
-                        Some(refusal) => effects.answers.push((waiter, Err(refusal))),
+                        Some(refusal) => effects.results.push((waiter, Err(refusal))),
                         None => {
                             self.unappended_bytes += payload.data.len();
                             self.held

@@ -63,14 +63,14 @@ impl PendingReads {
     }
 
     /// Records a commit in this term. Before its first commit a leader drops ReadIndex requests, so running rounds are retried.
-    pub(super) fn note_commit(&mut self, term: Term) {
+    pub(super) fn record_commit(&mut self, term: Term) {
         if std::mem::replace(&mut self.committed_term, term) != term {
             self.inflight.iter_mut().for_each(|round| round.needs_retry = true);
         }
     }
 
     /// Completes the rounds for which Raft has returned a read state.
-    pub(super) fn answer(&mut self, states: Vec<ReadState>, effects: &mut Effects) {
+    pub(super) fn complete(&mut self, states: Vec<ReadState>, effects: &mut Effects) {
         for state in states {
             let Some(counter) = state.request_ctx.last_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)) else {
                 continue;
@@ -100,7 +100,7 @@ impl PendingReads {
         for waiters in waiting {
             for (waiter, _) in waiters.extract_if(.., |(_, expires)| *expires <= now_ticks) {
                 effects.reads_failed += 1;
-                effects.answers.push((waiter, Err(refusal.clone())));
+                effects.results.push((waiter, Err(refusal.clone())));
             }
         }
         self.inflight.retain(|round| !round.waiters.is_empty());

@@ -27,7 +27,7 @@ use raft::eraftpb::Message;
 
 use crate::apply_thread::{ApplyQueue, ApplyTask};
 use crate::consensus::driver::{DriverStatus, RaftDriver};
-use crate::consensus::effects::{CommittedEntry, Effects, ForwardedProposals, SendSnapshot, WalAppend};
+use crate::consensus::effects::{CommittedEntry, Effects, ForwardBatch, SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::handle::SharedStatus;
@@ -198,8 +198,8 @@ impl<O: RaftIo> RaftRound<O> {
         if effects.disk_stalled {
             warn!("the leader's disk has stalled; transferring leadership");
         }
-        for (waiter, answer) in effects.answers {
-            self.parts.delivery.add(waiter, answer);
+        for (waiter, result) in effects.results {
+            self.parts.delivery.add(waiter, result);
         }
         self.send(&effects.messages, effects.forwards, effects.placements);
         let wrote = self.write(effects.appends);
@@ -216,20 +216,15 @@ impl<O: RaftIo> RaftRound<O> {
         if let Some(index) = effects.install {
             self.parts.apply.push(ApplyTask::Install(index));
         }
-        if let Some(release) = effects.compaction {
-            self.parts.io.enqueue(WalJob::Compact(release));
+        if let Some(compaction) = effects.compaction {
+            self.parts.io.enqueue(WalJob::Compact(compaction));
         }
         wrote
     }
 
     /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported: Raft detects
     /// the loss at the next one. A report would resend the earlier messages, which may still be queued.
-    fn send(
-        &mut self,
-        messages: &[Message],
-        forwards: Vec<ForwardedProposals>,
-        placements: Vec<(MemberId, Placement)>,
-    ) {
+    fn send(&mut self, messages: &[Message], forwards: Vec<ForwardBatch>, placements: Vec<(MemberId, Placement)>) {
         let RoundParts { io, inbox, .. } = &mut self.parts;
         for message in messages {
             io.before_send(message);
@@ -237,7 +232,7 @@ impl<O: RaftIo> RaftRound<O> {
             let frame = FrameRoute { to, stream: PeerStream::Messages, kind: FrameKind::Message, is_urgent };
             io.send(frame, |out| wire::encode(message, out));
         }
-        for ForwardedProposals { to, entries } in forwards {
+        for ForwardBatch { to, entries } in forwards {
             let frame = FrameRoute { to, stream: PeerStream::Requests, kind: FrameKind::Forward, is_urgent: false };
             if !io.send(frame, |out| wire::encode_forward(&entries, out)) {
                 let request_ids = entries.iter().map(|payload| payload.request_id).collect();

@@ -120,9 +120,9 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
 /// Starts the thread that reads evicted entries from the WAL. It ends when the returned sender is dropped.
 fn start_wal_reader(mut log: Reader, inbox: Arc<Inbox<RaftEvent>>) -> std::io::Result<Sender<WalReadRequest>> {
     // At most one read is in flight.
-    let (wal_reads, asked) = crossbeam_channel::unbounded::<WalReadRequest>();
+    let (wal_reads, requests) = crossbeam_channel::unbounded::<WalReadRequest>();
     std::thread::Builder::new().name("reread".into()).spawn(move || {
-        asked.iter().for_each(|request| inbox.push(RaftEvent::EntriesFetched(request.read(&mut log))))
+        requests.iter().for_each(|request| inbox.push(RaftEvent::EntriesFetched(request.read(&mut log))))
     })?;
     Ok(wal_reads)
 }
@@ -151,7 +151,7 @@ impl WalThread {
                     }
                     self.inbox.push(RaftEvent::Persisted { number: append.number });
                 }
-                WalJob::Compact(release) => self.writer.compact(&release).unwrap_or_else(|error| exit_on(&error)),
+                WalJob::Compact(compaction) => self.writer.compact(&compaction).unwrap_or_else(|error| exit_on(&error)),
             }
         }
         true

@@ -108,11 +108,11 @@ impl WalWriter {
     ///
     /// # Errors
     /// The same as for [`WalWriter::write`].
-    pub fn compact(&self, release: &LogCompaction) -> Result<(), LogError> {
+    pub fn compact(&self, compaction: &LogCompaction) -> Result<(), LogError> {
         let mut wal = self.wal();
-        let through =
-            if release.evicted > release.through && wal.is_too_long() { release.evicted } else { release.through };
-        match wal.mark_snapshot(&release.mark).and_then(|()| wal.release_to(through)) {
+        let LogCompaction { mark, through, evicted } = compaction;
+        let through = if evicted > through && wal.is_too_long() { *evicted } else { *through };
+        match wal.mark_snapshot(mark).and_then(|()| wal.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
                 let error = error.to_string();

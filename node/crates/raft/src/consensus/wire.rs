@@ -248,8 +248,8 @@ pub(crate) fn encode_placement(placement: &Placement, out: &mut Vec<u8>) {
     out.put_u8(outcome);
     out.put_u64_le(position.index.get());
     out.put_u64_le(position.term.get());
-    for number in &placement.request_ids {
-        out.put_u64_le(*number);
+    for request_id in &placement.request_ids {
+        out.put_u64_le(*request_id);
     }
 }
 

@@ -97,7 +97,7 @@ impl SnapshotReceiver {
             }
             state.receiving = true;
         }
-        let received = if connection.is_with_member {
+        let received = if connection.is_member {
             let transfers = metrics::get().transfers(metrics::TransferDirection::Incoming, &from.to_string());
             transfers.count(|| self.receive(from, &mut connection))
         } else {
@@ -137,12 +137,12 @@ impl SnapshotReceiver {
         let local_record = (cluster::IDENTITY_KEY, identity);
         let mut records =
             RecordStream { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, checksum: 0 };
-        let made = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
-        let made = made.and_then(|made| match made.2 {
-            applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(made),
+        let imported = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
+        let imported = imported.and_then(|imported| match imported.2 {
+            applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(imported),
             applied => Err(io::Error::other(format!("rows as of entry {}, not {}", applied.index, mark.index))),
         });
-        let (store, writer, applied) = made.inspect_err(|_| {
+        let (store, writer, applied) = imported.inspect_err(|_| {
             // Best effort: the next start removes what is left.
             self.clear(&name).ok();
         })?;
@@ -232,10 +232,10 @@ impl RecordStream<'_> {
                         payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
                     let needed_bytes = payload::decode_size(keyspace, &records).unwrap_or(payload.len() as u64);
                     check_free_space(self.dir, needed_bytes).map_err(failed)?;
-                    let own = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
+                    let is_identity = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
                     let before = records.len();
-                    self.waiting
-                        .extend(records.into_iter().filter(|record| !own(record)).map(|record| (keyspace, record)));
+                    let imported = records.into_iter().filter(|record| !is_identity(record));
+                    self.waiting.extend(imported.map(|record| (keyspace, record)));
                     // Counted but not imported: this member keeps its own identity record.
                     self.count += (before - self.waiting.len()) as u64;
                 }

@@ -9,7 +9,6 @@ use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_state::cluster::{self, MemberId, Members};
 use kuorum_store::mvcc::{CurrentStore, StoreExport};
-use kuorum_store::storage::Keyspace;
 use kuorum_wal::SnapshotMark;
 use parking_lot::Mutex;
 
@@ -58,17 +57,17 @@ impl SnapshotSender {
         if transfer.is_some() {
             return;
         }
-        let (orders, ordered) = crossbeam_channel::bounded(1);
+        let (orders, order_receiver) = crossbeam_channel::bounded(1);
         let sender = self.clone();
         let started = std::thread::Builder::new().name("snapshot-out".into()).spawn(move || {
-            let (to, sent) = sender.transfer(&ordered);
+            let (to, sent) = sender.transfer(&order_receiver);
             if let Err(backoff) = sent {
                 // Raft asks again at once, and the failure may persist.
                 std::thread::sleep(backoff);
             }
             *sender.0.transfer.lock() = None;
             // An order that came just too late is reported as failed.
-            let late = ordered.try_recv().ok().map(|order| order.to);
+            let late = order_receiver.try_recv().ok().map(|order| order.to);
             sender.0.inbox.push(RaftEvent::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
         });
         match started {
@@ -87,7 +86,7 @@ impl SnapshotSender {
     }
 
     /// Runs one transfer. Returns its receiver, if there was one, and on failure the backoff.
-    fn transfer(&self, ordered: &Receiver<SendSnapshot>) -> (Option<MemberId>, Result<(), Duration>) {
+    fn transfer(&self, order_receiver: &Receiver<SendSnapshot>) -> (Option<MemberId>, Result<(), Duration>) {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
@@ -96,7 +95,7 @@ impl SnapshotSender {
             }
         };
         self.0.inbox.push(RaftEvent::SnapshotReady(mark.clone()));
-        let Ok(order) = ordered.recv_timeout(READY_TIMEOUT) else { return (None, Err(Duration::ZERO)) };
+        let Ok(order) = order_receiver.recv_timeout(READY_TIMEOUT) else { return (None, Err(Duration::ZERO)) };
         let (to, index) = (order.to, mark.index.get());
         if order.mark != mark {
             return (Some(to), Err(FAILURE_BACKOFF));

@@ -16,7 +16,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
 /// Bytes requested in one read. Small under the fuzzer, so that its short inputs make the buffer grow and move.
 const READ_BYTES: usize = if cfg!(fuzzing) { 32 } else { 256 << 10 };
 /// A buffer that has grown beyond this for one large frame is freed afterwards.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameKind {
@@ -145,7 +145,7 @@ impl<R: Read> FrameReader<R> {
     fn fill(&mut self, wanted: usize) -> io::Result<()> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-            if self.buffer.len() > KEPT_BYTES_MAX {
+            if self.buffer.len() > RETAINED_BYTES_MAX {
                 self.buffer = Vec::new();
             }
         }
@@ -218,16 +218,16 @@ mod tests {
     #[test]
     fn a_large_frame_takes_memory_for_its_time_only() {
         let mut bytes = Vec::new();
-        write(&mut bytes, FrameKind::Message, |out| out.resize(out.len() + 2 * KEPT_BYTES_MAX, 1));
+        write(&mut bytes, FrameKind::Message, |out| out.resize(out.len() + 2 * RETAINED_BYTES_MAX, 1));
         write(&mut bytes, FrameKind::Ping, |_| ());
         bytes.extend(frames());
         let mut reader = FrameReader::new(Trickle(&bytes, 100_000));
-        assert_eq!(reader.next().unwrap().1.len(), 2 * KEPT_BYTES_MAX);
+        assert_eq!(reader.next().unwrap().1.len(), 2 * RETAINED_BYTES_MAX);
         for kind in [FrameKind::Ping, FrameKind::Ping, FrameKind::Message, FrameKind::Refused] {
             assert_eq!(reader.next().unwrap().0, kind);
         }
         drop(reader.next().unwrap_err());
-        assert!(reader.buffer.len() <= KEPT_BYTES_MAX);
+        assert!(reader.buffer.len() <= RETAINED_BYTES_MAX);
     }
 
     #[test]

@@ -113,14 +113,14 @@ impl InboundConnections {
             }
             _ => Err((RefusalReason::Protocol, "the first frame is no greeting".to_owned())),
         };
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         match &checked {
-            Ok(_) => frame::write(&mut answer, FrameKind::Welcome, |_| ()),
+            Ok(_) => frame::write(&mut response, FrameKind::Welcome, |_| ()),
             Err((reason, detail)) => {
-                frame::write(&mut answer, FrameKind::Refused, |out| handshake::encode_refusal(*reason, detail, out));
+                frame::write(&mut response, FrameKind::Refused, |out| handshake::encode_refusal(*reason, detail, out));
             }
         }
-        reader.source().write_all(&answer)?;
+        reader.source().write_all(&response)?;
         match checked {
             Ok(hello) => {
                 reader.frame_bytes_max = FRAME_BYTES_MAX;
@@ -157,8 +157,8 @@ impl InboundConnections {
         };
         let ended = match hello.stream {
             PeerStream::Snapshot => {
-                let is_with_member = peers.member_metrics(hello.from).is_some();
-                self.handler.receive_snapshot(hello.from, TransferConnection::new(connection, is_with_member));
+                let is_member = peers.member_metrics(hello.from).is_some();
+                self.handler.receive_snapshot(hello.from, TransferConnection::new(connection, is_member));
                 "the transfer is over".to_owned()
             }
             PeerStream::Messages => self.read_all(&peers, connection, hello),
@@ -208,7 +208,7 @@ impl InboundConnections {
                     Err(detail) => return detail,
                 }
             }
-            let taken = match next {
+            let handled = match next {
                 Ok((FrameKind::Ping, _)) => Ok(()),
                 Ok((kind, payload)) => self.handler.frame(hello.from, kind, payload),
                 Err(error) => {
@@ -218,7 +218,7 @@ impl InboundConnections {
                     return error.to_string();
                 }
             };
-            if let Err(text) = taken {
+            if let Err(text) = handled {
                 return text;
             }
         }

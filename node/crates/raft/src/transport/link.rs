@@ -4,7 +4,7 @@
 //! notified. Urgent frames overtake bulk frames.
 //!
 //! The exit of a peer's process is detected at once. The OS closes its connections. The end of the inbound one makes the link
-//! probe its own ([`PeerLink::look`]), and redialling the same address finds nothing listening. A peer that is only slow still
+//! probe its own ([`PeerLink::probe`]), and redialling the same address finds nothing listening. A peer that is only slow still
 //! accepts the connection, and a partitioned one does not respond at all.
 
 use std::io::{self, Write as _};
@@ -26,7 +26,7 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Bytes queued while there is no connection: a few messages to send as soon as there is one.
 const UNCONNECTED_BYTES_MAX: usize = 1 << 20;
 /// A buffer that grew beyond this is shrunk once it is written.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// Bytes of bulk that are written at a time, or one larger frame.
 const BULK_BYTES: usize = 256 << 10;
 /// How long requests may take to be written. Their waiters time out soon after.
@@ -404,7 +404,7 @@ impl Dialer {
                 return Some(error);
             }
             bulk.clear();
-            bulk.shrink_to(KEPT_BYTES_MAX);
+            bulk.shrink_to(RETAINED_BYTES_MAX);
         }
     }
 
@@ -416,18 +416,18 @@ impl Dialer {
             if self.params.hello.stream == PeerStream::Requests && begun.elapsed() > REQUEST_WRITE_TIMEOUT {
                 self.report_unsent(std::mem::take(&mut bulk));
             }
-            let now;
-            (now, bulk) = bulk.split_at(frame::whole_frames_len(bulk, BULK_BYTES));
-            if let Err(error) = connection.write_all(urgent).and_then(|()| connection.write_all(now)) {
+            let chunk;
+            (chunk, bulk) = bulk.split_at(frame::whole_frames_len(bulk, BULK_BYTES));
+            if let Err(error) = connection.write_all(urgent).and_then(|()| connection.write_all(chunk)) {
                 // How much of that write arrived is unknown. The rest was certainly not sent.
                 self.report_unsent(bulk);
                 return Err(error);
             }
             if let Some(peer_metrics) = self.shared.peer_metrics.get() {
-                peer_metrics.sent_bytes.increment((urgent.len() + now.len()) as u64);
+                peer_metrics.sent_bytes.increment((urgent.len() + chunk.len()) as u64);
             }
             urgent.clear();
-            urgent.shrink_to(KEPT_BYTES_MAX);
+            urgent.shrink_to(RETAINED_BYTES_MAX);
             if bulk.is_empty() {
                 return Ok(());
             }

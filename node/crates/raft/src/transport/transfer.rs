@@ -14,12 +14,12 @@ pub struct TransferConnection {
     connection: FrameReader<PeerSocket>,
     buffer: Vec<u8>,
     /// Whether the peer is a known member. Guests create no metric series.
-    pub(crate) is_with_member: bool,
+    pub(crate) is_member: bool,
 }
 
 impl TransferConnection {
-    pub(super) fn new(connection: FrameReader<PeerSocket>, is_with_member: bool) -> Self {
-        Self { connection, buffer: Vec::new(), is_with_member }
+    pub(super) fn new(connection: FrameReader<PeerSocket>, is_member: bool) -> Self {
+        Self { connection, buffer: Vec::new(), is_member }
     }
 
     /// # Errors

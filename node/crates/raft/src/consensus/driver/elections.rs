@@ -105,11 +105,11 @@ impl RaftDriver {
         }
     }
 
-    /// Schedules this member's campaign after those of the voters with lower ids, except `peer_exited`.
-    fn schedule_campaign(&mut self, gone: Option<MemberId>) {
+    /// Schedules this member's campaign after those of the voters with lower ids, except `exited`.
+    fn schedule_campaign(&mut self, exited: Option<MemberId>) {
         let voters = self.node.store().conf_state().get_voters();
         let me = self.options.member_id;
-        let before_me = voters.iter().filter(|id| **id < me.0 && Some(MemberId(**id)) != gone).count() as u64;
+        let before_me = voters.iter().filter(|id| **id < me.0 && Some(MemberId(**id)) != exited).count() as u64;
         self.early_election.campaign_ticks =
             voters.contains(&me.0).then_some(self.now_ticks + STAGGER_TICKS * before_me);
     }
@@ -151,7 +151,7 @@ impl RaftDriver {
 
     /// Records a vote request. Returns true if the leader has exited and the candidate's log is behind this member's. That
     /// candidate does not get this vote, so this member need not wait for its turn.
-    pub(super) fn note_vote_request(&mut self, message: &Message) -> bool {
+    pub(super) fn record_vote_request(&mut self, message: &Message) -> bool {
         if !matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
             return false;
         }
@@ -200,7 +200,7 @@ impl RaftDriver {
         if self.apply_progress.is_stalled {
             let applied = self.apply_progress.index;
             let stuck = self.effects.reads.extract_if(.., |(index, _)| *index > applied);
-            self.effects.answers.extend(stuck.map(|(_, waiter)| (waiter, Err(Refusal::Timeout))));
+            self.effects.results.extend(stuck.map(|(_, waiter)| (waiter, Err(Refusal::Timeout))));
         }
     }
 
@@ -209,7 +209,7 @@ impl RaftDriver {
             Some(Refusal::NotLeader)
         } else if let Some(target) = to.or_else(|| self.transferee()) {
             if target == self.options.member_id {
-                self.effects.answers.push((waiter, Ok(Reply::Empty)));
+                self.effects.results.push((waiter, Ok(Reply::Empty)));
                 return;
             }
             self.node.transfer_leader(target.0);
@@ -218,12 +218,12 @@ impl RaftDriver {
             Some(Refusal::BadLeaderTransferee)
         };
         if let Some(refusal) = refusal {
-            self.effects.answers.push((waiter, Err(refusal)));
+            self.effects.results.push((waiter, Err(refusal)));
             return;
         }
         let expires_ticks = self.now_ticks + self.options.election_ticks;
         if let Some(earlier) = self.transfer.replace(LeaderTransfer { waiter, expires_ticks }) {
-            self.effects.answers.push((earlier.waiter, Err(Refusal::TransferTimeout)));
+            self.effects.results.push((earlier.waiter, Err(Refusal::TransferTimeout)));
         }
     }
 

@@ -61,8 +61,9 @@ impl RaftDriver {
 
     /// Whether a ReadIndex response would reveal a withheld commit. It is then dropped, and the follower retries.
     pub(super) fn withholds_read(&self, message: &Message) -> bool {
-        let told = Index::new(message.index);
-        message.get_msg_type() == MessageType::MsgReadIndexResp && self.withheld().is_some_and(|index| told >= index)
+        let read_index = Index::new(message.index);
+        message.get_msg_type() == MessageType::MsgReadIndexResp
+            && self.withheld().is_some_and(|index| read_index >= index)
     }
 
     /// The index of the ConfChange whose commit must not be revealed yet.
@@ -79,9 +80,9 @@ impl RaftDriver {
             return Err(Refusal::NotLeader);
         }
         let matched = raft.prs().get(learner.0).map(|progress| progress.matched).ok_or(Refusal::MemberNotFound)?;
-        let own = raft.raft_log.persisted;
+        let persisted = raft.raft_log.persisted;
         // At least 90%, in exact integer arithmetic.
-        let ready = u128::from(matched) * 10 >= u128::from(own) * 9;
+        let ready = u128::from(matched) * 10 >= u128::from(persisted) * 9;
         if ready { Ok(Reply::Empty) } else { Err(Refusal::LearnerNotReady) }
     }
 

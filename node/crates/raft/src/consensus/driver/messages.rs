@@ -43,7 +43,7 @@ impl RaftDriver {
         {
             return;
         }
-        let candidate_lags = self.note_vote_request(&message);
+        let candidate_lags = self.record_vote_request(&message);
         // Messages that raft-rs refuses, such as a response from an unknown member, are meant to be dropped.
         self.node.step(message).ok();
         self.draw_election_timeout();

@@ -15,14 +15,14 @@ const APPEND_BYTES_MAX: usize = 4 << 20;
 
 /// A Raft snapshot that is in flight, or whose receiver still lacks the entries after it.
 pub(super) struct InflightSnapshot {
-    /// The index of the snapshot.
-    mark: Index,
+    index: Index,
     has_arrived: bool,
 }
 
 /// The work that waits until a Raft snapshot is installed.
 pub(super) struct PendingInstall {
-    mark: WalAppend,
+    /// The WAL append that records the snapshot.
+    append: WalAppend,
     /// The WAL appends that follow the snapshot.
     pub(super) appends: Vec<WalAppend>,
     pub(super) committed: Vec<CommittedEntry>,
@@ -44,8 +44,8 @@ impl RaftDriver {
 
     /// Lets Raft decide whether to install a received snapshot.
     pub(super) fn snapshot_arrived(&mut self, from: MemberId, term: Term, mark: &SnapshotMark) {
-        let own = self.options.member_id.0;
-        let is_member = mark.voters.contains(&own) || mark.learners.contains(&own);
+        let local_id = self.options.member_id.0;
+        let is_member = mark.voters.contains(&local_id) || mark.learners.contains(&local_id);
         // Raft drops a snapshot from an older term. One from a later term is treated like any other message.
         if self.installing.is_some() || !is_member || mark.voters.is_empty() || term < mark.term {
             return;
@@ -55,7 +55,7 @@ impl RaftDriver {
         }
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
-        (message.from, message.to, message.term) = (from.0, own, term.get());
+        (message.from, message.to, message.term) = (from.0, local_id, term.get());
         message.set_snapshot(convert::to_snapshot(mark));
         self.node.step(message).ok();
         self.draw_election_timeout();
@@ -78,8 +78,8 @@ impl RaftDriver {
         self.appends.outstanding.push_back((number, self.now_ticks));
         let hard_state = hard_state.or(self.appends.commit_unsaved.take());
         let entries = entries.iter().map(convert::from_entry).collect();
-        let mark = WalAppend { number, mark: Some(mark), entries, hard_state, sync: true };
-        self.installing = Some(PendingInstall { mark, appends: Vec::new(), committed: Vec::new() });
+        let append = WalAppend { number, mark: Some(mark), entries, hard_state, sync: true };
+        self.installing = Some(PendingInstall { append, appends: Vec::new(), committed: Vec::new() });
         self.effects.install = Some(index);
     }
 
@@ -91,9 +91,9 @@ impl RaftDriver {
 
     /// The snapshot is installed. Records it in the WAL, and releases the work that waited for it.
     pub(super) fn finish_install(&mut self, index: Index) {
-        let is_done = |pending: &mut PendingInstall| pending.mark.mark.as_ref().is_some_and(|mark| mark.index == index);
+        let is_done = |next: &mut PendingInstall| next.append.mark.as_ref().is_some_and(|mark| mark.index == index);
         let Some(done) = self.installing.take_if(is_done) else { return };
-        self.effects.appends.push(done.mark);
+        self.effects.appends.push(done.append);
         self.effects.appends.extend(done.appends);
         done.committed.into_iter().for_each(|committed| self.dispatch(committed));
     }
@@ -129,7 +129,7 @@ impl RaftDriver {
             }
             let mark = convert::from_snapshot(message.get_snapshot());
             let to = MemberId(message.to);
-            self.sending.insert(to, InflightSnapshot { mark: mark.index, has_arrived: false });
+            self.sending.insert(to, InflightSnapshot { index: mark.index, has_arrived: false });
             self.effects.snapshot = Some(SendSnapshot { to, term: Term::new(message.term), mark });
         }
     }
@@ -186,7 +186,7 @@ impl RaftDriver {
             !sending.has_arrived || (is_leader && is_active(to.0) && lags())
         });
         let matched = |to| progress(to).map_or(Index::new(0), |to| Index::new(to.matched));
-        let sending = self.sending.iter().map(|(to, sending)| sending.mark.max(matched(to))).min().unwrap_or(index);
+        let sending = self.sending.iter().map(|(to, sending)| sending.index.max(matched(to))).min().unwrap_or(index);
         let others = raft.prs().iter().filter(|(id, _)| **id != self.options.member_id.0);
         let first = raft.raft_log.first_index();
         let has_next = |progress: &Progress| progress.matched > 0 && progress.matched + 1 >= first;

@@ -10,7 +10,7 @@ use kuorum_wal::{EntryKind, SnapshotMark};
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
 
-use crate::consensus::effects::{ForwardedProposals, LogCompaction, SendSnapshot};
+use crate::consensus::effects::{ForwardBatch, LogCompaction, SendSnapshot};
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::pending::Waiter;
 use crate::consensus::proposals::Placement;
@@ -67,7 +67,7 @@ struct DriverHarness {
     proposals_failed: u64,
     compaction: Option<LogCompaction>,
     messages: Vec<Message>,
-    forwards: Vec<ForwardedProposals>,
+    forwards: Vec<ForwardBatch>,
     placements: Vec<(MemberId, Placement)>,
     marks: Vec<SnapshotMark>,
     snapshot_wanted: bool,
@@ -143,7 +143,7 @@ impl DriverHarness {
         let effects = self.driver.effects();
         self.fatal = effects.fatal.or(self.fatal.take());
         self.warnings.extend(effects.warnings);
-        for (waiter, answer) in effects.answers {
+        for (waiter, answer) in effects.results {
             answer_to(&waiter, answer);
         }
         self.unpersisted.extend(effects.appends.iter().map(|append| append.number));
@@ -207,7 +207,7 @@ impl DriverHarness {
         self.apply();
         self.applied = entry.index;
         let answer = Ok(Reply::Empty);
-        self.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer });
+        self.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, result: answer });
     }
 
     fn term(&self) -> u64 {
@@ -386,7 +386,7 @@ fn following() -> DriverHarness {
 fn a_proposal_goes_to_the_leader_and_is_answered_where_it_was_made() {
     let mut harness = following();
     let answer = harness.propose();
-    let ForwardedProposals { to, entries } = harness.forwards.pop().unwrap();
+    let ForwardBatch { to, entries } = harness.forwards.pop().unwrap();
     assert_eq!((to, entries), (MemberId(2), vec![command(1)]));
     let position = position(2, 7);
     harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1], outcome: Ok(position) }));
@@ -918,7 +918,7 @@ fn reads_that_come_during_a_round_share_the_next() {
         let messages = std::mem::take(&mut harness.messages);
         messages.iter().filter(|message| message.get_msg_type() == MessageType::MsgReadIndex).count()
     };
-    let answers: Vec<_> = (0..3).map(|_| harness.read()).collect();
+    let results: Vec<_> = (0..3).map(|_| harness.read()).collect();
     assert_eq!((asked(&mut harness), harness.driver.reads.inflight()), (1, vec![1]));
     let context = |counter: u64| -> Bytes { [ME, 42, counter].iter().flat_map(|part| part.to_be_bytes()).collect() };
     let answer = |harness: &mut DriverHarness, counter| {
@@ -936,18 +936,18 @@ fn reads_that_come_during_a_round_share_the_next() {
     assert_eq!(harness.reads.len(), 1);
     answer(&mut harness, 3);
     assert_eq!(harness.reads.len(), 3);
-    assert!(answers.iter().all(|answer| answer.is_empty()));
+    assert!(results.iter().all(|answer| answer.is_empty()));
 }
 
 #[test]
 fn proposals_are_refused_while_apply_is_far_behind() {
     let mut harness = DriverHarness::leading();
-    let mut answers: Vec<_> = (0..=BACKLOG_ENTRIES_MAX).map(|_| harness.propose()).collect();
+    let mut results: Vec<_> = (0..=BACKLOG_ENTRIES_MAX).map(|_| harness.propose()).collect();
     harness.write();
     let answer = harness.propose();
     assert_eq!((refusal(&answer), harness.proposals_failed), (Some(Refusal::TooManyRequests), 0));
     harness.apply();
-    assert!(answers.pop().unwrap().recv().unwrap().is_ok());
+    assert!(results.pop().unwrap().recv().unwrap().is_ok());
     assert_eq!(refusal(&harness.propose()), None);
 }
 
@@ -998,7 +998,7 @@ fn log_compaction_stops_at_rafts_applied_index() {
     (message.from, message.to, message.term) = (2, ME, 2);
     let reconfiguration = Reconfiguration::Voter(MemberId(4));
     let reconfigured =
-        RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) };
+        RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, result: Ok(Reply::Empty) };
     let durable = RaftEvent::StoreDurable { index: harness.applied };
     harness.driver.handle(&mut vec![reconfigured, durable, RaftEvent::Message(Box::new(message))], harness.applied);
     harness.execute();
@@ -1166,7 +1166,7 @@ fn one_conf_change_at_a_time() {
     let declined = Placement { request_ids: vec![99], outcome: Err(Declined::ReconfigurationPending) };
     assert_eq!(harness.placements, [(MemberId(3), declined)]);
     let reconfiguration = Reconfiguration::Voter(MemberId(2));
-    harness.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) });
+    harness.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, result: Ok(Reply::Empty) });
     assert!(first.recv().unwrap().is_ok());
     assert_eq!(harness.voters(), [1, 2]);
     assert_eq!(refusal(&harness.propose_change(&add(3))), None);
@@ -1574,7 +1574,7 @@ fn a_conf_change_in_a_snapshot_is_not_applied_twice() {
     // The old store applies the ConfChange before it is replaced. In the snapshot that member is already removed.
     let CommittedEntry { entry, waiter } = harness.committed.pop().unwrap();
     let reconfiguration = Reconfiguration::Voter(MemberId(4));
-    harness.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) });
+    harness.handle(RaftEvent::Reconfigured { index: entry.index, reconfiguration, waiter, result: Ok(Reply::Empty) });
     assert_eq!(harness.voters(), [1, 2, 3]);
     harness.applied = Index::new(50);
     harness.handle(RaftEvent::SnapshotInstalled { index: Index::new(50) });

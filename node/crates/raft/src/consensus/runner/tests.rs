@@ -196,8 +196,8 @@ fn a_leader_whose_disk_hangs_answers_in_time_and_leads_no_more() {
     node.elect();
     let hanging = disk.hang();
     // Each is an append of its own: far more than the raft thread may wait for.
-    let answers: Vec<_> = (1..=200).map(|number| node.propose(number)).collect();
-    for answer in answers {
+    let results: Vec<_> = (1..=200).map(|number| node.propose(number)).collect();
+    for answer in results {
         assert_eq!(answer.recv_timeout(TIMEOUT).expect("an answer"), Err(Refusal::Timeout));
     }
     assert!(!node.handle.status().is_leader);

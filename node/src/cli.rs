@@ -25,7 +25,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{FromArgMatches as _, Parser};
-use kuorum_base::progress::{self, Lines};
+use kuorum_base::progress::{self, LineOutput};
 use tokio::runtime::Builder;
 
 use self::plugin::output;
@@ -88,7 +88,7 @@ fn run_command(
     environment: impl Iterator<Item = (String, String)>,
 ) -> ExitCode {
     let (path, parsed) = parse(name, arguments.collect());
-    progress::show(Some(Lines::Stderr));
+    progress::show(Some(LineOutput::Stderr));
     let outcome = parsed.and_then(|cli| execute(cli, environment));
     let error = match outcome.and_then(|is_ok| output::check_written().context(UNWRITABLE).map(|()| is_ok)) {
         Ok(true) => return ExitCode::SUCCESS,

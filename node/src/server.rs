@@ -42,7 +42,7 @@ use crossbeam_channel::Sender;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
-use kuorum_base::progress::{self, Lines};
+use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics};
 use kuorum_config::{self as config, Config, MetricsDetail, Url};
 use kuorum_net::tls::MemberTls;
@@ -74,7 +74,7 @@ pub fn run(config: Config) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
     let signals = signals::watch(audit.clone())?;
     log_startup(config);
-    progress::show(Some(Lines::Log));
+    progress::show(Some(LineOutput::Log));
     let (location, data) = corruption::open(config)?;
     progress::show(None);
     let config = &location.config;

@@ -38,7 +38,7 @@ pub(super) fn node(
     Ok(Node {
         limits: space.limits,
         rules: service::MembershipRules { strict: cluster.strict_reconfig_check, learners_max: cluster.learners_max },
-        facts: Arc::clone(&handles.facts),
+        header_fields: Arc::clone(&handles.header_fields),
         consensus: links.handle.clone(),
         store: state.store.clone(),
         leases: state.leases.clone(),
@@ -46,7 +46,7 @@ pub(super) fn node(
         members: state.members.clone(),
         users: Users {
             auth: state.auth.clone(),
-            logins: state.logins.clone(),
+            token_provider: state.logins.clone(),
             bcrypt_cost: config.auth.bcrypt_cost,
             cert_auth: config.auth.names_by_certificate,
         },
@@ -92,10 +92,10 @@ pub(super) fn start(
 fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opener: ClientOpener) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {
-        member_id: node.facts.member_id.0,
+        member_id: node.header_fields.member_id.0,
         member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir: data_dir_id }),
     };
-    let alone = matches!(&node.members.list()[..], [only] if only.id == node.facts.member_id);
+    let alone = matches!(&node.members.list()[..], [only] if only.id == node.header_fields.member_id);
     let publish = {
         let node = Arc::clone(node);
         move || {
@@ -103,7 +103,7 @@ fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opene
                 node.consensus.propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)
             {
                 // A removed member learns of its removal from its peers.
-                if refusal == Refusal::Stopped || node.members.was_removed(node.facts.member_id) {
+                if refusal == Refusal::Stopped || node.members.was_removed(node.header_fields.member_id) {
                     return;
                 }
                 info!("still waiting for a leader, or replaying the WAL", state = refusal.to_string());
@@ -112,7 +112,7 @@ fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opene
                 }
                 std::thread::sleep(PUBLISH_RETRY_DELAY);
             }
-            if let Some(tokens) = node.users.logins.tokens() {
+            if let Some(tokens) = node.users.token_provider.tokens() {
                 // Replayed logins have issued tokens that may have expired long ago.
                 tokens.invalidate(&InvalidatedTokens::All);
             }
@@ -123,7 +123,7 @@ fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opene
     if alone {
         return publish();
     }
-    let thread = std::thread::Builder::new().name("introduce".into()).spawn(publish);
+    let thread = std::thread::Builder::new().name("publish".into()).spawn(publish);
     if let Err(error) = thread {
         fatal!("a thread can't be started", error = error.to_string());
     }

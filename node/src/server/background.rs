@@ -50,7 +50,8 @@ pub(super) fn start(
 }
 
 fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) -> std::io::Result<Scheduler> {
-    let (member, cluster, fallback) = (handles.facts.member_id, handles.facts.cluster_id, handles.fallback.clone());
+    let (member, cluster, fallback) =
+        (handles.header_fields.member_id, handles.header_fields.cluster_id, handles.fallback.clone());
     let context = Arc::new(JobContext {
         store: node.store.clone(),
         consensus: node.consensus.clone(),
@@ -60,7 +61,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         alarms: node.alarms.clone(),
         registry: node.plugins.clone(),
         loaded_plugins: node.loaded_plugins.clone(),
-        upkeep: node.background.clone(),
+        disk: node.background.clone(),
         started: handles.started,
     });
     let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.peer_credentials.clone());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use kuorum_config::{BackupConfig, Config};
-use kuorum_maintenance::backup::{self, BackupDeps, BackupTargets, BackupThreads};
+use kuorum_maintenance::backup::{self, BackupParts, BackupTargets, BackupThreads};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
 use super::handles::SharedHandles;
@@ -15,11 +15,11 @@ pub(super) const DIR: &str = "backup";
 
 pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()>) -> std::io::Result<BackupThreads> {
     let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
-    let parts = BackupDeps {
+    let parts = BackupParts {
         store: handles.state.store.clone(),
         consensus: handles.links.handle.clone(),
         members: handles.state.members.clone(),
-        facts: Arc::clone(&handles.facts),
+        header: Arc::clone(&handles.header_fields),
         targets: BackupTargets { dir: dir.clone(), plugins: handles.loaded_plugins.clone() },
         recipients: recipients.clone(),
         schedule: BuiltinBackupSchedule {

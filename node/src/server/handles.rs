@@ -37,7 +37,7 @@ pub(super) struct SharedHandles {
     /// The origin of monotonic time in this process.
     pub(super) started: Instant,
     pub(super) member_dir: PathBuf,
-    pub(super) facts: Arc<HeaderFields>,
+    pub(super) header_fields: Arc<HeaderFields>,
     pub(super) state: ReplicatedState,
     pub(super) space: SpaceLimits,
     pub(super) links: RaftLinks,
@@ -99,7 +99,7 @@ impl SharedHandles {
         Ok(Self {
             started,
             member_dir,
-            facts: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
+            header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             links: RaftLinks::new(config, data, credentials.clone())?,
             peer_credentials: credentials,
             state,

@@ -16,14 +16,14 @@ use super::{data_dir, trusted_keys};
 /// The content of the files that the plugin flags name, read at startup.
 pub(super) struct PluginSettings {
     pub(super) trusted_keys: TrustedKeys,
-    outside: ExternalConfig,
+    external: ExternalConfig,
 }
 
 impl PluginSettings {
     pub(super) fn read(config: &PluginConfig) -> anyhow::Result<Self> {
         let PluginConfig { trusted_keys, credentials, directories } = config;
-        let outside = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
-        Ok(Self { trusted_keys: trusted_keys::read(trusted_keys)?, outside })
+        let external = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
+        Ok(Self { trusted_keys: trusted_keys::read(trusted_keys)?, external })
     }
 }
 
@@ -69,13 +69,13 @@ pub(super) fn start(
         store: handles.state.store.clone(),
         consensus: handles.links.handle.clone(),
         admitter: handles.space.admitter.clone(),
-        member: handles.facts.member_id,
+        member: handles.header_fields.member_id,
         registry: handles.state.plugins.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         trusted_keys: settings.trusted_keys,
         cache_dir: handles.member_dir.join(data_dir::PLUGINS),
         reader: Arc::new(StoreKvReader(handles.state.store.clone())),
-        outside: settings.outside,
+        external: settings.external,
         on_update: Box::new(move || requests.send_replace(())),
         changed: woken,
         stop,

@@ -44,14 +44,14 @@ pub(super) struct RaftLinks {
     pub(super) reply_router: Mailboxes,
     pub(super) peers: Peers,
     pub(super) peer_rpcs: PeerRpcs,
-    pub(super) snapshots_in: SnapshotReceiver,
+    pub(super) snapshot_receiver: SnapshotReceiver,
 }
 
 impl RaftLinks {
     pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> Result<Self> {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
-        let snapshots_in = SnapshotReceiver::new(
+        let snapshot_receiver = SnapshotReceiver::new(
             data.path.join("member"),
             data.identity,
             config.compaction.batch_revisions_max,
@@ -61,8 +61,12 @@ impl RaftLinks {
         let peer_rpcs = PeerRpcs::new();
         let (members, member_id) = (data.members.clone(), data.identity.member_id);
         let is_removed = Box::new(move || members.was_removed(member_id));
-        let peer_handler =
-            RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
+        let peer_handler = RaftPeerHandler::new(
+            Arc::clone(&inbox),
+            Arc::new(peer_rpcs.clone()),
+            snapshot_receiver.clone(),
+            is_removed,
+        );
         let urls = url_texts(&config.cluster.advertise_peer_urls);
         let local = LocalMember { data_dir: data.id, urls, credentials };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
@@ -74,7 +78,7 @@ impl RaftLinks {
             shared,
             peers,
             peer_rpcs,
-            snapshots_in,
+            snapshot_receiver,
         })
     }
 }
@@ -102,7 +106,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartPa
         apply: parts.apply,
         delivery: ResultBatch::new(reply_router.clone()),
         shared: Arc::clone(shared),
-        header_fields: Arc::clone(&handles.facts),
+        header_fields: Arc::clone(&handles.header_fields),
         peers: peers.clone(),
         snapshots: SnapshotSender::new(
             handles.state.store.clone(),
@@ -135,7 +139,7 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
         "applied-index" = applied.get()
     );
     let options = driver::DriverOptions {
-        member_id: handles.facts.member_id,
+        member_id: handles.header_fields.member_id,
         tick_ms: u64::try_from(config.raft.heartbeat_interval.as_millis())?,
         election_ticks: config.raft.election_ticks as u64,
         pre_vote: config.raft.pre_vote,
@@ -153,7 +157,7 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
 /// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
 /// this member is removed.
 pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
-    let (members, member_id) = (handles.state.members.clone(), handles.facts.member_id);
+    let (members, member_id) = (handles.state.members.clone(), handles.header_fields.member_id);
     let peers = handles.links.peers.clone();
     let removed = Arc::new(Notify::new());
     let notify_removed = Arc::clone(&removed);
@@ -174,7 +178,8 @@ pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>,
 
 /// Transfers leadership, so that the cluster need not wait for an election timeout.
 pub(super) fn transfer_leadership(node: &Node) {
-    let others = node.members.list().iter().any(|member| member.id != node.facts.member_id && !member.is_learner);
+    let others =
+        node.members.list().iter().any(|member| member.id != node.header_fields.member_id && !member.is_learner);
     if !others || !node.consensus.status().is_leader {
         return;
     }

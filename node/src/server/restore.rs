@@ -51,7 +51,7 @@ pub(super) struct InitialRaftState {
     /// Whether the cluster is new. Its id then depends on the snapshot.
     pub(super) is_new_cluster: bool,
     /// The cluster id that the other members use, if they are already running.
-    pub(super) others: Option<ClusterId>,
+    pub(super) running_cluster: Option<ClusterId>,
     pub(super) members: Members,
     /// The store's applied index and term.
     pub(super) applied: LastApplied,
@@ -70,7 +70,7 @@ impl InitialRaftState {
         Self {
             identity: data_dir::identity_from_flags(config),
             is_new_cluster: true,
-            others: None,
+            running_cluster: None,
             members,
             applied,
             before: applied,
@@ -183,8 +183,8 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
 /// Restores the initial data of a new cluster's member.
 fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path) -> Result<()> {
     data_dir::check_can_bootstrap(config)?;
-    let others = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
-    let initial = InitialRaftState { others, ..InitialRaftState::of_new_cluster(config) };
+    let running_cluster = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
+    let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
     let restored = make(config, open_snapshot(from)?, initial, member_dir);
     // Best effort: the next start finds the marker.
     let restored = restored.inspect_err(|_| drop(clear(member_dir, &config.member.wal_dir())))?;
@@ -244,7 +244,7 @@ pub(super) fn make(
     let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
     let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
     let restored = restored.with_context(|| source.name.display().to_string())?;
-    join::check_same_cluster_id(initial.others, restored.cluster_id)?;
+    join::check_same_cluster_id(initial.running_cluster, restored.cluster_id)?;
     fs::rename(&temporary, member_dir.join(current::FIRST)).with_context(context)?;
 
     let wal_context = || wal_dir.display().to_string();

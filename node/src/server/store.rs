@@ -64,7 +64,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
     let (hub, feed, watch) =
-        watch::start(store, handles.facts.clone(), watch_options(config, handles), handles.started)?;
+        watch::start(store, handles.header_fields.clone(), watch_options(config, handles), handles.started)?;
     let applier = Applier::new(
         parts.writer,
         state.leases.clone(),
@@ -84,7 +84,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         raft: links.inbox.clone(),
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
-        install: install(handles.member_dir.clone(), parts.name, state.store.clone(), links.snapshots_in.clone()),
+        install: install(handles.member_dir.clone(), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
         failed: mark_corruption(config, handles),
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,

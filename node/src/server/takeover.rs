@@ -306,7 +306,7 @@ fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), Restore
     let initial = InitialRaftState {
         identity,
         is_new_cluster: false,
-        others: None,
+        running_cluster: None,
         members,
         applied,
         before,

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_base::files;
-use kuorum_state::policy::plugins::{TrustedKeys, keys_of_pem};
+use kuorum_state::policy::plugins::{TrustedKeys, parse_public_keys};
 
 pub(super) fn read(files: &[PathBuf]) -> Result<TrustedKeys> {
     let mut keys = Vec::new();
     for file in files {
         let named = || format!("--plugin-trusted-keys names {}", file.display());
         let text = files::named::read_text(file).with_context(named)?;
-        keys.extend(keys_of_pem(&text).map_err(|problem| anyhow!("{problem}")).with_context(named)?);
+        keys.extend(parse_public_keys(&text).map_err(|problem| anyhow!("{problem}")).with_context(named)?);
     }
     Ok(TrustedKeys::new(keys))
 }

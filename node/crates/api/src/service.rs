@@ -82,7 +82,7 @@ type Result<T, E = Refusal> = std::result::Result<T, E>;
 pub struct Node {
     pub limits: RequestLimits,
     pub rules: MembershipRules,
-    pub facts: Arc<HeaderFields>,
+    pub header_fields: Arc<HeaderFields>,
     pub consensus: consensus::RaftHandle,
     pub store: CurrentStore,
     pub leases: Leases,
@@ -143,17 +143,17 @@ impl Node {
 
     /// A header at the current revision.
     fn header(&self) -> ResponseHeader {
-        self.facts.header(self.store.get().revision().0)
+        self.header_fields.header(self.store.get().revision().0)
     }
 
     /// Fills in a response header. Uses the current revision if apply set none.
     fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        *header = Some(if revision == 0 { self.header() } else { self.facts.header(revision) });
+        *header = Some(if revision == 0 { self.header() } else { self.header_fields.header(revision) });
     }
 
     pub(crate) fn is_learner(&self) -> bool {
-        self.members.is_learner(self.facts.member_id)
+        self.members.is_learner(self.header_fields.member_id)
     }
 
     /// Whether this member is a learner, checked before a client is refused for that reason. The client may know of a promotion
@@ -169,7 +169,7 @@ impl Node {
 
     /// Whether a CORRUPT alarm names this member. Never true for a lone member, which has no peer to differ from.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.alarms.is_member_corrupt(self.facts.member_id.0) && self.members.list().len() > 1
+        self.alarms.is_member_corrupt(self.header_fields.member_id.0) && self.members.list().len() > 1
     }
 
     /// HashKV for peers. It shares the hash thread fairly with clients.

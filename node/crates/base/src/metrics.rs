@@ -37,7 +37,7 @@ pub use plugin::{
     CallMetrics, CustomMetricKind, CustomSeries, PlanMetrics, PluginMetrics, PolicyMetrics, VerdictCounters,
 };
 pub use process::threads::ThreadSample;
-pub use window::{LatencyWindow, SLICE};
+pub use window::{LatencyWindow, WINDOW_SLICE};
 
 use self::registrar::Registrar;
 
@@ -117,7 +117,7 @@ impl RecentLoad {
         self.growth_bytes_per_s.load(Ordering::Relaxed)
     }
 
-    /// Begins a new slice in both windows. One thread must call this every [`SLICE`].
+    /// Begins a new slice in both windows. One thread must call this every [`WINDOW_SLICE`].
     pub fn advance(&self) {
         self.writes.advance();
         self.fsyncs.advance();
@@ -194,7 +194,7 @@ impl Metrics {
     }
 
     /// Records a change of the cluster version.
-    pub fn cluster_version(&self, before: &str, after: &str) {
+    pub fn set_cluster_version(&self, before: &str, after: &str) {
         for (version, value) in [(before, 0.0), (after, 1.0)] {
             let label = [("cluster_version", version)];
             self.registrar.labelled_gauge("etcd_cluster_version", CLUSTER_VERSION_HELP, label).set(value);
@@ -276,7 +276,7 @@ impl Metrics {
 
     /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound the
     /// number of series per plugin.
-    pub fn plugin_user(
+    pub fn custom_series(
         &self,
         kind: CustomMetricKind,
         name: &str,

@@ -14,17 +14,17 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where progress goes when standard error is no terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lines {
+pub enum LineOutput {
     /// Plain text on standard error, for commands.
     Stderr,
     /// The log, for a member that restores a snapshot or takes over from etcd.
     Log,
 }
 
-static LINES: Mutex<Option<Lines>> = Mutex::new(None);
+static LINES: Mutex<Option<LineOutput>> = Mutex::new(None);
 
 /// Turns progress on or off for the steps that begin from here on. It is off at first.
-pub fn show(lines: Option<Lines>) {
+pub fn show(lines: Option<LineOutput>) {
     *LINES.lock() = lines;
 }
 
@@ -34,7 +34,7 @@ pub struct Progress {
     /// An upper bound, or 0 if none is known.
     total_bytes: u64,
     done_bytes: u64,
-    lines: Option<Lines>,
+    lines: Option<LineOutput>,
     is_terminal: bool,
     bar: Option<ProgressBar>,
     started: Stopwatch,
@@ -64,9 +64,9 @@ impl Progress {
         }
         self.next_line = elapsed + LINE_INTERVAL;
         match lines {
-            Lines::Stderr if self.is_terminal => {}
-            Lines::Stderr => drop(writeln!(io::stderr(), "{}", self.line())),
-            Lines::Log => {
+            LineOutput::Stderr if self.is_terminal => {}
+            LineOutput::Stderr => drop(writeln!(io::stderr(), "{}", self.line())),
+            LineOutput::Log => {
                 let at_most = total_bytes.max(done_bytes);
                 let log = || {
                     crate::info!("restoring a snapshot", step = step, done_bytes = done_bytes, bytes_at_most = at_most)

@@ -65,7 +65,7 @@ pub use id::BackupId;
 pub use inventory::{Inventory, InventoryItem};
 pub use plugin_target::PluginTarget;
 pub use restore::{RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
-pub use runner::BackupDeps;
+pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, TakenBackup};
 pub use target::Target;
@@ -90,7 +90,7 @@ pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision
 /// # Errors
 /// When the OS cannot spawn a thread.
 pub fn start(
-    deps: BackupDeps,
+    deps: BackupParts,
     dir: PathBuf,
     (tap, wal): (BackupTap, Reader),
     admitter: Admitter,

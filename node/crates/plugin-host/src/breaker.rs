@@ -93,7 +93,7 @@ impl CircuitBreaker {
         failures == FAILURES_MAX
     }
 
-    pub(super) fn health(&self, now: Instant) -> BreakerState {
+    pub(super) fn state(&self, now: Instant) -> BreakerState {
         let failures = self.failures.load(Ordering::Relaxed);
         let cooldown = self.cooldown.lock();
         match cooldown.since {
@@ -117,14 +117,14 @@ mod tests {
             assert!(!breaker.record_failure(now));
         }
         breaker.record_success();
-        assert_eq!(breaker.health(now), BreakerState::Closed { failures: 0 });
+        assert_eq!(breaker.state(now), BreakerState::Closed { failures: 0 });
         for _ in 1..FAILURES_MAX {
             assert!(breaker.permits(|| now));
             assert!(!breaker.record_failure(now));
         }
         assert!(breaker.record_failure(now));
         assert!(!breaker.permits(|| now));
-        assert_eq!(breaker.health(now), BreakerState::Open);
+        assert_eq!(breaker.state(now), BreakerState::Open);
     }
 
     #[test]
@@ -134,7 +134,7 @@ mod tests {
             breaker.record_failure(now);
         }
         assert!(breaker.permits(|| now + COOLDOWN));
-        assert_eq!(breaker.health(now), BreakerState::HalfOpen);
+        assert_eq!(breaker.state(now), BreakerState::HalfOpen);
         assert!(!breaker.permits(|| now + COOLDOWN));
         assert!(!breaker.record_failure(now + COOLDOWN));
         assert!(!breaker.permits(|| now + COOLDOWN + COOLDOWN / 2));
@@ -143,6 +143,6 @@ mod tests {
         assert!(breaker.permits(|| now + 2 * COOLDOWN), "the probe was withdrawn");
         breaker.record_success();
         assert!(breaker.permits(|| now + 2 * COOLDOWN));
-        assert_eq!(breaker.health(now), BreakerState::Closed { failures: 0 });
+        assert_eq!(breaker.state(now), BreakerState::Closed { failures: 0 });
     }
 }

@@ -79,7 +79,7 @@ pub enum Urgency {
 #[derive(Clone, Debug)]
 pub enum Compiler {
     /// In a child process. Without a `program` it runs the node's own binary.
-    Process { program: Option<PathBuf>, arguments: Vec<String>, wall: Option<Duration> },
+    Process { program: Option<PathBuf>, arguments: Vec<String>, timeout: Option<Duration> },
     /// On the calling thread, without limits. Unit test binaries have no `plugin-compile` subcommand.
     #[cfg(any(test, feature = "testing"))]
     InProcess,
@@ -87,28 +87,29 @@ pub enum Compiler {
 
 impl Compiler {
     /// Compiles with the node's own binary.
-    pub fn own() -> Self {
-        Self::Process { program: None, arguments: vec![COMPILE_ARGUMENT.to_owned()], wall: None }
+    pub fn own_binary() -> Self {
+        Self::Process { program: None, arguments: vec![COMPILE_ARGUMENT.to_owned()], timeout: None }
     }
 
     /// Compiles a file. Returns within a bounded time.
     pub(super) fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
         match self {
-            Self::Process { program, arguments, wall } => {
-                let wall = wall.unwrap_or(Duration::from_secs(cpu_seconds(file.len()) * WALL_SECONDS_PER_CPU_SECOND));
-                let compiled_within = |wall, args: &[&str]| {
+            Self::Process { program, arguments, timeout } => {
+                let timeout =
+                    timeout.unwrap_or(Duration::from_secs(cpu_seconds(file.len()) * WALL_SECONDS_PER_CPU_SECOND));
+                let compiled_within = |timeout, args: &[&str]| {
                     let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
                     command.arg0("kuorum").args(arguments).args(args);
-                    run(command, file, wall)
+                    run(command, file, timeout)
                 };
                 let code = match urgency {
-                    Urgency::Now => compiled_within(wall, &[])?,
-                    Urgency::Background => match compiled_within(wall / IDLE_DIVISOR, &[WHEN_IDLE])? {
-                        None => compiled_within(wall, &[NICER])?,
+                    Urgency::Now => compiled_within(timeout, &[])?,
+                    Urgency::Background => match compiled_within(timeout / IDLE_DIVISOR, &[WHEN_IDLE])? {
+                        None => compiled_within(timeout, &[NICER])?,
                         code => code,
                     },
                 };
-                let late = || format!("compiling it took longer than {} s", wall.as_secs_f32());
+                let late = || format!("compiling it took longer than {} s", timeout.as_secs_f32());
                 code.ok_or_else(|| CompileError::Transient(late()))
             }
             #[cfg(any(test, feature = "testing"))]
@@ -122,7 +123,7 @@ fn cpu_seconds(file_bytes: usize) -> u64 {
 }
 
 /// Runs the child on the file. Returns `None` if it was killed at the timeout.
-fn run(mut command: Command, file: &[u8], wall: Duration) -> Result<Option<Vec<u8>>, CompileError> {
+fn run(mut command: Command, file: &[u8], timeout: Duration) -> Result<Option<Vec<u8>>, CompileError> {
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(CompileError::Io)?;
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
@@ -131,7 +132,7 @@ fn run(mut command: Command, file: &[u8], wall: Duration) -> Result<Option<Vec<u
         let input = scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(file)));
         let output = scope.spawn(move || drain(stdout, COMPILED_BYTES_MAX as u64));
         let errors = scope.spawn(move || drain(stderr, ERROR_BYTES_MAX));
-        let ended = wait(&mut child, wall);
+        let ended = wait(&mut child, timeout);
         // A write error adds nothing: the child has reported its own error, or was killed.
         drop(input.join());
         let output = join_reader(output).map_err(CompileError::Io)?;
@@ -156,8 +157,8 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Waits for the child, kills it at the timeout, and reaps it in any case. Returns `None` if it was killed.
-fn wait(child: &mut Child, wall: Duration) -> io::Result<Option<ExitStatus>> {
-    let ended_in_time = wait_for_end(child, wall);
+fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    let ended_in_time = wait_for_end(child, timeout);
     if !matches!(ended_in_time, Ok(true)) {
         // It may have just exited.
         child.kill().ok();
@@ -166,8 +167,8 @@ fn wait(child: &mut Child, wall: Duration) -> io::Result<Option<ExitStatus>> {
     Ok(ended_in_time?.then_some(status))
 }
 
-fn wait_for_end(child: &mut Child, wall: Duration) -> io::Result<bool> {
-    let deadline = engine::now() + wall;
+fn wait_for_end(child: &mut Child, timeout: Duration) -> io::Result<bool> {
+    let deadline = engine::now() + timeout;
     while child.try_wait()?.is_none() {
         if engine::now() >= deadline {
             return Ok(false);
@@ -309,13 +310,13 @@ pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, String> {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, wall: Duration) -> Result<Vec<u8>, CompileError> {
-        shell_by(Urgency::Background, script, wall)
+    fn shell(script: &str, timeout: Duration) -> Result<Vec<u8>, CompileError> {
+        shell_by(Urgency::Background, script, timeout)
     }
 
-    fn shell_by(urgency: Urgency, script: &str, wall: Duration) -> Result<Vec<u8>, CompileError> {
+    fn shell_by(urgency: Urgency, script: &str, timeout: Duration) -> Result<Vec<u8>, CompileError> {
         let arguments = vec!["-c".to_owned(), script.to_owned()];
-        let compiler = Compiler::Process { program: Some("/bin/sh".into()), arguments, wall: Some(wall) };
+        let compiler = Compiler::Process { program: Some("/bin/sh".into()), arguments, timeout: Some(timeout) };
         compiler.compile(&vec![7; 1 << 20], urgency)
     }
 
@@ -365,7 +366,7 @@ mod tests {
 
     #[test]
     fn a_program_that_is_not_there_is_an_error_of_this_member() {
-        let compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new(), wall: None };
+        let compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new(), timeout: None };
         assert!(matches!(compiler.compile(b"", Urgency::Now), Err(CompileError::Io(_))));
     }
 }

@@ -573,7 +573,7 @@ impl PreparedPlugin {
     /// The worst state among the circuit breakers of all kinds.
     pub fn health(&self) -> BreakerState {
         let now = engine::now();
-        self.0.breakers.iter().map(|breaker| breaker.health(now)).max().expect("there are kinds")
+        self.0.breakers.iter().map(|breaker| breaker.state(now)).max().expect("there are kinds")
     }
 
     fn breaker(&self, kind: PolicyKind) -> &CircuitBreaker {

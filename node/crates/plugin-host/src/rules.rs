@@ -25,7 +25,7 @@ impl MatchRules {
     }
 
     /// Rules that match every operation on keys with one of these prefixes. Without a prefix, they match everything.
-    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> Self {
+    pub fn for_prefixes(prefixes: &[impl AsRef<[u8]>]) -> Self {
         let all = prefixes.is_empty().then_some(&[][..]);
         let keys = || Prefixes::of(prefixes.iter().map(AsRef::as_ref).chain(all));
         Self { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }

@@ -139,7 +139,7 @@ impl Peers {
         let me = self.0.identity.member_id;
         let mut others = self.0.members.list();
         others.retain(|member| member.id != me);
-        let (own_urls, swapped) = (self.own_urls(), self.swapped_urls(&others));
+        let (local_urls, swapped) = (self.local_urls(), self.swapped_urls(&others));
         let mut links = self.0.links.write();
         let is_gone = |id: &MemberId, link: &PeerLinks| {
             !link.is_leaving
@@ -171,7 +171,7 @@ impl Peers {
                 Some(known) => {
                     known.is_guest = false;
                     for link in &known.streams {
-                        link.set_urls(member.peer_urls.clone(), own_urls.clone());
+                        link.set_urls(member.peer_urls.clone(), local_urls.clone());
                     }
                 }
                 None => {
@@ -287,7 +287,7 @@ impl Peers {
     }
 
     /// This member's URLs in the member list, and those that it advertises, which differ if it has moved.
-    fn own_urls(&self) -> Vec<String> {
+    fn local_urls(&self) -> Vec<String> {
         let own = self.0.members.get(self.0.identity.member_id);
         let mut urls = own.map_or_else(Vec::new, |own| own.peer_urls);
         // Only the first start needs the flag. Later its default would point each peer to itself.
@@ -312,13 +312,13 @@ impl Peers {
         if !known().any(|url| self.advertises(url)) {
             return Vec::new();
         }
-        self.own_urls().into_iter().chain(known().cloned()).filter(|url| !self.advertises(url)).collect()
+        self.local_urls().into_iter().chain(known().cloned()).filter(|url| !self.advertises(url)).collect()
     }
 
     fn dial_params(&self, stream: PeerStream, to: MemberId) -> DialParams {
         let MemberIdentity { cluster_id: cluster, member_id: from } = self.0.identity;
         let hello =
-            Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.own_urls() };
+            Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.local_urls() };
         DialParams { hello, credentials: self.0.local.credentials.clone() }
     }
 

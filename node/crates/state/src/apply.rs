@@ -192,7 +192,7 @@ impl Applier {
     }
 
     /// See [`StoreWriter::bump_revision`].
-    pub fn raise_revision(&mut self, to: Revision) {
+    pub fn bump_revision(&mut self, to: Revision) {
         self.writer.bump_revision(to);
     }
 
@@ -533,7 +533,7 @@ impl Applier {
         let after = self.members.versions().cluster;
         if after != before {
             info!("updated cluster version", from = before.short(), to = after.short());
-            metrics::get().cluster_version(&before.short(), &after.short());
+            metrics::get().set_cluster_version(&before.short(), &after.short());
         }
         Reply::Empty
     }

@@ -21,7 +21,8 @@ impl LocalHost {
     pub(super) fn start(stored: MemoryKv) -> Result<Self> {
         init_logging(Level::Error)?;
         let scratch = ScratchDir::new()?;
-        let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
+        let host =
+            PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
         Ok(Self { host, _scratch: scratch })
     }
 

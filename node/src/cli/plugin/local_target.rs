@@ -50,7 +50,7 @@ impl LocalTarget {
         let scratch = ScratchDir::new()?;
         init_logging(Level::Warn)?;
         let mut host =
-            PluginHost::start(&scratch.0, Compiler::own(), Arc::new(MemoryKv::default())).map_err(in_file)?;
+            PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(MemoryKv::default())).map_err(in_file)?;
         host.set_external(grants.open()?);
         let source = source(&manifest, component, setup.config.text()?, grants.granted, setup.limits.into());
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;

@@ -68,7 +68,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     // Hides the host's log lines about compiling.
     init_logging(Level::Warn)?;
     let grants = target_test::grant_temp_dirs(grants, &manifest, &scratch.0)?;
-    let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(cases.stored()));
+    let host = PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_external(grants.open()?);
     let prepared = match host.prepare(&source(&manifest, component, config, grants.granted, setup.limits.into())) {

@@ -134,7 +134,7 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
 }
 
 pub(super) fn cluster_id(node: &Node) -> HeaderValue {
-    HeaderValue::from_str(&node.facts.cluster_id.to_string()).expect("hexadecimal digits are a header")
+    HeaderValue::from_str(&node.header_fields.cluster_id.to_string()).expect("hexadecimal digits are a header")
 }
 
 fn has_cluster_id(node: &Node, headers: &HeaderMap) -> bool {

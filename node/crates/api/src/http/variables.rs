@@ -22,7 +22,7 @@ pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
     let body = json!({
         "file_descriptor_limit": files::limit(),
         "raft.status": {
-            "id": node.facts.member_id.to_string(),
+            "id": node.header_fields.member_id.to_string(),
             "term": status.term.get(),
             "commit": status.committed.get(),
             "lead": status.leader.map_or_else(|| "0".to_owned(), |leader| leader.to_string()),

@@ -162,7 +162,7 @@ pub(crate) async fn authenticate(
 
 /// Issues a token to a user whose password is verified.
 async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String> {
-    match &node.users.logins {
+    match &node.users.token_provider {
         TokenProvider::None => Err(AuthError::WrongPassword.into()),
         TokenProvider::Signed(jwt) => {
             let (jwt, now) = (Arc::clone(jwt), unix_ms() / 1_000);
@@ -188,7 +188,7 @@ pub(crate) async fn user_get(
     caller: Arc<Caller>,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
-    let users = read_latest(&node, &caller, |users, author| users.check_sees_user(author, &request.name)).await?;
+    let users = read_latest(&node, &caller, |users, author| users.check_may_get_user(author, &request.name)).await?;
     let roles = users.roles_of(&request.name)?.to_vec();
     Ok(AuthUserGetResponse { header: Some(node.header()), roles })
 }
@@ -207,7 +207,7 @@ pub(crate) async fn role_get(
     caller: Arc<Caller>,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
-    let users = read_latest(&node, &caller, |users, author| users.check_sees_role(author, &request.role)).await?;
+    let users = read_latest(&node, &caller, |users, author| users.check_may_get_role(author, &request.role)).await?;
     let perm = users.permissions_of(&request.role)?;
     Ok(AuthRoleGetResponse { header: Some(node.header()), perm })
 }

@@ -52,7 +52,7 @@ pub(crate) async fn member_list(
     }
     let members = to_wire(node.members.list());
     // Headers of this service carry no revision, in etcd as here.
-    Ok(MemberListResponse { header: Some(node.facts.header(0)), members })
+    Ok(MemberListResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 pub(crate) async fn member_add(
@@ -69,7 +69,7 @@ pub(crate) async fn member_add(
     let change = MemberChange::Add { id, peer_urls: peer_urls.clone(), is_learner, learners_max };
     let members = propose_change(&node, change, |node| check_add(node, is_learner)).await?;
     Ok(MemberAddResponse {
-        header: Some(node.facts.header(0)),
+        header: Some(node.header_fields.header(0)),
         member: Some(Member { id: id.0, peer_ur_ls: peer_urls, is_learner, ..Member::default() }),
         members,
     })
@@ -82,7 +82,7 @@ pub(crate) async fn member_remove(
 ) -> Result<MemberRemoveResponse> {
     let id = MemberId(request.id);
     let members = propose_change(&node, MemberChange::Remove(id), |node| check_remove(node, id)).await?;
-    Ok(MemberRemoveResponse { header: Some(node.facts.header(0)), members })
+    Ok(MemberRemoveResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 pub(crate) async fn member_update(
@@ -100,7 +100,7 @@ pub(crate) async fn member_update(
         }
     };
     let members = propose_change(&node, MemberChange::Update { id, peer_urls }, |_| Ok(())).await?;
-    Ok(MemberUpdateResponse { header: Some(node.facts.header(0)), members })
+    Ok(MemberUpdateResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 /// Promotes a learner to a voter. Only the leader knows a learner's progress, so other members forward the request.
@@ -110,7 +110,7 @@ pub(crate) async fn member_promote(
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
     let mut response = peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
-    response.header = Some(node.facts.header(0));
+    response.header = Some(node.header_fields.header(0));
     Ok(response)
 }
 
@@ -140,7 +140,7 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
         false => Ok(()),
     };
     let members = propose_change(node, MemberChange::Promote(id), check).await?;
-    Ok(MemberPromoteResponse { header: Some(node.facts.header(0)), members })
+    Ok(MemberPromoteResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 /// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one waits
@@ -193,7 +193,7 @@ fn check_remove(node: &Node, id: MemberId) -> Result<()> {
         return Err(Refusal::NotEnoughStarted);
     }
     // Removing a member that is down cannot hurt the active quorum.
-    if id != node.facts.member_id && node.peers.connected_for(id).is_none() {
+    if id != node.header_fields.member_id && node.peers.connected_for(id).is_none() {
         return Ok(());
     }
     let voters = members.iter().filter(|member| !member.is_learner).count();
@@ -218,7 +218,7 @@ fn quorum(voters: usize) -> usize {
 fn connected(node: &Node, members: &[cluster::Member]) -> usize {
     let is_connected = |member: &&cluster::Member| {
         !member.is_learner
-            && (member.id == node.facts.member_id
+            && (member.id == node.header_fields.member_id
                 || node.peers.connected_for(member.id).is_some_and(|connected| connected > HEALTHY_AFTER))
     };
     members.iter().filter(is_connected).count()
@@ -228,7 +228,7 @@ fn connected(node: &Node, members: &[cluster::Member]) -> usize {
 pub fn others_are_quorum(node: &Node) -> bool {
     let members = node.members.list();
     let voters = members.iter().filter(|member| !member.is_learner).count();
-    let is_voter = members.iter().any(|member| member.id == node.facts.member_id && !member.is_learner);
+    let is_voter = members.iter().any(|member| member.id == node.header_fields.member_id && !member.is_learner);
     connected(node, &members) - usize::from(is_voter) >= quorum(voters)
 }
 

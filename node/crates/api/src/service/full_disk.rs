@@ -85,7 +85,7 @@ async fn raise_alarm(node: &Node) -> Result<()> {
     }
     let request = AlarmRequest {
         action: alarm_request::AlarmAction::Activate.into(),
-        member_id: node.facts.member_id.0,
+        member_id: node.header_fields.member_id.0,
         alarm: AlarmType::Nospace.into(),
     };
     node.consensus.propose(node.admitter.alarm(request)?).await.map(drop)
@@ -103,7 +103,7 @@ struct VoterDisks {
 impl VoterDisks {
     /// Asks all voters. `has_refused` means that this member has just refused a write for lack of disk space.
     async fn collect(node: &Arc<Node>, has_refused: bool) -> Self {
-        let local_id = node.facts.member_id;
+        let local_id = node.header_fields.member_id;
         let members = node.members.list();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();

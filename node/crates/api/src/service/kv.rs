@@ -80,7 +80,7 @@ impl StoreRead for RangeRead {
             let summary = RangeSummary { more: found.more, count: found.count, revision: found.revision };
             (EncodedKvs::of(&found.kvs), summary)
         };
-        let header = self.node.facts.header(summary.revision.0);
+        let header = self.node.header_fields.header(summary.revision.0);
         Ok(RangeEncoder::new(header, kvs, summary).encoded(&self.node.budget))
     }
 

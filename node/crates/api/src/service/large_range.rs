@@ -33,7 +33,7 @@ pub(super) async fn serve(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQu
     let source = node.range_lengths.measure(node, caller, query).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let encoder =
-        RangeEncoder::new(node.facts.header(source.summary.revision.0), EncodedKvs::default(), source.summary);
+        RangeEncoder::new(node.header_fields.header(source.summary.revision.0), EncodedKvs::default(), source.summary);
     let (first, _, bytes) = encoder.pieces();
     let (bytes, length) = (bytes + source.length.bytes, source.length);
     let rest = UnsentRange { node: Arc::clone(node), caller: Arc::clone(caller), source, next: None, length };

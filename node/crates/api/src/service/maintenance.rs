@@ -96,7 +96,7 @@ pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _: HashRequest) -
         Ok((store.revision(), hash))
     };
     let (revision, hash) = node.pools.hashes.run(caller.peer, hash).await??;
-    Ok(HashResponse { header: Some(node.facts.header(revision.0)), hash })
+    Ok(HashResponse { header: Some(node.header_fields.header(revision.0)), hash })
 }
 
 pub(crate) async fn hash_kv(node: Arc<Node>, caller: Arc<Caller>, request: HashKvRequest) -> Result<HashKvResponse> {
@@ -109,7 +109,7 @@ pub(crate) async fn hash_kv(node: Arc<Node>, caller: Arc<Caller>, request: HashK
     };
     let hash = node.pools.hashes.run(caller.peer, hash).await??;
     Ok(HashKvResponse {
-        header: Some(node.facts.header(hash.revision.0)),
+        header: Some(node.header_fields.header(hash.revision.0)),
         hash: hash.hash,
         compact_revision: hash.compact_revision,
         hash_revision: hash.hash_revision,

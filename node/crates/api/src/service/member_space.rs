@@ -54,7 +54,7 @@ async fn call_member<Q: Message, A: Message + Default>(
     request: &Q,
     local: impl AsyncFn(&Node, &Q) -> Result<A>,
 ) -> Result<A> {
-    if member == node.facts.member_id {
+    if member == node.header_fields.member_id {
         return local(node, request).await;
     }
     let response = node.peer_rpcs.call(&node.peers, member, method, request).await?;

@@ -108,7 +108,7 @@ impl PeerRpcs {
         };
         // Removes the pending entry however the wait ends.
         let _guard = PendingGuard { rpcs: self, number };
-        let sent = peers.send(member, PeerStream::Requests, true, FrameKind::Ask, |out| {
+        let sent = peers.send(member, PeerStream::Requests, true, FrameKind::RpcRequest, |out| {
             out.put_u64_le(number);
             out.put_u8(method as u8);
             out.extend_from_slice(&request.encode_to_vec());
@@ -138,7 +138,7 @@ impl peer_handler::PeerRpcHandler for PeerRpcs {
         }
         let (number, code) = (payload.get_u64_le(), payload.get_u8());
         let rest = Bytes::copy_from_slice(payload);
-        if kind == FrameKind::Answer {
+        if kind == FrameKind::RpcResponse {
             let response = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
             if let Some((_, sender)) = self.0.pending.lock().waiting.remove(&number) {
                 // The caller may have just canceled.
@@ -184,7 +184,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
 /// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the
 /// response is lost with the connection, the requester notices and retries.
 async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
-    while !peers.send(to, PeerStream::Requests, true, FrameKind::Answer, &write) {
+    while !peers.send(to, PeerStream::Requests, true, FrameKind::RpcResponse, &write) {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

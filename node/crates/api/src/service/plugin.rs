@@ -66,7 +66,7 @@ pub(crate) async fn inspect(
         standings: node.loaded_plugins.statuses([&plugin]),
         plugin: Some(plugin),
         members: node.members.list().into_iter().map(member).collect(),
-        member_id: node.facts.member_id.0,
+        member_id: node.header_fields.member_id.0,
         decision: node.plugins.quota().decision().filter(|decision| decision.plugin == request.name),
     })
 }

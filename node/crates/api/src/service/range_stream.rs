@@ -125,7 +125,7 @@ impl RangeStream {
 
     fn last(&mut self, kvs: Vec<KeyValue>, more: bool, count: i64) -> RangeStreamResponse {
         self.ended = true;
-        let header = Some(self.node.facts.header(self.header_revision));
+        let header = Some(self.node.header_fields.header(self.header_revision));
         RangeStreamResponse { range_response: Some(RangeResponse { header, kvs, more, count }) }
     }
 

@@ -45,7 +45,7 @@ impl TokenProvider {
 /// Users and roles, and how they log in.
 pub struct Users {
     pub auth: Auth,
-    pub logins: TokenProvider,
+    pub token_provider: TokenProvider,
     pub bcrypt_cost: u32,
     /// Whether a client without a token is authenticated by its certificate's common name.
     pub cert_auth: bool,
@@ -127,7 +127,7 @@ async fn checked(
     check: &impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
 ) -> Result<Authorization> {
     let users = node.users.auth.view();
-    let author = match (&node.users.logins, &caller.token) {
+    let author = match (&node.users.token_provider, &caller.token) {
         // Verifying a signature that is not cached may take milliseconds.
         (TokenProvider::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.is_cached(token) => {
             let (jwt, token, now) = (Arc::clone(jwt), token.clone(), unix_ms() / 1_000);
@@ -142,7 +142,7 @@ async fn checked(
 
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
-    if let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
+    if let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.token_provider, &caller.token)
         && !jwt.is_cached(token)
     {
         return None;
@@ -170,7 +170,7 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &AuthState, lookup: 
         let name = caller.certificate.as_deref().filter(|_| node.users.cert_auth);
         return Ok(name.map(author_now).unwrap_or_default());
     };
-    match &node.users.logins {
+    match &node.users.token_provider {
         TokenProvider::None => Err(AuthError::BadToken),
         TokenProvider::Signed(jwt) => jwt.author_of(token, unix_ms() / 1_000).ok_or(AuthError::BadToken),
         TokenProvider::Simple(tokens) => {

@@ -369,7 +369,13 @@ impl AdmissionCheck<'_> {
         let (db_bytes, quota_bytes) = node.admitter.space();
         let in_use_bytes = (store.in_use_disk_bytes() + node.plugins.chunk_bytes()).min(db_bytes);
         let input = AdmissionInput {
-            ctx: loaded_plugins::call_context(&store, &raft, node.facts.member_id, &node.plugins, rand::random()),
+            ctx: loaded_plugins::call_context(
+                &store,
+                &raft,
+                node.header_fields.member_id,
+                &node.plugins,
+                rand::random(),
+            ),
             peer: &peer,
             user: caller.user.as_deref(),
             roles: &roles,

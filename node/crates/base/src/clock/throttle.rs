@@ -44,7 +44,7 @@ pub fn lower_priority(niceness: i32) {
 }
 
 /// Records a WAL write, which means that clients are waiting for the disk.
-pub fn note_wal_write() {
+pub fn record_wal_write() {
     HAS_WAL_WRITE.store(true, Ordering::Relaxed);
 }
 

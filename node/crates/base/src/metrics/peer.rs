@@ -97,7 +97,7 @@ impl TransferMetrics {
     }
 
     /// Runs a transfer and records its outcome and duration.
-    pub fn count<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    pub fn measure<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         let stopwatch = Stopwatch::start();
         self.in_flight.increment(1.0);
         let outcome = transfer();

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The number of complete slices in a window. One more slice is being filled.
 const SLICES: usize = 6;
 /// The length of a slice.
-pub const SLICE: Duration = Duration::from_secs(10);
+pub const WINDOW_SLICE: Duration = Duration::from_secs(10);
 /// The number of buckets between a power of two and the next. A percentile is at most an eighth too large.
 const STEPS: u32 = 8;
 const STEPS_LOG2: u32 = STEPS.ilog2();
@@ -34,7 +34,7 @@ impl LatencyWindow {
         self.slices[current][bucket(micros)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Begins a new slice in place of the oldest. One thread must call this every [`SLICE`].
+    /// Begins a new slice in place of the oldest. One thread must call this every [`WINDOW_SLICE`].
     pub(crate) fn advance(&self) {
         let next = (self.current.load(Ordering::Relaxed) + 1) % self.slices.len();
         for bucket in &self.slices[next] {

@@ -60,7 +60,7 @@ const VERSION_CHECK_MS: u64 = 4_000;
 /// How often the write rate is sampled. It is part of the plugins' input.
 const RATE_SAMPLE_MS: u64 = 1_000;
 #[expect(clippy::cast_possible_truncation, reason = "ten seconds")]
-const SLICE_MS: u64 = metrics::SLICE.as_millis() as u64;
+const SLICE_MS: u64 = metrics::WINDOW_SLICE.as_millis() as u64;
 
 pub struct ClockParts {
     pub store: CurrentStore,

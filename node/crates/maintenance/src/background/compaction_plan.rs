@@ -130,9 +130,13 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult) -> u32 {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
-        let old = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
-        let bounds =
-            CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
+        let aged_revision = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
+        let bounds = CompactionBounds {
+            compacted: store.compacted(),
+            applied: store.revision(),
+            aged_revision,
+            backup_floor: None,
+        };
         let clamped = bounds.clamp(plan.compact_to.map(Revision));
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
@@ -223,7 +227,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
         let now_ms = self.context.now_ms();
         let freed = self.context.store.get().freed_bytes();
         let Some(last) = self.last.as_mut().filter(|last| !last.is_done) else { return };
-        if self.context.upkeep.compacted_to() >= Revision(last.run.to) {
+        if self.context.disk.compacted_to() >= Revision(last.run.to) {
             last.is_done = true;
             last.run.took_ms = u32::try_from(now_ms - last.started_ms).unwrap_or(u32::MAX);
             last.run.freed_bytes = freed.saturating_sub(last.freed_before);

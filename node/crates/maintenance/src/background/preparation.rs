@@ -52,7 +52,7 @@ pub struct PreparerParts {
     /// Reads keys for plugins.
     pub reader: Arc<dyn KvReader>,
     /// The servers and directories that plugins can be granted.
-    pub outside: ExternalConfig,
+    pub external: ExternalConfig,
     /// Signaled when plugins change.
     pub changed: Receiver<()>,
     /// Called after each update of the loaded plugins.
@@ -251,11 +251,11 @@ impl Preparer {
             Some(host) => host,
             none => {
                 let reader = Arc::clone(&self.parts.reader);
-                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own(), reader)
+                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own_binary(), reader)
                     .map_err(PrepareFailure::transient)?;
                 let host = none.insert(host);
                 host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
-                host.set_external(self.parts.outside.clone());
+                host.set_external(self.parts.external.clone());
                 host
             }
         };

@@ -28,7 +28,7 @@ pub struct JobContext {
     pub alarms: Alarms,
     pub registry: PluginRegistry,
     pub loaded_plugins: LoadedPlugins,
-    pub upkeep: DiskHandle,
+    pub disk: DiskHandle,
     /// The origin of monotonic time in this process.
     pub started: Instant,
 }

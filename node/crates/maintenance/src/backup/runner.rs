@@ -59,11 +59,11 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MS: u64 = 2_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
 
-pub struct BackupDeps {
+pub struct BackupParts {
     pub store: CurrentStore,
     pub consensus: consensus::RaftHandle,
     pub members: Members,
-    pub facts: Arc<HeaderFields>,
+    pub header: Arc<HeaderFields>,
     pub targets: BackupTargets,
     /// The age recipients that backups are encrypted to.
     pub recipients: Vec<Recipient>,
@@ -80,7 +80,7 @@ pub struct BackupDeps {
 }
 
 pub(super) struct BackupRunner {
-    deps: BackupDeps,
+    deps: BackupParts,
     /// This member's directory for the backup state and temporary files.
     dir: PathBuf,
     collector: Collector,
@@ -125,19 +125,19 @@ pub(super) struct BackupRunner {
 }
 
 impl BackupRunner {
-    pub(super) fn new(deps: BackupDeps, dir: PathBuf, collector: Collector) -> Self {
+    pub(super) fn new(deps: BackupParts, dir: PathBuf, collector: Collector) -> Self {
         let mut state = BackupState::read(&dir);
         if deps.force_new_cluster
             && let Err(error) = state.set_forced()
         {
             warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
         }
-        let retention = RetentionClock::from(state.ageing_ms());
+        let retention = RetentionClock::resume(state.ageing_ms());
         let planner = BackupPlanner {
             schedule: deps.schedule,
             plugins: deps.plugins.clone(),
             registry: deps.registry.clone(),
-            member: deps.facts.member_id,
+            member: deps.header.member_id,
             consensus: deps.consensus.clone(),
             store: deps.store.clone(),
             plans: BTreeMap::new(),

@@ -106,7 +106,7 @@ impl Recorders {
             return Err(Refusal::Invalid(format!("a recording has {PREFIXES_MAX} prefixes at most")));
         }
         let queue = Arc::new(RecorderQueue {
-            filter: MatchRules::touching(&request.prefixes),
+            filter: MatchRules::for_prefixes(&request.prefixes),
             value_bytes_max: usize::try_from(request.value_bytes_max).unwrap_or(usize::MAX),
             waiting: Mutex::default(),
             added: Notify::new(),

@@ -117,7 +117,7 @@ impl Replay {
 
     /// Bumps the revision, and marks all earlier revisions as compacted.
     pub(super) fn bump_revision(&mut self, to: Revision) {
-        self.applier.raise_revision(to);
+        self.applier.bump_revision(to);
     }
 
     /// Makes the store durable.

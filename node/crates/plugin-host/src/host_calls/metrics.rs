@@ -36,7 +36,7 @@ impl UserMetrics {
             return false;
         }
         let labels = [("plugin".to_owned(), plugin.to_owned())].into_iter().chain(labels.iter().cloned()).collect();
-        let Some(series) = metrics::get().plugin_user(kind, name, labels) else {
+        let Some(series) = metrics::get().custom_series(kind, name, labels) else {
             return false;
         };
         update(&series);

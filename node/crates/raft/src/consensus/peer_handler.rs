@@ -69,7 +69,7 @@ impl transport::PeerHandler for RaftPeerHandler {
             FrameKind::Placed => {
                 RaftEvent::Placed(wire::decode_placement(payload).map_err(named("a response to forwarded proposals"))?)
             }
-            FrameKind::Ask | FrameKind::Answer => return self.peer_rpcs.handle(from, kind, payload),
+            FrameKind::RpcRequest | FrameKind::RpcResponse => return self.peer_rpcs.handle(from, kind, payload),
             FrameKind::Ping
             | FrameKind::Hello
             | FrameKind::Welcome

@@ -68,7 +68,7 @@ impl WalWriter {
     /// The WAL may differ from the member's state in memory. The member must stop, and only a restart reconciles them.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
     pub fn write(&self, append: &WalAppend) -> Result<bool, LogError> {
-        throttle::note_wal_write();
+        throttle::record_wal_write();
         let begun = Stopwatch::start();
         match self.append(append) {
             Ok(appended) => {

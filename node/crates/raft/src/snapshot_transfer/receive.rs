@@ -99,7 +99,7 @@ impl SnapshotReceiver {
         }
         let received = if connection.is_member {
             let transfers = metrics::get().transfers(metrics::TransferDirection::Incoming, &from.to_string());
-            transfers.count(|| self.receive(from, &mut connection))
+            transfers.measure(|| self.receive(from, &mut connection))
         } else {
             self.receive(from, &mut connection)
         };

@@ -103,7 +103,7 @@ impl SnapshotSender {
         let header = SnapshotHeader { term: order.term, mark };
         let peer = to.to_string();
         let transfers = metrics::get().transfers(metrics::TransferDirection::Outgoing, &peer);
-        match transfers.count(|| self.stream(to, &header, export)) {
+        match transfers.measure(|| self.stream(to, &header, export)) {
             Ok(bytes) => {
                 info!(
                     "sent database snapshot",

@@ -29,9 +29,9 @@ pub enum FrameKind {
     /// Where the leader appended forwarded proposals, or why it declined them.
     Placed,
     /// The request of a peer RPC.
-    Ask,
+    RpcRequest,
     /// The response of a peer RPC.
-    Answer,
+    RpcResponse,
     /// The handshake request, which is the first frame of a connection.
     Hello,
     /// The handshake is accepted.
@@ -50,7 +50,7 @@ pub enum FrameKind {
 
 const KINDS: [FrameKind; 13] = {
     use FrameKind::*;
-    [Ping, Message, Forward, Placed, Ask, Answer, Hello, Welcome, Refused, Head, Rows, End, Taken]
+    [Ping, Message, Forward, Placed, RpcRequest, RpcResponse, Hello, Welcome, Refused, Head, Rows, End, Taken]
 };
 
 /// Appends a frame to `out` whose payload `write` appends.

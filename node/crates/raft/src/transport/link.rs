@@ -66,7 +66,7 @@ struct LinkQueue {
     /// When the connection was established.
     since: Option<Instant>,
     urls: Vec<String>,
-    own_urls: Vec<String>,
+    local_urls: Vec<String>,
     /// URLs that the peer claimed in its handshake, or may have moved to. This member may have missed their ConfChange. But
     /// anyone can connect and make such a claim.
     claimed_urls: Vec<String>,
@@ -80,8 +80,8 @@ struct LinkQueue {
 impl PeerLink {
     /// Starts a link that dials these URLs.
     pub(super) fn start(params: DialParams, urls: Vec<String>, handler: Arc<dyn PeerHandler>) -> io::Result<Self> {
-        let own_urls = params.hello.peer_urls.clone();
-        let queue = Mutex::new(LinkQueue { urls, own_urls, ..LinkQueue::default() });
+        let local_urls = params.hello.peer_urls.clone();
+        let queue = Mutex::new(LinkQueue { urls, local_urls, ..LinkQueue::default() });
         let shared = Arc::new(LinkShared { queue, changed: Condvar::new(), peer_metrics: OnceLock::new() });
         let stream = params.hello.stream;
         let dialer = Dialer {
@@ -165,9 +165,9 @@ impl PeerLink {
     }
 
     /// Updates the peer's URLs and this member's. An established connection stays.
-    pub(super) fn set_urls(&self, urls: Vec<String>, own_urls: Vec<String>) {
+    pub(super) fn set_urls(&self, urls: Vec<String>, local_urls: Vec<String>) {
         let mut queue = self.shared.queue.lock();
-        (queue.urls, queue.own_urls) = (urls, own_urls);
+        (queue.urls, queue.local_urls) = (urls, local_urls);
     }
 
     /// Stops the link. Queued frames are lost.
@@ -352,7 +352,7 @@ impl Dialer {
             Some(peer) => (self.params.dial_resolved(peer)?, peer.clone()),
             None => {
                 let queue = self.shared.queue.lock();
-                self.params.hello.peer_urls.clone_from(&queue.own_urls);
+                self.params.hello.peer_urls.clone_from(&queue.local_urls);
                 let url = queue.url(attempt, failed).map(|(url, is_claimed)| (url.clone(), is_claimed));
                 drop(queue);
                 (self.url, self.is_claimed) =

@@ -207,7 +207,7 @@ fn a_member_that_was_started_without_its_urls_tells_those_that_are_known() {
     let tells = |members| {
         let identity = MemberIdentity { cluster_id: ClusterId(5), member_id: MemberId(1) };
         let own = LocalMember::for_tests(7, vec![DEFAULT_PEER_URL.to_owned()]);
-        Peers::new(identity, own, Members::new(members), RecordingHandler::new().0).own_urls()
+        Peers::new(identity, own, Members::new(members), RecordingHandler::new().0).local_urls()
     };
     assert_eq!(tells(vec![member(1, "http://10.0.0.1:2380", 7)]), ["http://10.0.0.1:2380"]);
     assert_eq!(tells(Vec::new()), [DEFAULT_PEER_URL]);

@@ -68,12 +68,12 @@ impl AuthState {
     }
 
     /// Checks that an author may list a user's roles. Users may list their own.
-    pub fn check_sees_user(&self, author: &Author, user: &str) -> Result<(), AuthError> {
+    pub fn check_may_get_user(&self, author: &Author, user: &str) -> Result<(), AuthError> {
         self.check_root(author).or_else(|refused| if author.user == user { Ok(()) } else { Err(refused) })
     }
 
     /// Checks that an author may list a role's permissions. Users may list those of their own roles.
-    pub fn check_sees_role(&self, author: &Author, role: &str) -> Result<(), AuthError> {
+    pub fn check_may_get_role(&self, author: &Author, role: &str) -> Result<(), AuthError> {
         let has_role = || self.users.get(&author.user).is_some_and(|user| user.has_role(role));
         self.check_root(author).or_else(|refused| if has_role() { Ok(()) } else { Err(refused) })
     }

@@ -154,7 +154,7 @@ pub struct RetentionClock {
 
 impl RetentionClock {
     /// Resumes from the time that an earlier process reached.
-    pub fn from(time_ms: u64) -> Self {
+    pub fn resume(time_ms: u64) -> Self {
         Self { time_ms, ..Self::default() }
     }
 
@@ -323,7 +323,7 @@ mod tests {
     #[track_caller]
     fn check(now_ms: u64, texts: &str, action: BackupAction, deletable_then: &str) {
         let existing = backups(texts);
-        let plan = SCHEDULE.plan(ages(now_ms, &existing), &RetentionClock::from(now_ms), true, &existing);
+        let plan = SCHEDULE.plan(ages(now_ms, &existing), &RetentionClock::resume(now_ms), true, &existing);
         assert_eq!(plan.action, action);
         assert_eq!(deletable(&existing, &plan.delete).join(" "), deletable_then);
     }

@@ -52,7 +52,7 @@ pub struct CompactionBounds {
     pub compacted: Revision,
     pub applied: Revision,
     /// The newest revision that is known to be older than [`HISTORY_MS_MIN`].
-    pub old: Option<Revision>,
+    pub aged_revision: Option<Revision>,
     /// The lowest revision that a running backup needs.
     pub backup_floor: Option<Revision>,
 }
@@ -72,7 +72,7 @@ impl CompactionBounds {
         };
         let bounds = [
             (self.applied, "the current revision"),
-            (self.old.unwrap_or(Revision(0)), "the history of the last minute"),
+            (self.aged_revision.unwrap_or(Revision(0)), "the history of the last minute"),
             (self.backup_floor.map_or(requested, |floor| Revision(floor.0 - 1)), "a backup that is under way"),
         ];
         let (bound, by) = bounds.into_iter().min_by_key(|(bound, _)| *bound).unwrap_or((requested, ""));
@@ -161,7 +161,7 @@ mod tests {
     const BOUNDS: CompactionBounds = CompactionBounds {
         compacted: Revision(10),
         applied: Revision(100),
-        old: Some(Revision(80)),
+        aged_revision: Some(Revision(80)),
         backup_floor: None,
     };
 
@@ -181,8 +181,8 @@ mod tests {
         check(BOUNDS, 10, None, false);
         check(BOUNDS, -5, None, false);
         check(CompactionBounds { applied: Revision(70), ..BOUNDS }, 75, 70, true);
-        check(CompactionBounds { old: None, ..BOUNDS }, 50, None, true);
-        check(CompactionBounds { old: Some(Revision(10)), ..BOUNDS }, 50, None, true);
+        check(CompactionBounds { aged_revision: None, ..BOUNDS }, 50, None, true);
+        check(CompactionBounds { aged_revision: Some(Revision(10)), ..BOUNDS }, 50, None, true);
         check(CompactionBounds { backup_floor: Some(Revision(40)), ..BOUNDS }, 50, 39, true);
         check(CompactionBounds { backup_floor: Some(Revision(11)), ..BOUNDS }, 50, None, true);
         let fresh = CompactionBounds { compacted: Revision(-1), ..BOUNDS };

@@ -30,7 +30,7 @@ use prost::Message as _;
 
 pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
 pub use error::{PluginChangeError, UnreadyVoter};
-pub use signature::{TrustedKeys, keys_of_pem};
+pub use signature::{TrustedKeys, parse_public_keys};
 
 use crate::cluster::{Member, MemberId};
 use crate::policy::epoch::PolicyEpoch;

@@ -173,7 +173,7 @@ impl KeepAliveSteps {
         let mut responses = BytesMut::new();
         for _ in 0..BATCH_MAX {
             let Some(renewal) = self.waiting.pop_front_if(|renewal| renewal.ttl != TTL_EXPIRED) else { break };
-            let header = Some(self.node.facts.header(renewal.revision));
+            let header = Some(self.node.header_fields.header(renewal.revision));
             let response = LeaseKeepAliveResponse { header, id: renewal.id, ttl: renewal.ttl };
             recorder.sent(1, put_framed(&response, &mut responses));
         }

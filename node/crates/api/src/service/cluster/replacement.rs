@@ -82,7 +82,7 @@ fn check_name(member: &Member, name: &str) -> Result<()> {
 
 /// Refuses to remove a running member, or any member while the connected voters are no quorum.
 fn check(node: &Node, members: &[Member], member: &Member) -> Result<()> {
-    if member.id == node.facts.member_id || node.peers.connected_for(member.id).is_some() {
+    if member.id == node.header_fields.member_id || node.peers.connected_for(member.id).is_some() {
         return Err(Refusal::Invalid(format!("member {} is connected; stop it first", member.id)));
     }
     let voters = members.iter().filter(|member| !member.is_learner).count();

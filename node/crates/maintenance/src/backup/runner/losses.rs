@@ -105,6 +105,6 @@ impl BackupRunner {
 
     /// The complete backups with this cluster's id, of every history.
     pub(super) fn all_backups(&self) -> Vec<ExistingBackup> {
-        restore::complete_backups(&self.objects, Some(self.deps.facts.cluster_id.0))
+        restore::complete_backups(&self.objects, Some(self.deps.header.cluster_id.0))
     }
 }

@@ -149,6 +149,6 @@ impl BackupRunner {
         let members = self.deps.members.list();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
-        turn::delay_ms(&voters, status.leader?, self.deps.facts.member_id, self.owns_newest(), self.duration_ms(due))
+        turn::delay_ms(&voters, status.leader?, self.deps.header.member_id, self.owns_newest(), self.duration_ms(due))
     }
 }

@@ -7,7 +7,7 @@ use kuorum_base::{clock::unix_ms, info, warn};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use super::{BackupDeps, BackupRunner, READ_INDEX_TIMEOUT};
+use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
 use crate::backup::id::{BackupId, BackupKind};
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::target::{Target, UploadReceipt};
@@ -172,7 +172,7 @@ impl BackupRunner {
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
         let (header, origin) =
-            (IncrementHeader { cluster: self.deps.facts.cluster_id.0, member_hash }, self.origin(run.end.tail));
+            (IncrementHeader { cluster: self.deps.header.cluster_id.0, member_hash }, self.origin(run.end.tail));
         self.write(target, &tip.id, |writer| writer.increment((base, tip), (header, &origin), run))
     }
 
@@ -200,8 +200,8 @@ impl BackupRunner {
         id: &str,
         write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
     ) -> Result<A, BackupError> {
-        let BackupDeps { handle, stop, facts, recipients, .. } = &self.deps;
-        let cluster = facts.cluster_id.0;
+        let BackupParts { handle, stop, header, recipients, .. } = &self.deps;
+        let cluster = header.cluster_id.0;
         let on_progress = &|bytes| {
             handle.set_progress(Some(bytes));
             !is_closed(stop)

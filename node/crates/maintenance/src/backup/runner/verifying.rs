@@ -163,7 +163,7 @@ impl BackupRunner {
         let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }
             .to_string();
         let VerifyOutput { revision, compacted, hash, .. } = restored;
-        let member = self.deps.facts.member_id;
+        let member = self.deps.header.member_id;
         let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
         self.write(target, "", |writer| writer.marker(id, &restored.id, restored.revision, &text.to_string()))?;
         let chain = chain(&self.backups, &restored.id).unwrap_or_default();

@@ -47,7 +47,7 @@ impl TrustedKeys {
 }
 
 /// Reads the public keys in a file as `openssl pkey -pubout` writes it. The error is the end of a sentence about the file.
-pub fn keys_of_pem(text: &str) -> Result<Vec<VerifyingKey>, String> {
+pub fn parse_public_keys(text: &str) -> Result<Vec<VerifyingKey>, String> {
     let mut keys = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once(PEM_BEGIN) {
@@ -73,7 +73,7 @@ mod tests {
     const SIGNATURE: &str = "x7BOVF+DEUSgrjbx9/Lrd4nFa9VNR6ulpRtTJTLxVke0Tnh8kZdcjRdQikqVxWnNuNZmB5ZfZGmZ/jvHqXAbCA==";
 
     fn keys(pem: &str) -> TrustedKeys {
-        TrustedKeys::new(keys_of_pem(pem).unwrap())
+        TrustedKeys::new(parse_public_keys(pem).unwrap())
     }
 
     fn signature() -> Vec<u8> {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_file_without_a_key_is_refused() {
-        let problem = |text: &str| keys_of_pem(text).unwrap_err();
+        let problem = |text: &str| parse_public_keys(text).unwrap_err();
         assert_eq!(problem(""), "there is no \"-----BEGIN PUBLIC KEY-----\" in it");
         assert_eq!(problem(PEM.split_once("-----END").unwrap().0), "a public key has no end");
         assert_eq!(problem(&PEM.replacen("MCow", "MCox", 1)), "a public key is not an Ed25519 key");

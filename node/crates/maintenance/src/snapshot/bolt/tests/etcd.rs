@@ -44,7 +44,7 @@ fn revision(main: u64, sub: u64) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
 }
 
-/// The record of a put: the revision, and the encoded `EncodedKeyValue`.
+/// The record of a put: the revision, and the encoded `KeyValue`.
 fn put(at: (u64, u64), key: &str, value: &[u8], created: u64, version: u64, lease: u64) -> (Vec<u8>, Vec<u8>) {
     let message = Message::default().bytes(1, key.as_bytes()).number(2, created).number(3, at.0).number(4, version);
     (revision(at.0, at.1), message.bytes(5, value).number(6, lease).0)

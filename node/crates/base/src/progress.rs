@@ -1,4 +1,4 @@
-//! Progress of long work: a bar on a terminal, and otherwise a line now and then. A short step shows nothing.
+//! Progress of long work: a bar on a terminal, and otherwise a line now and then. Short work shows nothing.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -21,11 +21,19 @@ pub enum LineOutput {
     Log,
 }
 
-static LINES: Mutex<Option<LineOutput>> = Mutex::new(None);
+/// The timing that all steps share, so that a run of short steps shows progress too.
+#[derive(Clone, Copy)]
+struct Schedule {
+    lines: LineOutput,
+    started: Stopwatch,
+    next_line: Duration,
+}
+
+static SCHEDULE: Mutex<Option<Schedule>> = Mutex::new(None);
 
 /// Turns progress on or off for the steps that begin from here on. It is off at first.
 pub fn show(lines: Option<LineOutput>) {
-    *LINES.lock() = lines;
+    *SCHEDULE.lock() = lines.map(|lines| Schedule { lines, started: Stopwatch::start(), next_line: FIRST_LINE_AFTER });
 }
 
 /// One step that works through bytes. Its bar is cleared when it is dropped.
@@ -34,18 +42,14 @@ pub struct Progress {
     /// An upper bound, or 0 if none is known.
     total_bytes: u64,
     done_bytes: u64,
-    lines: Option<LineOutput>,
+    schedule: Option<Schedule>,
     is_terminal: bool,
     bar: Option<ProgressBar>,
-    started: Stopwatch,
-    next_line: Duration,
 }
 
 impl Progress {
     pub fn new(step: &'static str, total_bytes: u64) -> Self {
-        let (lines, is_terminal) = (*LINES.lock(), draws_bars());
-        let (started, next_line) = (Stopwatch::start(), FIRST_LINE_AFTER);
-        Self { step, total_bytes, done_bytes: 0, lines, is_terminal, bar: None, started, next_line }
+        Self { step, total_bytes, done_bytes: 0, schedule: *SCHEDULE.lock(), is_terminal: draws_bars(), bar: None }
     }
 
     pub fn add(&mut self, bytes: u64) {
@@ -54,16 +58,17 @@ impl Progress {
 
     pub fn set(&mut self, done_bytes: u64) {
         self.done_bytes = done_bytes;
-        let Some(lines) = self.lines else { return };
-        let (step, total_bytes, elapsed) = (self.step, self.total_bytes, self.started.elapsed());
+        let Some(schedule) = &mut self.schedule else { return };
+        let (step, total_bytes, elapsed) = (self.step, self.total_bytes, schedule.started.elapsed());
         if self.is_terminal && elapsed >= BAR_AFTER {
             self.bar.get_or_insert_with(|| bar(step, total_bytes, done_bytes)).set_position(done_bytes);
         }
-        if elapsed < self.next_line {
+        if elapsed < schedule.next_line {
             return;
         }
-        self.next_line = elapsed + LINE_INTERVAL;
-        match lines {
+        schedule.next_line = elapsed + LINE_INTERVAL;
+        *SCHEDULE.lock() = Some(*schedule);
+        match schedule.lines {
             LineOutput::Stderr if self.is_terminal => {}
             LineOutput::Stderr => drop(writeln!(io::stderr(), "{}", self.line())),
             LineOutput::Log => {

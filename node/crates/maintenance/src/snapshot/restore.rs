@@ -209,7 +209,7 @@ impl RestoreSource {
         };
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut || records.next())?;
+        let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut move || records.next())?;
         if digest_of(&store)? != history.digest {
             return Err(RestoreError::Mismatch);
         }

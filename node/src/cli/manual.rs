@@ -17,6 +17,7 @@ pub(super) fn completions(shell: Shell) -> String {
 }
 
 pub(super) fn write_pages(dir: &Path) -> Result<()> {
+    anyhow::ensure!(!dir.as_os_str().is_empty(), "DIR is empty: name a directory, or . for this one");
     let written =
         fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(syntax::tree().args(server_flags()), dir));
     written.with_context(|| format!("{} can't be written", dir.display()))

@@ -83,7 +83,8 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
                     || flag.get_short().is_some_and(|short| name == format!("-{short}"))
             });
             let is_help = known.is_some_and(|flag| !flag.get_action().takes_values());
-            let mut flag = OsString::from(if is_help { name } else { text });
+            // Only `backup` ignores a value after `--help`. Elsewhere `--help=false` must not succeed without doing the work.
+            let mut flag = OsString::from(if is_help && group.get_name() == "backup" { name } else { text });
             // An unknown flag takes its value along too, so that no error shows the value of `--password`.
             if name == text
                 && !(is_help || known.is_some_and(Arg::is_require_equals_set))

@@ -37,6 +37,14 @@ fn spellings_mean_the_same() {
 }
 
 #[test]
+fn no_command_succeeds_without_doing_its_work() {
+    for line in ["snapshot save out --help=false", "plugin remove x --help=false", "quota reset --help=false"] {
+        assert!(parsed(line).unwrap_err().is::<UsageError>(), "{line}");
+    }
+    assert!(manual::write_pages(Path::new("")).is_err());
+}
+
+#[test]
 fn unusual_arguments_reach_their_command() {
     for (line, part) in [
         ("plugin test -x.wasm", r#"component: "-x.wasm""#),

@@ -114,6 +114,13 @@ impl RustcFlags {
         if let Some(home) = path_variable("CARGO_HOME").or_else(|| Some(path_variable("HOME")?.join(".cargo"))) {
             self.remap(&home, "cargo");
         }
+        // With the component rust-src, rustc names the local copy of the standard library in place of `/rustc/COMMIT`.
+        if let (Some(sysroot), Some(version)) =
+            (query_rustc(project, &["--print", "sysroot"]), query_rustc(project, &["-vV"]))
+            && let Some(commit) = version.lines().find_map(|line| line.strip_prefix("commit-hash: "))
+        {
+            self.remap(&Path::new(sysroot.trim_end()).join("lib/rustlib/src/rust"), &format!("/rustc/{commit}"));
+        }
         let arguments = ["metadata", "--no-deps", "--offline", "--format-version", "1"];
         // If this fails, the build reports why.
         let metadata = output_of(cargo(project).args(arguments).stderr(Stdio::null()));
@@ -144,11 +151,15 @@ pub(super) fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
+/// The output of the compiler that cargo starts in this directory.
+fn query_rustc(project: &Path, arguments: &[&str]) -> Option<String> {
+    let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc"));
+    output_of(Command::new(rustc).current_dir(project).args(arguments))
+}
+
 /// Whether the compiler that cargo starts in this directory has the target's library.
 fn has_target(project: &Path) -> bool {
-    let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc")));
-    rustc.current_dir(project).args(["--print", "target-libdir", "--target", TARGET]);
-    let Some(libraries) = output_of(&mut rustc) else { return false };
+    let Some(libraries) = query_rustc(project, &["--print", "target-libdir", "--target", TARGET]) else { return false };
     let Ok(entries) = fs::read_dir(libraries.trim_end()) else { return false };
     entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("libstd-"))
 }

@@ -44,10 +44,9 @@ RUN_HOSTS := localhost,127.0.0.1,::1
 RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_WHITELIST),,--host-whitelist=$(RUN_HOSTS))
 
 # A first start should be quick, so this binary is built without optimizations. `build` makes the optimized one.
-# Huge pages for rustc's allocator save a tenth of the time.
 run:
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
-	@MALLOC_CONF=thp:always,metadata_thp:always $(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
+	@$(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
 	@echo "Starting Kuorum. It serves 127.0.0.1:2379 and keeps its data in default.etcd. To stop it: Ctrl-C" >&2
 	@exec $(TARGET)/trial/kuorum $(RUN_FLAGS)
 

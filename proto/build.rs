@@ -8,7 +8,7 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use protox::prost::Message;
 
 /// Every file; imports alone would leave out those nobody imports.
-const FILES: [&str; 24] = [
+const FILES: [&str; 25] = [
     "authpb/auth.proto",
     "etcdserverpb/auth.proto",
     "etcdserverpb/cluster.proto",
@@ -25,6 +25,7 @@ const FILES: [&str; 24] = [
     "kuorum/v1/plugins.proto",
     "kuorum/v1/quota.proto",
     "kuorum/v1/recording.proto",
+    "kuorum/v1/upgrade.proto",
     "leasepb/lease.proto",
     "membershippb/membership.proto",
     "mvccpb/mvcc.proto",
@@ -67,6 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_transport(false)
         // As rare as those below.
         .boxed(".etcdserverpb.RequestHeader.plugin")
+        .boxed(".etcdserverpb.RequestHeader.level")
         .boxed(".etcdserverpb.RequestHeader.quota");
     for message in descriptors.file.iter().flat_map(|file| &file.message_type) {
         if message.name() != "InternalRaftRequest" {

@@ -15,6 +15,7 @@ pub mod snapshot;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod usage;
 
 use std::ffi::OsString;
@@ -54,6 +55,8 @@ enum Cli {
     /// Repair a member that is stopped.
     #[command(subcommand)]
     Member(member::MemberCommand),
+    /// Show the members' builds, and finalize a rolling upgrade.
+    Upgrade(Box<upgrade::UpgradeArgs>),
     /// Print the version.
     Version,
     /// Print a completion script for a shell.
@@ -140,7 +143,8 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Snapshot(command) => snapshot::execute(*command)?,
         Cli::Backup(command) => backup::execute(*command)?,
         Cli::Member(command) => member::execute(command, environment)?,
-        Cli::Version => print(&kuorum_config::version_text())?,
+        Cli::Upgrade(arguments) => upgrade::execute(*arguments)?,
+        Cli::Version => print(&crate::config::version_text())?,
         Cli::Completions { shell } => print(&manual::completions(shell))?,
         Cli::Man { dir } => manual::write_pages(&dir)?,
         Cli::Help { command } => print_help(command)?,

@@ -16,6 +16,10 @@ pub mod sim;
 
 pub use kuorum_base::{debug, error, fatal, info, log_at, warn};
 
+/// The version of Kuorum, and the commit that `build.rs` found.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const COMMIT: &str = env!("KUORUM_COMMIT");
+
 /// The server's configuration, from flags, environment variables or a YAML file.
 pub mod config {
     pub use kuorum_config::{
@@ -23,8 +27,13 @@ pub mod config {
         CompactionConfig, Config, ConfigError, Discovery, DnsConfig, ETCD_VERSION, FeatureGates, GrpcConfig,
         HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, Predecessor, RaftConfig,
         RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned, TlsConfig, TokenConfig,
-        UpkeepConfig, Url, Warning, parse, socket_addresses, version_text,
+        UpkeepConfig, Url, Warning, parse, socket_addresses,
     };
+
+    /// The text that `--version` prints.
+    pub fn version_text() -> String {
+        kuorum_config::version_text(super::COMMIT)
+    }
 }
 
 /// The write-ahead log, in etcd's WAL format.

@@ -3,6 +3,7 @@
 //! - `corruption`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
+//! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -15,6 +16,8 @@ mod corruption;
 mod current;
 mod data_dir;
 mod discovery;
+mod fence;
+mod founding;
 mod handles;
 mod hashes;
 mod join;
@@ -108,7 +111,9 @@ fn log_startup(config: &Config) {
     info!(
         "starting an etcd server",
         "etcd-version" = config::ETCD_VERSION,
-        "kuorum-version" = env!("CARGO_PKG_VERSION"),
+        "kuorum-version" = crate::VERSION,
+        "git-sha" = crate::COMMIT,
+        "max-feature-level" = u64::from(fence::level_max(config).0),
         name = config.member.name,
         "data-dir" = config.member.data_dir.display().to_string(),
         "wal-dir" = config.member.wal_dir().display().to_string(),
@@ -220,6 +225,7 @@ fn start_metrics(config: &Config, data: &DataDir) {
         quota_bytes,
     };
     metrics::start(config.http.metrics == MetricsDetail::Extensive, &identity);
+    metrics::get().set_build(crate::VERSION, crate::COMMIT);
     for (name, stage, is_on) in config.gates.list() {
         metrics::get().set_feature_gate(name, stage, is_on);
     }

@@ -27,7 +27,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 8] = [
+const ADDED: [&str; 9] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -35,6 +35,7 @@ const ADDED: [&str; 8] = [
     "field etcdserverpb.RequestHeader 2003 plugin kuorum.v1.PluginCommand optional",
     "field etcdserverpb.RequestHeader 2004 mark kuorum.v1.TimelineMark optional",
     "field etcdserverpb.RequestHeader 2005 quota kuorum.v1.QuotaCommand optional",
+    "field etcdserverpb.RequestHeader 2006 level kuorum.v1.LevelCommand optional",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
 ];
 
@@ -247,6 +248,7 @@ fn additions_travel_under_their_numbers() {
         read_set: vec![entry("a", 5), entry("b", 6)],
         plugin: None,
         quota: None,
+        level: None,
     };
     // Tags 2000 (varint) and 2001 (length-delimited) are 0x80fd and 0x8afd, low seven bits first.
     let bytes = "08011201751803807d048a7d050a01611005".to_owned() + "8a7d050a01621006";

@@ -6,7 +6,7 @@ pub(super) mod arguments;
 mod bench;
 mod build;
 mod cases;
-mod connection;
+pub(super) mod connection;
 mod grants;
 mod load;
 mod local_host;

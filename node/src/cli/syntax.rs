@@ -2,7 +2,7 @@
 //!
 //! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`. Flags
 //! may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last of a repeated
-//! flag wins. `plugin` and `quota` refuse a repeated flag, and read `-x` and `--` as positional arguments.
+//! flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as positional arguments.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -48,7 +48,7 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
         return Ok([vec![name.into()], arguments].concat());
     };
     let is_etcd_style = matches!(name, "snapshot" | "backup");
-    let is_plugin_style = matches!(name, "plugin" | "quota");
+    let is_plugin_style = matches!(name, "plugin" | "quota" | "upgrade");
     // These commands print their paths as JSON.
     if is_plugin_style && let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none()) {
         return Err(UsageError(format!("argument {} is not UTF-8", index + 1)));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc::{self, ApiServer, BoundListeners, ClientOpener};
+use kuorum_api::service::upgrade::LocalBuild;
 use kuorum_api::service::users::Users;
 use kuorum_api::service::{self, Node};
 use kuorum_base::{fatal, info};
@@ -17,7 +18,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
-use super::{signals, store, url_texts};
+use super::{founding, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,6 +45,12 @@ pub(super) fn node(
         leases: state.leases.clone(),
         alarms: state.alarms.clone(),
         members: state.members.clone(),
+        build: LocalBuild {
+            version: crate::VERSION,
+            commit: crate::COMMIT,
+            fence: handles.fence.clone(),
+            founder_level: handles.founder_level,
+        },
         users: Users {
             auth: state.auth.clone(),
             token_provider: state.logins.clone(),
@@ -112,6 +119,7 @@ fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opene
                 }
                 std::thread::sleep(PUBLISH_RETRY_DELAY);
             }
+            founding::raise_level(&node);
             if let Some(tokens) = node.users.token_provider.tokens() {
                 // Replayed logins have issued tokens that may have expired long ago.
                 tokens.invalidate(&InvalidatedTokens::All);

@@ -4,11 +4,14 @@
 //! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
 //! does so. Stores that `current` does not name are removed at startup.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use kuorum_store::storage::StorageError;
 use kuorum_wal::{Index, SnapshotMark, Term};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::corruption::CorruptionError;
@@ -20,7 +23,6 @@ const TEMPORARY: &str = "current.tmp";
 pub(super) const FIRST: &str = "store";
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct CurrentFile {
     store: String,
     index: u64,
@@ -30,16 +32,26 @@ struct CurrentFile {
     /// The checksum of the other fields. Optional on reading.
     #[serde(default)]
     crc32c: Option<u32>,
+    /// The fields that a newer build has added.
+    #[serde(flatten, skip_serializing)]
+    unknown: BTreeMap<String, IgnoredAny>,
 }
 
 impl CurrentFile {
     fn checksum(&self) -> u32 {
-        let Self { store, index, term, voters, learners, crc32c: _ } = self;
+        let Self { store, index, term, voters, learners, .. } = self;
         crc32c::crc32c(format!("{store} {index} {term} {voters:?} {learners:?}").as_bytes())
     }
 
     fn is_intact(&self) -> bool {
-        self.crc32c.is_none_or(|checksum| checksum == self.checksum())
+        self.unknown.is_empty() && self.crc32c.is_none_or(|checksum| checksum == self.checksum())
+    }
+
+    /// A field of a newer build. The checksum's name with one wrong byte is corruption instead.
+    fn newer_field(&self) -> Option<&String> {
+        let differences = |name: &str| name.bytes().zip("crc32c".bytes()).filter(|(one, other)| one != other).count();
+        let is_garbled = |name: &str| self.crc32c.is_none() && name.len() == "crc32c".len() && differences(name) == 1;
+        self.unknown.keys().find(|name| !is_garbled(name))
     }
 }
 
@@ -54,7 +66,8 @@ pub(super) struct StoreInUse {
 pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io::Result<()> {
     let (index, term) = (mark.index.get(), mark.term.get());
     let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
-    let mut content = CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None };
+    let mut content =
+        CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None, unknown: BTreeMap::new() };
     content.crc32c = Some(content.checksum());
     replace_file(member_dir, FILE, TEMPORARY, &serde_json::to_vec(&content)?)
 }
@@ -66,6 +79,9 @@ pub(super) fn find(member_dir: &Path) -> Result<StoreInUse> {
     let current = match fs::read(&path) {
         Ok(bytes) => {
             let read = serde_json::from_slice::<CurrentFile>(&bytes).ok();
+            if let Some(field) = read.as_ref().and_then(CurrentFile::newer_field) {
+                return Err(StorageError::TooNew { what: format!("{} has the field {field:?}", path.display()) }.into());
+            }
             let Some(content) = read.filter(|content| is_store(&content.store) && content.is_intact()) else {
                 return Err(corrupt("does not name the store in use"));
             };
@@ -156,6 +172,20 @@ mod tests {
         fs::create_dir(dir.path().join("store")).unwrap();
         let found = find(dir.path()).unwrap();
         assert_eq!((found.store.as_str(), found.mark), ("store", None));
+    }
+
+    #[test]
+    fn a_field_of_a_newer_build_is_no_corruption() {
+        let dir = tempfile::tempdir().unwrap();
+        switch(dir.path(), "store-1f", &SnapshotMark::default()).unwrap();
+        let written = fs::read_to_string(dir.path().join(FILE)).unwrap();
+        let refusal = |from, to| {
+            fs::write(dir.path().join(FILE), written.replace(from, to)).unwrap();
+            find(dir.path()).err().unwrap()
+        };
+        let newer = refusal("{", r#"{"engine":{"format":2},"#);
+        assert!(!newer.is::<CorruptionError>() && newer.to_string().contains(r#"has the field "engine", which"#));
+        assert!(refusal("crc32c", "crc32b").is::<CorruptionError>() && refusal("term", "terl").is::<CorruptionError>());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Opens the data directory: checks its owner and its consistency, and creates what is missing.
 //!
 //! ```text
-//! <data-dir>/member/lock    held while a process serves this directory
+//! <data-dir>/member/lock    held while a process serves this directory; also the fence (see `fence`)
 //! <data-dir>/member/wal/    the WAL, in etcd's format (or --wal-dir)
 //! <data-dir>/member/store/  the state machine, or one that `current` names (see `current`)
 //! ```
@@ -29,7 +29,7 @@ use kuorum_base::warn;
 use kuorum_config::{Config, Url};
 use kuorum_raft::snapshot_transfer;
 use kuorum_state::cluster::{
-    self, BOOTSTRAP_TERM, ClusterId, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
+    self, BOOTSTRAP_TERM, ClusterId, Fence, Level, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
 };
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
@@ -39,19 +39,24 @@ use kuorum_wal::{
 };
 
 use super::current::{self, StoreInUse};
-use super::{backups, corruption, discovery, join, move_in, rebuild, recovery, restore, takeover, url_texts};
+use super::{
+    backups, corruption, discovery, fence, founding, join, move_in, rebuild, recovery, restore, takeover, url_texts,
+};
 
 const SELF_SIGNED_DIR: &str = "fixtures";
 /// How long a start waits for the previous process to release its files, which happens after it releases its ports.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
-const MEMBER_ENTRIES: [&str; 6] = ["lock", "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
+const MEMBER_ENTRIES: [&str; 8] =
+    ["lock", fence::TEMPORARY, founding::FILE, "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
 /// The directory of compiled plugins.
 pub(super) const PLUGINS: &str = "plugins";
 
-/// The content of `lock` after a restore. Each start empties the file.
-pub(super) const NEVER_STARTED: &[u8] = b"restored\n";
+/// The file that a restore leaves. It is named like the index checkpoint of no store, so that every build removes it at a start.
+pub(super) const NEVER_STARTED: &str = "index-0";
+/// The content of `lock` by which builds from before feature levels say the same.
+const NEVER_STARTED_LOCK: &[u8] = b"restored\n";
 /// The name of a store until it is complete. A leftover one is discarded.
 pub(super) const STORE_TEMPORARY: &str = "store.new";
 
@@ -68,6 +73,9 @@ pub(super) struct DataDir {
     pub(super) writer: StoreWriter,
     pub(super) applied: LastApplied,
     pub(super) members: Members,
+    pub(super) fence: Fence,
+    /// The level at which this member meant to found its cluster. 0 if it is no founder.
+    pub(super) founder_level: Level,
     /// Released when the process ends.
     pub(super) lock: File,
 }
@@ -121,17 +129,11 @@ impl DataDir {
     fn open_locked(config: &Config, lock: File) -> Result<Self> {
         let path = config.member.data_dir.clone();
         let member_dir = path.join("member");
+        let fence = fence::open(config)?;
         let config = &discovery::with_members(config, &member_dir)?;
         restore::at_first_start(config, &member_dir)?;
         warn_of_unknown_files(&path, &|name| ["member", SELF_SIGNED_DIR].contains(&name))?;
-        warn_of_unknown_files(&member_dir, &|name| {
-            MEMBER_ENTRIES.contains(&name)
-                || current::is_known(name)
-                || rebuild::is_known(name)
-                || discovery::is_known(name)
-                || takeover::is_known(name)
-                || move_in::is_known(name)
-        })?;
+        warn_of_unknown_files(&member_dir, &is_known)?;
 
         let StoreInUse { store: store_name, mark } = current::find(&member_dir)?;
         let store_dir = member_dir.join(&store_name);
@@ -154,6 +156,7 @@ impl DataDir {
                 recovery::bootstrap_store((&store, &mut writer), wal_identity, founders, applied)?
             }
         };
+        fence::cover_store(config, &fence, members.level())?;
         if members.was_removed(wal_identity.member_id) {
             // Start scripts match on etcd's wording.
             bail!(
@@ -170,18 +173,45 @@ impl DataDir {
         }
         check_own_urls(config, wal_identity, &members)?;
         check_wal_covers_store(&recovered, applied, &store_dir)?;
-        let id = recovered.metadata.data_dir;
-        Ok(Self { path, identity: wal_identity, id, log, recovered, store, store_name, writer, applied, members, lock })
+        let (id, founder_level) = (recovered.metadata.data_dir, founding::read(config, &member_dir)?);
+        Ok(Self {
+            path,
+            identity: wal_identity,
+            id,
+            log,
+            recovered,
+            store,
+            store_name,
+            writer,
+            applied,
+            members,
+            fence,
+            founder_level,
+            lock,
+        })
     }
+}
+
+/// Whether an entry of `member` belongs there.
+fn is_known(name: &str) -> bool {
+    MEMBER_ENTRIES.contains(&name)
+        || current::is_known(name)
+        || rebuild::is_known(name)
+        || discovery::is_known(name)
+        || takeover::is_known(name)
+        || move_in::is_known(name)
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
 fn check_is_not_overlaid(member_dir: &Path) -> Result<()> {
     let path = member_dir.join("lock");
-    if !path.is_file() || !fs::read(&path).is_ok_and(|content| content == NEVER_STARTED) {
+    let is_marked = path.is_file() && fs::read(&path).is_ok_and(|content| content == NEVER_STARTED_LOCK);
+    if !is_marked && !member_dir.join(NEVER_STARTED).exists() {
         return Ok(());
     }
-    let is_made_at_start = |name: &str| name == backups::DIR || (current::is_known(name) && name != current::FIRST);
+    let is_made_at_start = |name: &str| {
+        name == backups::DIR || (current::is_known(name) && ![current::FIRST, NEVER_STARTED].contains(&name))
+    };
     for entry in fs::read_dir(member_dir).with_context(|| member_dir.display().to_string())? {
         let entry = entry.with_context(|| member_dir.display().to_string())?;
         if entry.file_name().to_str().is_some_and(is_made_at_start) {
@@ -383,6 +413,7 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default() && !store_exists;
     if is_new && recovered.metadata.node_id == identity_from_flags(config).member_id.0 && !config.cluster.joins_existing
     {
+        founding::record(config, &config.member.data_dir.join("member")).with_context(context)?;
         let founders = members_from_flags(config);
         (recovered.entries, recovered.hard_state) =
             recovery::bootstrap_wal(&mut log, &founders).with_context(context)?;
@@ -467,9 +498,10 @@ pub(super) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLoc
     }
 }
 
+/// Takes a data directory's lock. Refuses a directory whose feature level this build does not know.
 pub(super) fn lock(path: &Path, timeout: Duration) -> Result<File> {
-    let file = File::create(path)
-        .map_err(|error| anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
+    let file = if fence::read(path)? > Level(0) { File::open(path) } else { File::create(path) };
+    let file = file.map_err(|error| anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
     match retry_lock(timeout, || file.try_lock()) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {

@@ -15,7 +15,7 @@ use kuorum_state::admission::{Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, tap::BackupTap};
 use kuorum_state::auth::Auth;
-use kuorum_state::cluster::{HeaderFields, Members};
+use kuorum_state::cluster::{Fence, HeaderFields, Level, Members};
 use kuorum_state::lease::{self, Leases};
 use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_state::policy::plugins::PluginRegistry;
@@ -38,6 +38,8 @@ pub(super) struct SharedHandles {
     pub(super) started: Instant,
     pub(super) member_dir: PathBuf,
     pub(super) header_fields: Arc<HeaderFields>,
+    pub(super) fence: Fence,
+    pub(super) founder_level: Level,
     pub(super) state: ReplicatedState,
     pub(super) space: SpaceLimits,
     pub(super) links: RaftLinks,
@@ -100,6 +102,8 @@ impl SharedHandles {
             started,
             member_dir,
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
+            fence: data.fence.clone(),
+            founder_level: data.founder_level,
             links: RaftLinks::new(config, data, credentials.clone())?,
             peer_credentials: credentials,
             state,

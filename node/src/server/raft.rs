@@ -66,9 +66,10 @@ impl RaftLinks {
             Arc::new(peer_rpcs.clone()),
             snapshot_receiver.clone(),
             is_removed,
-        );
+        )
+        .with_fence(data.fence.clone());
         let urls = url_texts(&config.cluster.advertise_peer_urls);
-        let local = LocalMember { data_dir: data.id, urls, credentials };
+        let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone() };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
         peers.sync_members()?;
         Ok(Self {
@@ -136,7 +137,8 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
         "recovered the WAL and the store",
         "last-term" = term.get(),
         "last-index" = index.get(),
-        "applied-index" = applied.get()
+        "applied-index" = applied.get(),
+        "feature-level" = u64::from(handles.state.members.level().0)
     );
     let options = driver::DriverOptions {
         member_id: handles.header_fields.member_id,

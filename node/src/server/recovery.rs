@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use kuorum_raft::consensus::driver::{DriverOptions, RaftDriver};
 use kuorum_raft::consensus::tail::LogTail;
-use kuorum_state::cluster::{self, BOOTSTRAP_TERM, Member, MemberIdentity, Members, bootstrap_entries};
+use kuorum_state::cluster::{self, BOOTSTRAP_TERM, Level, Member, MemberIdentity, Members, bootstrap_entries};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
@@ -55,12 +55,14 @@ pub(crate) fn bootstrap_store(
 }
 
 pub(crate) fn members(store: &Store) -> Result<Members> {
+    let level = Level::of_store(store)?;
     let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members = Members::from_records(&record, removed.as_deref())
         .context("the store's member list can't be read; restore it")?;
     let versions = store.sys_get(cluster::VERSIONS_KEY)?;
     members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
+    members.set_level(level);
     Ok(members)
 }
 

@@ -12,7 +12,6 @@
 //! way (see `takeover`).
 
 use std::fs::{self, File};
-use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +31,7 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogO
 
 use super::corruption::CorruptionError;
 use super::data_dir::{self, STORE_TEMPORARY};
-use super::{backups, current, join, takeover, write_synced};
+use super::{backups, current, founding, join, takeover, write_synced};
 
 pub(super) const MARKER: &str = "restoring";
 const ENTRIES_PER_APPEND: usize = 64;
@@ -143,8 +142,9 @@ pub(crate) fn make_new_dir<'a>(
         clear(&member_dir, &config.member.wal_dir()).ok();
         fs::remove_dir_all(if existed { &member_dir } else { data_dir }).ok();
     }
-    // Best effort: this only detects a later mistake.
-    (&lock).write_all(data_dir::NEVER_STARTED).ok();
+    // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
+    File::create(member_dir.join(data_dir::NEVER_STARTED)).ok();
+    fs::remove_file(member_dir.join("lock")).ok();
     // The lock is held until the cleanup is complete.
     drop(lock);
     restored
@@ -237,6 +237,9 @@ pub(super) fn make(
     // Leftovers of a store that was removed by hand would be attributed to the new one.
     remove_stores(member_dir, &[]).with_context(context)?;
     let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = initial;
+    if is_new_cluster {
+        founding::record(config, member_dir).with_context(context)?;
+    }
     let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
     let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
     let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
@@ -282,7 +285,10 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
         let entry = entry?;
         let is_match = |name: &str| {
             let is_temporary = name == STORE_TEMPORARY || name.starts_with(external_sort::FILE_PREFIX);
-            current::is_known(name) || is_temporary || name == backups::DIR || others.contains(&name)
+            current::is_known(name)
+                || is_temporary
+                || [backups::DIR, founding::FILE].contains(&name)
+                || others.contains(&name)
         };
         if entry.file_name().to_str().is_some_and(is_match) {
             match entry.file_type()?.is_dir() {

@@ -259,6 +259,7 @@ impl History {
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Auth(_)
+            | Command::Level(_)
             | Command::Mark(_) => 0,
         };
         self.revision += i64::from(self.changed);

@@ -1,7 +1,7 @@
 //! Request handlers: everything that clients, HTTP endpoints and peers can ask of this member.
 //!
 //! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`], [`lock`],
-//! [`health`], [`plugin`], [`quota`]) are functions over messages. They know nothing of connections or framing, so gRPC and the
+//! [`health`], [`plugin`], [`quota`], [`upgrade`]) are functions over messages. They know nothing of connections or framing, so gRPC and the
 //! JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
 //!
 //! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
@@ -41,6 +41,7 @@ pub mod status;
 pub(crate) mod stream_rights;
 mod stream_slots;
 pub mod thread_pool;
+pub mod upgrade;
 pub mod users;
 mod wait_queue;
 pub mod watch;
@@ -88,6 +89,7 @@ pub struct Node {
     pub leases: Leases,
     pub alarms: Alarms,
     pub members: Members,
+    pub build: upgrade::LocalBuild,
     pub users: users::Users,
     pub watch: WatchHub,
     pub background: DiskHandle,

@@ -34,6 +34,8 @@ pub enum Failpoint {
     AckBeforeCommit,
     /// A member that has lost its leader starts an election without a pre-vote.
     LonelyElection,
+    /// Apply raises the feature level although a member has not confirmed it.
+    UnconfirmedLevel,
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -82,6 +82,8 @@ pub enum Method {
     BackupList,
     QuotaSet,
     QuotaShow,
+    UpgradeStatus,
+    UpgradeFinalize,
 }
 
 /// Who may call a method while authentication is enabled, as in etcd.
@@ -100,7 +102,7 @@ pub enum MethodAccess {
 /// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, `Watch` and `LeaseKeepAlive`, the permissions
 /// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
 /// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
-const TABLE: [(Method, &str, StreamingType, MethodAccess); 65] = {
+const TABLE: [(Method, &str, StreamingType, MethodAccess); 67] = {
     use Method::*;
     use MethodAccess::{Anyone, Authenticated, Root};
     use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
@@ -170,6 +172,8 @@ const TABLE: [(Method, &str, StreamingType, MethodAccess); 65] = {
         (BackupList, "/kuorum.v1.Backups/List", Unary, Root),
         (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary, Root),
         (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
+        (UpgradeStatus, "/kuorum.v1.Upgrade/Status", Unary, Root),
+        (UpgradeFinalize, "/kuorum.v1.Upgrade/Finalize", Unary, Root),
     ]
 };
 

@@ -201,6 +201,18 @@ impl Metrics {
         }
     }
 
+    /// Exports the build that this member runs.
+    pub fn set_build(&self, version: &str, commit: &str) {
+        let help = "The version and the commit of this member's build of Kuorum; always 1.";
+        self.registrar.labelled_gauge("kuorum_build_info", help, [("version", version), ("commit", commit)]).set(1.0);
+    }
+
+    pub fn set_feature_levels(&self, level: u32, level_max: u32) {
+        let set = |name, help, value: u32| self.registrar.labelled_gauge(name, help, []).set(value);
+        set("kuorum_feature_level", "The feature level of the cluster, as this member has applied it.", level);
+        set("kuorum_feature_level_max", "The highest feature level that this member accepts.", level_max);
+    }
+
     /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.
     pub fn peer(&self, local: &str, remote: &str) -> PeerMetrics {
         PeerMetrics::register(&self.registrar, local, remote)

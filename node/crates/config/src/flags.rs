@@ -266,6 +266,12 @@ const CORRUPTION: &[Flag] = &[
     works("rebuild-if-damaged", Bool, "false", "If this member's data is corrupt at the start, rejoin under a new member id and fetch the data from the other members. Without this flag the start is refused; `kuorum member rebuild` does the same by hand."),
 ];
 
+/// Upgrades between builds of Kuorum.
+#[rustfmt::skip]
+const UPGRADE: &[Flag] = &[
+    works("max-feature-level", Text, "", "The highest feature level that this member accepts; by default the highest that the build knows. A cluster that is founded with 0 can be rolled back to older builds."),
+];
+
 /// Backups, which etcd leaves to other programs.
 #[rustfmt::skip]
 const BACKUP: &[Flag] = &[
@@ -304,7 +310,7 @@ const PLUGINS: &[Flag] = &[
 ];
 
 /// etcd's groups in the order of its usage text, then Kuorum's own.
-pub(super) const GROUPS: [FlagGroup; 16] = [
+pub(super) const GROUPS: [FlagGroup; 17] = [
     FlagGroup { title: "General", flags: GENERAL },
     FlagGroup { title: "Member", flags: MEMBER },
     FlagGroup { title: "Clustering", flags: CLUSTERING },
@@ -317,6 +323,7 @@ pub(super) const GROUPS: [FlagGroup; 16] = [
     FlagGroup { title: "Unsafe feature", flags: UNSAFE },
     FlagGroup { title: "Memory", flags: MEMORY },
     FlagGroup { title: "Corruption", flags: CORRUPTION },
+    FlagGroup { title: "Upgrade", flags: UPGRADE },
     FlagGroup { title: "Backup", flags: BACKUP },
     FlagGroup { title: "Restore", flags: RESTORE },
     FlagGroup { title: "Audit", flags: AUDIT },

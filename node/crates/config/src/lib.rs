@@ -123,6 +123,8 @@ pub struct MemberConfig {
     pub fsync: bool,
     /// Fetch the data from the other members if this member's is corrupt.
     pub rebuild_if_damaged: bool,
+    /// The highest feature level that this member accepts. `None` stands for the highest that the build knows.
+    pub feature_level_max: Option<u32>,
 }
 
 impl MemberConfig {
@@ -361,11 +363,10 @@ pub fn parse(
 }
 
 /// The text that `--version` prints. The first line is etcd's, because clients and test suites look for it.
-pub fn version_text() -> String {
+pub fn version_text(commit: &str) -> String {
     format!(
-        "etcd Version: {ETCD_VERSION}\nKuorum Version: {}\nGit SHA: {}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
+        "etcd Version: {ETCD_VERSION}\nKuorum Version: {}\nGit SHA: {commit}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
         env!("CARGO_PKG_VERSION"),
-        option_env!("KUORUM_GIT_SHA").unwrap_or("Not provided"),
         std::env::consts::OS,
         go_architecture(),
     )

@@ -513,7 +513,7 @@ fn a_name_alone_describes_its_own_cluster() {
 fn version_and_help_print_their_texts() {
     assert!(matches!(run(&["--version"], &[]), Ok(Command::PrintVersion)));
     assert!(matches!(run(&["--version", "--listen-peer-urls=ftp://a:1"], &[]), Err(ConfigError::Usage(_))));
-    assert!(version_text().starts_with("etcd Version: 3.7.3\nKuorum Version: "));
+    assert!(version_text("a").starts_with("etcd Version: 3.7.3\nKuorum Version: "));
     for help in ["-h", "--help", "--help=false"] {
         assert!(matches!(run(&[help], &[]), Ok(Command::PrintHelp(_))));
     }
@@ -587,10 +587,10 @@ fn a_restore_point_is_a_revision_or_a_time() {
 fn every_flag_is_once_in_the_table_and_in_the_usage() {
     // etcd 3.7.3's usage lists 113; two of them its parser does not know. --config-file and --version come on top.
     // Of our own there are --client-cert-allowed-cn, --max-client-buffer-bytes, three --plugin-..., the two of the audit log, --rebuild-if-damaged,
-    // --restore-from and the seven that go with it, and five for backups.
-    assert_eq!(flags::all().count(), 134);
+    // --restore-from and the seven that go with it, --max-feature-level, and five for backups.
+    assert_eq!(flags::all().count(), 135);
     let names: BTreeSet<&str> = flags::all().map(|flag| flag.name).collect();
-    assert_eq!(names.len(), 134);
+    assert_eq!(names.len(), 135);
     let usage = usage::full();
     for flag in flags::all() {
         assert!(usage.contains(&format!("\n  --{} '{}'\n    ", flag.name, flag.default)), "--{}", flag.name);

@@ -33,6 +33,9 @@ pub(super) const SHORT: &str = "Usage:
   kuorum backup ...
     Take, list, check and restore backups; `kuorum backup --help` says how.
 
+  kuorum upgrade ...
+    Show the members' builds, and finalize a rolling upgrade; `kuorum upgrade --help` says how.
+
   kuorum member rebuild [flags]
     Rebuild a member with corrupt data from the other members; `kuorum member --help` says how.
 ";

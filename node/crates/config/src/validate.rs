@@ -50,7 +50,7 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config> {
     let upkeep = upkeep(settings)?;
     let auth = auth::auth(settings)?;
     let audit = audit::audit(settings)?;
-    let member = member(settings);
+    let member = member(settings)?;
     let tls = security::security(settings, &member.data_dir, &listen)?;
     Ok(Config {
         member,
@@ -435,15 +435,20 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     }))
 }
 
-fn member(settings: &Settings) -> MemberConfig {
+fn member(settings: &Settings) -> Result<MemberConfig> {
     let name = settings.text("name");
-    MemberConfig {
+    let level = |text: &str| {
+        text.parse().map_err(|_| refused(format!("--max-feature-level: {text:?} is not a level, such as 0 or 1")))
+    };
+    let feature_level_max = Some(settings.text("max-feature-level")).filter(|text| !text.is_empty()).map(level);
+    Ok(MemberConfig {
         name: name.to_owned(),
         data_dir: settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
         wal_dir: settings.path("wal-dir"),
         fsync: !settings.bool("unsafe-no-fsync"),
         rebuild_if_damaged: settings.bool("rebuild-if-damaged"),
-    }
+        feature_level_max: feature_level_max.transpose()?,
+    })
 }
 
 fn limits(settings: &mut Settings) -> LimitConfig {

@@ -102,6 +102,7 @@ pub struct ApplyQueue {
 impl ApplyQueue {
     /// Makes a queue that [`ApplyQueue::run_turn`] drains, on the apply thread or in the simulation.
     pub fn new(parts: ApplyParts) -> Self {
+        parts.shared.set_level(parts.applier.level());
         let apply_loop = ApplyLoop { parts, reads: Vec::new() };
         Self { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
@@ -243,6 +244,7 @@ impl ApplyLoop {
         for event in reconfigured {
             self.parts.raft.push(event);
         }
+        self.parts.shared.set_level(self.parts.applier.level());
         self.parts.shared.set_applied(self.parts.applied.index);
         for revision in self.parts.applier.take_compactions() {
             self.parts.compactions.push(revision);
@@ -281,6 +283,7 @@ impl ApplyLoop {
         self.parts.feed.replace_store(store);
         (self.parts.members_changed)();
         (self.parts.plugins_changed)();
+        self.parts.shared.set_level(self.parts.applier.level());
         self.parts.shared.set_applied(applied.index);
         self.parts.raft.push(RaftEvent::SnapshotInstalled { index });
         metrics::get().server.snapshot_applies.set(0.0);
@@ -298,6 +301,9 @@ impl ApplyLoop {
 /// Ends the process. Memory may be ahead of the store, and only a restart reconciles them.
 fn exit_on(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
     failed(error);
+    if matches!(error, StorageError::TooNew { .. }) {
+        fatal!("the data needs a newer build; the member stops, and its data is intact", error = error.to_string());
+    }
     fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
 }
 

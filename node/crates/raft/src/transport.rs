@@ -29,7 +29,7 @@ use std::time::Duration;
 use kuorum_base::metrics;
 use kuorum_config::DEFAULT_PEER_URL;
 use kuorum_net::tls::TlsCredentials;
-use kuorum_state::cluster::{Member, MemberId, MemberIdentity, Members};
+use kuorum_state::cluster::{Fence, Level, Member, MemberId, MemberIdentity, Members};
 use parking_lot::RwLock;
 
 use dial::{DialError, DialParams};
@@ -91,6 +91,7 @@ pub struct LocalMember {
     pub urls: Vec<String>,
     /// The credentials for connections to https:// URLs.
     pub credentials: TlsCredentials,
+    pub fence: Fence,
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -98,7 +99,7 @@ impl LocalMember {
     /// Makes the settings of a member without certificates.
     pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Self {
         let credentials = TlsCredentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
-        Self { data_dir, urls, credentials }
+        Self { data_dir, urls, credentials, fence: Fence::in_memory(Level::MAX) }
     }
 }
 
@@ -232,6 +233,13 @@ impl Peers {
         Ok(self.0.members.get(hello.from).is_some_and(|known| known.data_dir != 0))
     }
 
+    /// Handles a [`FrameKind::Level`].
+    fn raise_fence(&self, payload: &[u8]) -> Result<(), String> {
+        let level: Level = handshake::decode_level(payload).ok_or("a feature level cut short")?;
+        let raised = self.0.local.fence.raise(level);
+        raised.map_err(|error| format!("the data directory can't be marked for feature level {level}: {error}"))
+    }
+
     /// Registers an inbound connection. An unknown peer gets links to the URLs that it advertises.
     fn register_inbound(&self, hello: &Handshake) {
         if let Some(known) = self.0.links.read().get(&hello.from) {
@@ -277,7 +285,7 @@ impl Peers {
         let mut failure = std::io::Error::other(format!("member {to} has no peer URL"));
         for url in urls {
             match params.dial_url(&url) {
-                Ok((connection, _)) => return Ok(TransferConnection::new(connection, true)),
+                Ok(dialed) => return Ok(TransferConnection::new(dialed.connection, true)),
                 Err(DialError::Io(error) | DialError::NotListening(error) | DialError::Refused(_, error)) => {
                     failure = std::io::Error::other(error);
                 }
@@ -317,15 +325,20 @@ impl Peers {
 
     fn dial_params(&self, stream: PeerStream, to: MemberId) -> DialParams {
         let MemberIdentity { cluster_id: cluster, member_id: from } = self.0.identity;
-        let hello =
-            Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.local_urls() };
-        DialParams { hello, credentials: self.0.local.credentials.clone() }
+        let (data_dir, level_max) = (self.0.local.data_dir, self.0.local.fence.level_max());
+        let hello = Handshake { stream, cluster, from, to, data_dir, peer_urls: self.local_urls(), level_max };
+        DialParams { hello, credentials: self.0.local.credentials.clone(), members: self.0.members.clone() }
     }
 
     /// How long this peer has been connected. `None` if it is not.
     pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let links = self.0.links.read();
         links.get(&member).and_then(|links| links.streams[PeerStream::Messages as usize].connected_for())
+    }
+
+    /// Whether this peer's build has feature levels. `None` while no request can be sent to it.
+    pub fn knows_levels(&self, member: MemberId) -> Option<bool> {
+        self.0.links.read().get(&member)?.streams[PeerStream::Requests as usize].knows_levels()
     }
 
     /// Queues a frame. Returns false if it was dropped, because the peer is unknown or does not keep up.
@@ -393,6 +406,8 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
         );
         return Err((RefusalReason::Removed, detail));
     }
+    handshake::check_level(from, hello.level_max, members.level())
+        .map_err(|detail| (RefusalReason::Protocol, detail))?;
     // An unknown peer passes: this member may not have applied its addition yet.
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {

@@ -15,7 +15,7 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest,
 };
 use kuorum_proto::kuorum::v1::{
-    PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command, quota_command,
+    LevelCommand, PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command, quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::RangeQuery;
@@ -24,7 +24,7 @@ use prost::Message;
 
 use self::space::{DiskUsage, FreeSpace};
 use crate::auth::{self, Author};
-use crate::cluster::{MemberChange, VersionChange};
+use crate::cluster::{Level, MemberChange, MemberId, VersionChange};
 use crate::command::{self, AdmissionStamp, Command};
 use crate::lease::{LeaseId, TTL_SECONDS_MAX};
 use crate::policy::epoch::PolicyEpoch;
@@ -63,6 +63,12 @@ impl Admitted {
     /// Sets the user who requests the command. The default is anonymous.
     pub fn with_author(mut self, author: Author) -> Self {
         self.1.author = author;
+        self
+    }
+
+    /// Sets the cluster's feature level, which selects the encoding. The default is 0.
+    pub fn at_level(mut self, level: Level) -> Self {
+        self.1.level = level;
         self
     }
 
@@ -254,6 +260,12 @@ impl Admitter {
         Admitted(Command::Version(change), AdmissionStamp::default())
     }
 
+    /// Admits a higher feature level, for which these members have raised their fences. Apply checks that there is no other.
+    pub fn level(level: Level, confirmed: impl IntoIterator<Item = MemberId>) -> Admitted {
+        let command = LevelCommand { level: level.0, confirmed: confirmed.into_iter().map(|id| id.0).collect() };
+        Admitted(Command::Level(Box::new(command)), AdmissionStamp::default())
+    }
+
     /// Admits the attributes that a member publishes at startup. They come from no client, so there is nothing to check.
     pub fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
         Admitted(Command::MemberAttributes(request), AdmissionStamp::default())
@@ -342,6 +354,7 @@ impl Command {
             Self::Plugin(change) => change.encoded_len(),
             Self::Mark(mark) => mark.encoded_len(),
             Self::Quota(change) => change.encoded_len(),
+            Self::Level(change) => change.encoded_len(),
             Self::Membership(change) => change.encode(0).len(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Apply is deterministic: no await, no clock, no randomness. The effect of an entry depends only on the entries before it.
 //! A refusal is deterministic too: the client gets it, and the entry counts as applied. A storage error is not, so the process
-//! stops: it no longer knows what its store holds.
+//! stops: it no longer knows what its store holds. An entry that only a newer build knows stops it too.
 //!
 //! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together with its
 //! applied index, publishes the events to the watchers, and then responds.
@@ -24,20 +24,22 @@ use kuorum_proto::etcdserverpb::{
     DeleteRangeResponse, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, PutRequest, PutResponse, ReadSetEntry, RequestHeader, ResponseHeader, TxnResponse,
 };
-use kuorum_proto::kuorum::v1::TimelineMark;
+use kuorum_proto::kuorum::v1::{LevelCommand, TimelineMark};
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
-use kuorum_wal::{EntryKind, LogEntry};
+use kuorum_wal::{EntryKind, Index, LogEntry};
 
 use crate::RecordChange;
 use crate::admission::{space, validation};
 use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
-use crate::cluster::{self, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange};
-use crate::command::Command;
+use crate::cluster::{
+    self, LEVEL_KEY, Level, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange,
+};
+use crate::command::{Command, DecodeError};
 use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX};
 use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::{self, epoch, timeline};
@@ -173,6 +175,7 @@ impl Applier {
         writer: StoreWriter,
         switch_readers: impl FnOnce(),
     ) -> Result<(), StorageError> {
+        let level = Level::of_store(store)?;
         self.writer = writer;
         recover(store, &self.leases, &self.alarms, &self.registry)?;
         self.writer.set_limits(self.registry.quota().limits());
@@ -182,7 +185,9 @@ impl Applier {
         let versions = store.sys_get(VERSIONS_KEY)?;
         let members = Members::from_records(&record, removed.as_deref())
             .and_then(|members| members.recover_versions(versions.as_deref()).map(|()| members));
-        self.members.replace(&members.map_err(|_| StorageError::CorruptRecord { what: "the list of members" })?);
+        let members = members.map_err(|_| StorageError::CorruptRecord { what: "the list of members" })?;
+        members.set_level(level);
+        self.members.replace(&members);
         Ok(())
     }
 
@@ -213,6 +218,11 @@ impl Applier {
     /// The revision, including the open batch.
     pub fn revision(&self) -> Revision {
         self.writer.revision()
+    }
+
+    /// The feature level, including the open batch.
+    pub fn level(&self) -> Level {
+        self.members.level()
     }
 
     /// Takes the revisions that were compacted since the last call.
@@ -255,6 +265,7 @@ impl Applier {
             | Command::Plugin(_)
             | Command::Mark(_)
             | Command::Quota(_)
+            | Command::Level(_)
             | Command::Membership(_) => Ok(false),
         }
     }
@@ -263,7 +274,7 @@ impl Applier {
     /// change or a refusal.
     ///
     /// # Errors
-    /// A failure of the store, which is fatal.
+    /// A failure of the store, or `TooNew` for an entry that this build does not know. Both are fatal.
     pub fn apply(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
         let applied = LastApplied { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
@@ -287,7 +298,11 @@ impl Applier {
         let (index, entry_bytes) = (entry.index, entry.data.len());
         let (header, command) = match Command::decode(entry.kind, entry.data) {
             Ok(decoded) => decoded,
-            Err(error) => {
+            Err(DecodeError::Unknown) => {
+                return Err(StorageError::TooNew { what: format!("Raft entry {index} has a command or a field") });
+            }
+            Err(error @ DecodeError::EtcdOnly) => return Ok(Err(Refusal::Internal(error.to_string()))),
+            Err(error @ DecodeError::Malformed(_)) => {
                 let error = error.to_string();
                 warn!("skipped a Raft entry that is not a valid command", index = index.get(), error = error.clone());
                 return Ok(Err(Refusal::Internal(error)));
@@ -299,6 +314,7 @@ impl Applier {
         }
         let result = match command {
             Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
+            Command::Level(change) => self.raise_level(&change, index),
             command => self.execute(command, entry_bytes, ResponseReads::new(origin)),
         };
         match result {
@@ -333,9 +349,7 @@ impl Applier {
             Command::Alarm(request) => self.alarm(&request),
             Command::MemberAttributes(request) => self.member_attributes(request),
             Command::Version(change) => Ok(self.version(change)),
-            Command::Auth(_) => {
-                unreachable!("an RBAC change needs its author and its index, and is applied by the caller")
-            }
+            Command::Auth(_) | Command::Level(_) => unreachable!("the caller applies commands that need their index"),
             Command::Plugin(change) => self.plugin(&change),
             Command::Mark(mark) => Ok(self.mark(mark)),
             Command::Quota(change) => self.quota(*change),
@@ -370,6 +384,7 @@ impl Applier {
             | Command::Plugin(_)
             | Command::Mark(_)
             | Command::Quota(_)
+            | Command::Level(_)
             | Command::Membership(_) => false,
         };
         if !is_stamped {
@@ -399,6 +414,7 @@ impl Applier {
                     | Command::LeaseCheckpoint(_)
                     | Command::MemberAttributes(_)
                     | Command::Version(_)
+                    | Command::Level(_)
                     | Command::Membership(_)
             )
         {
@@ -418,6 +434,7 @@ impl Applier {
             | Command::Auth(_)
             | Command::Mark(_)
             | Command::Quota(_)
+            | Command::Level(_)
             | Command::Membership(_) => false,
         };
         if needs_space && self.alarms.no_space() { Err(Refusal::NoSpace) } else { Ok(()) }
@@ -538,6 +555,20 @@ impl Applier {
         Reply::Empty
     }
 
+    fn raise_level(&mut self, command: &LevelCommand, index: Index) -> Result<Reply, ApplyError> {
+        let (before, level) = (self.level(), Level(command.level));
+        if level <= before {
+            return Ok(Reply::Empty);
+        }
+        // The refusal comes first: a member that has not confirmed may not know the level, and must go on.
+        cluster::check_confirmed(command, &self.members.list()).map_err(Refusal::from)?;
+        level.check_known(format_args!("Raft entry {index}"))?;
+        self.writer.sys_put(LEVEL_KEY, level.to_record());
+        self.members.set_level(level);
+        info!("raised the feature level", from = u64::from(before.0), to = u64::from(level.0));
+        Ok(Reply::Empty)
+    }
+
     fn membership(&mut self, change: &MemberChange) -> Result<Reply, ApplyError> {
         if let MemberChange::Promote(id) = change
             && self.members.is_learner(*id)
@@ -593,14 +624,13 @@ mod tests {
     use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::mvcc::{self, InitialState, MvccOptions};
     use kuorum_store::storage::{Keyspace, Storage};
-    use kuorum_wal::{Index, Term};
+    use kuorum_wal::Term;
 
     use super::*;
     use crate::command::AdmissionStamp;
 
-    /// Applies a command to a store without keys at this revision.
-    fn apply_at_revision(revision: Revision, command: Command) -> ProposalResult {
-        let dir = tempfile::tempdir().unwrap();
+    /// An applier of the members 1 and 2, over a store without keys at this revision.
+    fn applier_at(revision: Revision, dir: &tempfile::TempDir) -> (Store, Applier) {
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (applied, none) = (LastApplied::default(), Revision(-1));
@@ -610,16 +640,59 @@ mod tests {
             batch.put(Keyspace::Sys, bytes::Bytes::from_static(name), record);
         }
         batch.commit().unwrap();
-        let (_, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
-        let members = Members::new(Vec::new());
-        let mut applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
-        let data = command.encode(0, AdmissionStamp::default());
-        applier
-            .apply(
-                LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data },
-                EntryOrigin::Local,
-            )
-            .unwrap()
+        let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+        let members = Members::new([1, 2].map(|id| Member::unstarted(MemberId(id), Vec::new(), id == 2)).into());
+        (store, Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default()))
+    }
+
+    fn apply(applier: &mut Applier, data: bytes::Bytes) -> Result<ProposalResult, StorageError> {
+        let entry = LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data };
+        applier.apply(entry, EntryOrigin::Local)
+    }
+
+    fn apply_at_revision(revision: Revision, command: Command) -> ProposalResult {
+        let dir = tempfile::tempdir().unwrap();
+        apply(&mut applier_at(revision, &dir).1, command.encode(0, AdmissionStamp::default())).unwrap()
+    }
+
+    fn level_entry(level: u32, confirmed: &[u64]) -> bytes::Bytes {
+        let command = LevelCommand { level, confirmed: confirmed.to_vec() };
+        Command::Level(Box::new(command)).encode(0, AdmissionStamp::default())
+    }
+
+    #[test]
+    fn the_level_rises_only_if_every_member_has_confirmed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, mut applier) = applier_at(Revision(1), &dir);
+        for level in [1, Level::MAX.0 + 1] {
+            let refusal = cluster::LevelError::Unconfirmed(MemberId(2)).into();
+            assert_eq!(apply(&mut applier, level_entry(level, &[1, 3])).unwrap(), Err(refusal));
+        }
+        assert_eq!(applier.level(), Level(0));
+        for level in [1, 1, 0] {
+            assert_eq!(apply(&mut applier, level_entry(level, &[1, 2, 3])).unwrap(), Ok(Reply::Empty));
+        }
+        applier.commit(applier.applied).unwrap();
+        assert_eq!((applier.level(), Level::of_store(&store).unwrap()), (Level(1), Level(1)));
+    }
+
+    #[test]
+    fn what_a_newer_build_wrote_is_fatal_and_no_corruption() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, mut applier) = applier_at(Revision(1), &dir);
+        applier.sys_put(LEVEL_KEY, Level(99).to_record());
+        applier.commit(LastApplied::default()).unwrap();
+        for (error, found) in [
+            (apply(&mut applier, vec![12 << 3, 0].into()).unwrap_err(), "Raft entry 1 has a command or a field"),
+            (apply(&mut applier, level_entry(99, &[1, 2])).unwrap_err(), "Raft entry 1 needs feature level 99"),
+            (Level::of_store(&store).unwrap_err(), "the store needs feature level 99"),
+        ] {
+            assert_eq!(
+                error.to_string(),
+                format!("{found}, which this build of Kuorum does not know: run a newer build")
+            );
+            assert!(!error.is_corruption() && !error.is_unreadable());
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! its identity on either side.
 
 mod change;
+mod fence;
+mod level;
 mod version;
 
 use std::collections::BTreeSet;
@@ -18,6 +20,9 @@ use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
 pub use change::{BOOTSTRAP_TERM, MemberChange, MembershipError, RESTORED_TERM, Reconfiguration, bootstrap_entries};
+pub use fence::Fence;
+pub(crate) use level::check_confirmed;
+pub use level::{Feature, LEVEL_KEY, Level, LevelError};
 pub use version::{ClusterVersions, EtcdVersion, VERSIONS_KEY, VersionChange};
 
 use kuorum_wal::{Index, SnapshotMark, Term};
@@ -144,6 +149,7 @@ struct MemberList {
     /// Removed members. Their ids never come back.
     removed: BTreeSet<MemberId>,
     versions: ClusterVersions,
+    level: Level,
 }
 
 impl MemberList {
@@ -183,6 +189,15 @@ impl Members {
 
     pub fn versions(&self) -> ClusterVersions {
         self.0.read().versions
+    }
+
+    /// The cluster's feature level as of the last applied entry.
+    pub fn level(&self) -> Level {
+        self.0.read().level
+    }
+
+    pub fn set_level(&self, level: Level) {
+        self.0.write().level = level;
     }
 
     /// Changes the versions, and returns their record.

@@ -1,10 +1,11 @@
 //! The commands in log entries, encoded as etcd's `InternalRaftRequest`.
 //!
 //! The field numbers are etcd's, so that etcd's tools can read our log. Kuorum's additions (policy epoch, read set,
-//! plugin and quota changes, timeline marks) use numbers from 2000 up in the request header. Decoding never trusts
+//! plugin, quota and level changes, timeline marks) use numbers from 2000 up in the request header. Decoding never trusts
 //! its input. Nested transactions are the one recursive part of the interface, so this module decodes them with a
 //! bound of its own.
 
+pub mod envelope;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 
@@ -16,14 +17,14 @@ use kuorum_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, RequestHeader, RequestOp,
     TxnRequest, request_op,
 };
-use kuorum_proto::kuorum::v1::{PluginCommand, QuotaCommand, TimelineMark};
+use kuorum_proto::kuorum::v1::{LevelCommand, PluginCommand, QuotaCommand, TimelineMark};
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use kuorum_wal::EntryKind;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, decode_varint, skip_field};
 
 use crate::auth::{self, Author};
-use crate::cluster::{MemberChange, VersionChange};
+use crate::cluster::{Feature, Level, MemberChange, VersionChange};
 
 /// How deep transactions may nest on the wire. The default `max-txn-ops` admits far less, because each level costs at least one
 /// operation. A stack of [`TXN_STACK_BYTES`] holds far more.
@@ -40,6 +41,9 @@ const HEADER_TAG: u32 = 100;
 /// The first byte of an entry with a request id, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
 /// in the order of their numbers.
 const ID_KEY: u8 = 1 << 3;
+/// The "cluster version" that an entry sets whose command is in the header. The WAL reader of etcd's robustness tests panics
+/// at an entry without a request, and skips this one. Builds of level 0 can't parse it, so they refuse a backup that has it.
+const PLACEHOLDER: &str = "kuorum";
 
 /// The state on which a command's admission depends. Apply refuses the command if any of it has changed.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -50,6 +54,8 @@ pub struct AdmissionStamp {
     pub read_set: Vec<ReadSetEntry>,
     /// The requesting user.
     pub author: Author,
+    /// The cluster's feature level at the proposer. It selects the encoding, and is not logged.
+    pub level: Level,
 }
 
 #[cfg(test)]
@@ -83,17 +89,20 @@ pub enum Command {
     Mark(TimelineMark),
     /// A quota change, or a quota plugin's decision. Boxed like plugin changes.
     Quota(Box<QuotaCommand>),
+    /// Raises the feature level.
+    Level(Box<LevelCommand>),
     /// A membership change. Its entry is a ConfChange, because Raft must see it.
     Membership(MemberChange),
 }
 
-/// The reason why an entry's bytes are no command. Every member gets the same error, so the entry counts as applied
-/// and changes nothing.
+/// The reason why an entry's bytes are no command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DecodeError {
-    /// The bytes are no protobuf message of the expected shape.
+    /// The bytes are no protobuf message of the expected shape. Every build refuses the entry alike.
     Malformed(String),
-    /// This version does not know the command.
+    /// A read, or a request of the v2 API. etcd logs those, and they change nothing here.
+    EtcdOnly,
+    /// This build does not know the command, or a part of it. A newer one may apply it, so the member must stop.
     Unknown,
 }
 
@@ -101,6 +110,7 @@ impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Malformed(what) => write!(f, "malformed command: {what}"),
+            Self::EtcdOnly => write!(f, "a request that only etcd logs"),
             Self::Unknown => write!(f, "a command this version does not know"),
         }
     }
@@ -117,10 +127,19 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        let AdmissionStamp { epoch: policy_epoch, read_set, author } = stamp;
+        let AdmissionStamp { epoch: policy_epoch, read_set, author, level } = stamp;
         let Author { user: username, revision: auth_revision } = author;
         let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
         let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };
+        let has_placeholder = match self {
+            Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) => level.require(Feature::PlaceholderRequest).is_ok(),
+            // A build of level 0 gets this entry only if it is refused, and skips it.
+            Self::Level(_) => true,
+            _ => false,
+        };
+        if has_placeholder {
+            request.cluster_version_set = Some(Box::new(ClusterVersionSetRequest { ver: PLACEHOLDER.to_owned() }));
+        }
         match self {
             Self::Put(put) => request.put = Some(put),
             Self::DeleteRange(delete) => request.delete_range = Some(delete),
@@ -142,6 +161,7 @@ impl Command {
             Self::Plugin(change) => header.plugin = Some(change),
             Self::Mark(mark) => header.mark = Some(mark),
             Self::Quota(change) => header.quota = Some(change),
+            Self::Level(change) => header.level = Some(change),
             Self::Membership(change) => return change.encode(request_id),
         }
         request.header = (header != RequestHeader::default()).then_some(header);
@@ -173,6 +193,7 @@ impl Command {
             Self::Plugin(_) => "Plugin",
             Self::Mark(_) => "TimelineMark",
             Self::Quota(_) => "Quota",
+            Self::Level(_) => "FeatureLevel",
             Self::Membership(_) => "Membership",
         }
     }
@@ -190,11 +211,13 @@ impl Command {
     }
 
     fn decode_normal(payload: Bytes) -> Result<(RequestHeader, Self), DecodeError> {
+        envelope::check(&payload)?;
         if let Some((header, txn)) = sole_txn(&payload)? {
             return Ok((header, Self::Txn(txn)));
         }
         let mut request = InternalRaftRequest::decode(payload)?;
         let mut header = request.header.take().unwrap_or_default();
+        let no_version = |_| DecodeError::Malformed("a version that is no version".to_owned());
         let command = if let Some(put) = request.put {
             Self::Put(put)
         } else if let Some(txn) = request.txn {
@@ -213,10 +236,10 @@ impl Command {
             Self::Alarm(alarm)
         } else if let Some(attributes) = request.cluster_member_attr_set {
             Self::MemberAttributes(attributes)
-        } else if let Some(request) = request.cluster_version_set {
-            Self::Version(VersionChange::from_cluster(&request).map_err(|_| DecodeError::Unknown)?)
+        } else if let Some(request) = request.cluster_version_set.take().filter(|set| set.ver != PLACEHOLDER) {
+            Self::Version(VersionChange::from_cluster(&request).map_err(no_version)?)
         } else if let Some(request) = request.downgrade_info_set {
-            Self::Version(VersionChange::from_downgrade(&request).map_err(|_| DecodeError::Unknown)?)
+            Self::Version(VersionChange::from_downgrade(&request).map_err(no_version)?)
         } else if let Some(change) = auth::change::AuthChange::take_from(&mut request) {
             Self::Auth(Box::new(change))
         } else if let Some(change) = header.plugin.take() {
@@ -225,8 +248,10 @@ impl Command {
             Self::Mark(mark)
         } else if let Some(change) = header.quota.take() {
             Self::Quota(change)
+        } else if let Some(change) = header.level.take() {
+            Self::Level(change)
         } else {
-            return Err(DecodeError::Unknown);
+            return Err(DecodeError::Malformed("a placeholder without a command".to_owned()));
         };
         Ok((header, command))
     }

@@ -68,6 +68,8 @@ pub enum Refusal {
     InvalidDowngradeTarget,
     /// One downgrade at a time.
     DowngradeInProcess,
+    /// The feature level is too low for the request, or can't be raised.
+    Level(Box<cluster::LevelError>),
     /// An action that no version of the API has.
     UnknownMethod,
     /// Too few voters have started for the change to leave a quorum.
@@ -190,6 +192,12 @@ impl From<cluster::MembershipError> for Refusal {
             cluster::MembershipError::WrongTarget => Self::InvalidDowngradeTarget,
             cluster::MembershipError::DowngradeInProcess => Self::DowngradeInProcess,
         }
+    }
+}
+
+impl From<cluster::LevelError> for Refusal {
+    fn from(refused: cluster::LevelError) -> Self {
+        Self::Level(Box::new(refused))
     }
 }
 

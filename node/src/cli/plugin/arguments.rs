@@ -28,7 +28,7 @@ pub(in crate::cli) struct PluginArgs {
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum OutputFormat {
+pub(in crate::cli) enum OutputFormat {
     Table,
     Json,
 }
@@ -268,7 +268,7 @@ pub(super) struct OnCluster<T: Args> {
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = CONNECTION_HEADING)]
-pub(super) struct ClusterFlags {
+pub(in crate::cli) struct ClusterFlags {
     /// Members as host:port, comma-separated. The first that responds is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
     #[arg(long, value_name = "LIST")]
     endpoints: Option<String>,
@@ -280,15 +280,15 @@ pub(super) struct ClusterFlags {
 }
 
 /// The members to call, and how long to wait for them.
-pub(super) struct ClusterEndpoints {
+pub(in crate::cli) struct ClusterEndpoints {
     /// URLs.
-    pub(super) endpoints: Vec<String>,
+    pub(in crate::cli) endpoints: Vec<String>,
     pub(super) access: ClientTls,
     pub(super) timeout: Duration,
 }
 
 impl ClusterFlags {
-    pub(super) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
+    pub(in crate::cli) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
         let access = self.tls.resolve()?;
         let url = |text: &str| {
             let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);

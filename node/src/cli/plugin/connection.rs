@@ -28,19 +28,19 @@ impl ClusterFlags {
     }
 }
 
-pub(super) struct MemberConnection {
+pub(in crate::cli) struct MemberConnection {
     pub(super) client: Client,
     /// For clients of other services.
-    pub(super) service: AuthChannel,
+    pub(in crate::cli) service: AuthChannel,
     channel: Channel,
     has_token: bool,
-    endpoint: String,
+    pub(in crate::cli) endpoint: String,
     timeout: Duration,
 }
 
 impl MemberConnection {
     /// Connects to the first member that responds.
-    pub(super) async fn open(members: &ClusterEndpoints) -> Result<Self> {
+    pub(in crate::cli) async fn open(members: &ClusterEndpoints) -> Result<Self> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
             match Self::to(members, endpoint).await {
@@ -110,7 +110,7 @@ impl MemberConnection {
     }
 
     /// Makes a call, and waits for its response up to the command's timeout.
-    pub(super) async fn call<T>(
+    pub(in crate::cli) async fn call<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T> {

@@ -59,14 +59,14 @@ pub(in crate::cli) fn json(value: &Value) {
 }
 
 /// Writes a command's result in the chosen format.
-pub(super) fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
+pub(in crate::cli) fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
     match format {
         OutputFormat::Json => json(value),
         OutputFormat::Table => line(text),
     }
 }
 
-pub(super) fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+pub(in crate::cli) fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
     table(std::iter::once(headings.iter().map(ToString::to_string).collect()).chain(rows).collect());
 }
 
@@ -122,7 +122,7 @@ pub(super) fn prefixes_text(prefixes: &[Bytes]) -> String {
 }
 
 /// A member's name, or its id if it has no name.
-pub(super) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
+pub(in crate::cli) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
     let name = if name.is_empty() { format!("{id:x}") } else { name.to_owned() };
     if is_learner { format!("{name} (learner)") } else { name }
 }

@@ -34,7 +34,9 @@ use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
 use crate::service::plugin::{LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
-use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota};
+use crate::service::{
+    Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota, upgrade,
+};
 
 /// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
 pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
@@ -122,6 +124,8 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::PluginRecord => Box::pin(streams::root_server_stream(call, messages, plugin::record)),
         Method::QuotaSet => unary(call, messages, quota::set),
         Method::QuotaShow => unary(call, messages, quota::show),
+        Method::UpgradeStatus => unary(call, messages, upgrade::status),
+        Method::UpgradeFinalize => unary(call, messages, upgrade::finalize),
         Method::Downgrade => unary(call, messages, maintenance::downgrade),
         Method::AuthEnable => unary(call, messages, auth::enable),
         Method::AuthDisable => unary(call, messages, auth::disable),

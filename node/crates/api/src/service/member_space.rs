@@ -47,7 +47,7 @@ pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(Mem
 }
 
 /// Sends an RPC to a member, or calls `local` if that member is this one.
-async fn call_member<Q: Message, A: Message + Default>(
+pub(super) async fn call_member<Q: Message, A: Message + Default>(
     node: &Node,
     member: MemberId,
     method: PeerMethod,

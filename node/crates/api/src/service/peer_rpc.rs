@@ -4,7 +4,8 @@
 //! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
 //! ```text
-//! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment), the request in protobuf
+//! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build), the request
+//!           in protobuf
 //! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, cluster, lease, member_space};
+use super::{Node, Result, cluster, lease, member_space, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -40,10 +41,18 @@ pub(super) enum PeerMethod {
     Promote,
     Space,
     Defragment,
+    /// Builds from before feature levels close the connection at this method. See [`Peers::knows_levels`].
+    Build,
 }
 
-const METHODS: [PeerMethod; 5] =
-    [PeerMethod::Renew, PeerMethod::TimeToLive, PeerMethod::Promote, PeerMethod::Space, PeerMethod::Defragment];
+const METHODS: [PeerMethod; 6] = [
+    PeerMethod::Renew,
+    PeerMethod::TimeToLive,
+    PeerMethod::Promote,
+    PeerMethod::Space,
+    PeerMethod::Defragment,
+    PeerMethod::Build,
+];
 
 pub(super) struct PeerRequest {
     from: MemberId,
@@ -167,6 +176,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Promote => call_local(&node, request, cluster::promote_on_leader).await,
         PeerMethod::Space => call_local(&node, request, member_space::space_local).await,
         PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
+        PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
     };
     let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),

@@ -32,6 +32,7 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
             (code, Cow::Borrowed(text))
         }
         Refusal::Plugin(refused) => (plugin_code(refused), format!("kuorum: {refused}").into()),
+        Refusal::Level(refused) => (Code::FailedPrecondition, format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
         Refusal::NoVerdict(no_verdict) => (Code::Unavailable, no_verdict_text(no_verdict).into()),
@@ -134,6 +135,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::KeyTooLarge
         | Refusal::Invalid(_)
         | Refusal::OverLimit(_)
+        | Refusal::Level(_)
         | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)
         | Refusal::Auth(_)

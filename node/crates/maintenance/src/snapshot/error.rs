@@ -150,6 +150,7 @@ impl fmt::Display for RestoreError {
             ),
             Self::Mismatch => write!(f, "the restored store differs from it; check the disk, and try again"),
             Self::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
+            Self::Storage(error @ StorageError::TooNew { .. }) => error.fmt(f),
             Self::Storage(error) => {
                 write!(f, "no store can be made of it: {error}; check the new store's disk")
             }

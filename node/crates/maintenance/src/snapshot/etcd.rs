@@ -36,6 +36,9 @@ pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(super) const TERM: &[u8] = b"term";
 pub(super) const CONF_STATE: &[u8] = b"confState";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
+/// Kuorum's: the feature level that a build must know to restore the file, in decimal. Levels 0 and 1 write none, because they
+/// add nothing to a snapshot.
+pub(super) const FEATURE_LEVEL: &[u8] = b"kuorumFeatureLevel";
 /// The last compaction that a client asked for.
 pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 /// The last compaction that was completed.

@@ -9,7 +9,7 @@ use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, Applier, EntryOrigin};
 use kuorum_state::auth::Auth;
 use kuorum_state::auth::change::AuthChange;
-use kuorum_state::cluster::{self, Members};
+use kuorum_state::cluster::{self, Level, Members};
 use kuorum_state::command::Command;
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::epoch::PolicyEpoch;
@@ -82,6 +82,10 @@ impl Replay {
             // from those of the old one.
             if matches!(command, Command::Plugin(_) | Command::Quota(_) | Command::MemberAttributes(_)) {
                 return Ok(true);
+            }
+            // A new cluster gets a feature level of its own.
+            if let Command::Level(change) = &command {
+                return Level(change.level).check_known(format_args!("Raft entry {index}")).map(|_| true);
             }
             // The entry passed admission under the policies of its time.
             self.epoch.set(header.policy_epoch);

@@ -17,7 +17,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::apply;
 use kuorum_state::auth::{self, Auth};
-use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Members, VERSIONS_KEY};
+use kuorum_state::cluster::{self, ClusterId, Level, MemberIdentity, Members, VERSIONS_KEY};
 use kuorum_state::lease::{LeaseId, StoredLease};
 use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
 use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
@@ -143,6 +143,10 @@ impl RestoreSource {
             return Err(RestoreError::NotEtcd);
         }
         source.check_version()?;
+        if let Some(record) = source.record(etcd::META, etcd::FEATURE_LEVEL)? {
+            let unreadable = || RestoreError::invalid_record(etcd::META, etcd::FEATURE_LEVEL);
+            Level::from_record(&record).ok_or_else(unreadable)?.check_known("the snapshot")?;
+        }
         Ok(source)
     }
 

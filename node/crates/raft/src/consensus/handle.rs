@@ -1,7 +1,7 @@
 //! The interface to Raft for the rest of the server: proposals, linearizable reads, leadership transfer and status.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
@@ -9,7 +9,7 @@ use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
 use kuorum_state::admission::Admitted;
 use kuorum_state::apply::ProposalResult;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{Level, MemberId};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 
@@ -31,6 +31,8 @@ pub struct SharedStatus {
     is_applying: AtomicBool,
     leader_changes: AtomicU64,
     pending: AtomicU64,
+    /// The applied feature level, at which proposals are encoded.
+    level: AtomicU32,
     /// The next request id. It starts at a random value, so that two members almost never have the same id in flight.
     next_request_id: AtomicU64,
 }
@@ -86,6 +88,14 @@ impl SharedStatus {
 
     pub fn applied(&self) -> Index {
         Index::new(self.applied.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_level(&self, level: Level) {
+        self.level.store(level.0, Ordering::Release);
+    }
+
+    pub fn level(&self) -> Level {
+        Level(self.level.load(Ordering::Acquire))
     }
 
     pub(crate) fn set_pending(&self, proposals: u64) {
@@ -178,7 +188,7 @@ impl RaftHandle {
     /// Proposes the command only if this member still leads in `term`, and does not wait for the result. It serves decisions
     /// that a leader makes by its own clock, which a later leader does not share.
     pub fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
-        let (_, data) = command.into_entry(0);
+        let (_, data) = command.at_level(self.shared.level()).into_entry(0);
         self.offer(RaftEvent::ProposeInTerm { data, term })
     }
 
@@ -261,7 +271,7 @@ impl RaftHandle {
 
     fn proposal(&self, command: Admitted, waiter: Waiter) -> RaftEvent {
         let request_id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let (kind, data) = command.into_entry(request_id);
+        let (kind, data) = command.at_level(self.shared.level()).into_entry(request_id);
         RaftEvent::Propose(Proposal { payload: ProposalPayload { request_id, kind, data }, waiter })
     }
 

@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use kuorum_base::fatal;
 use kuorum_base::inbox::Inbox;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{Fence, Level, MemberId};
+use kuorum_state::command::{DecodeError, envelope};
+use kuorum_wal::EntryKind;
 
 use crate::consensus::event::RaftEvent;
-use crate::consensus::proposals::{Declined, Placement};
+use crate::consensus::proposals::{Declined, Placement, ProposalPayload};
 use crate::consensus::wire;
 use crate::snapshot_transfer;
 use crate::transport::handshake::RefusalReason;
@@ -38,6 +40,7 @@ pub struct RaftPeerHandler {
     is_removed: Box<dyn Fn() -> bool + Send + Sync>,
     /// How often peers have reported that this member was removed.
     removal_reports: AtomicU32,
+    fence: Fence,
 }
 
 impl RaftPeerHandler {
@@ -47,7 +50,28 @@ impl RaftPeerHandler {
         snapshots: snapshot_transfer::SnapshotReceiver,
         is_removed: Box<dyn Fn() -> bool + Send + Sync>,
     ) -> Self {
-        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0) }
+        let fence = Fence::in_memory(Level::MAX);
+        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0), fence }
+    }
+
+    /// Accepts forwarded proposals of the levels that this fence is raised to. Without it, only those of level 0 pass.
+    pub fn with_fence(self, fence: Fence) -> Self {
+        Self { fence, ..self }
+    }
+
+    /// Refuses a proposal that would stop the members that apply it.
+    fn check_forwarded(&self, proposal: &ProposalPayload) -> Result<(), String> {
+        if proposal.kind != EntryKind::Normal {
+            return Ok(());
+        }
+        match envelope::check(&proposal.data) {
+            Err(error @ DecodeError::Unknown) => Err(format!("a forwarded proposal with {error}")),
+            Ok(Some(level)) if level > self.fence.marked() => {
+                Err(format!("a forwarded proposal of feature level {level}, which this member has not confirmed"))
+            }
+            // Apply refuses the other faults, on every member alike.
+            Ok(_) | Err(DecodeError::Malformed(_) | DecodeError::EtcdOnly) => Ok(()),
+        }
     }
 }
 
@@ -64,6 +88,7 @@ impl transport::PeerHandler for RaftPeerHandler {
             }
             FrameKind::Forward => {
                 let entries = wire::decode_forward(payload).map_err(named("commands"))?;
+                entries.iter().try_for_each(|proposal| self.check_forwarded(proposal))?;
                 RaftEvent::Forwarded { from, entries }
             }
             FrameKind::Placed => {
@@ -77,7 +102,8 @@ impl transport::PeerHandler for RaftPeerHandler {
             | FrameKind::Head
             | FrameKind::Rows
             | FrameKind::End
-            | FrameKind::Taken => {
+            | FrameKind::Taken
+            | FrameKind::Level => {
                 return Err(format!("a frame of an unexpected kind: {kind:?}"));
             }
         };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use kuorum_config::{Scheme, Url};
 use kuorum_net::tls::TlsCredentials;
+use kuorum_state::cluster::{Level, Members};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout};
 use rustls::pki_types::ServerName;
 use socket2::{Domain, Type};
@@ -28,6 +29,17 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct DialParams {
     pub(super) hello: Handshake,
     pub(super) credentials: TlsCredentials,
+    /// The source of the cluster's feature level.
+    pub(super) members: Members,
+}
+
+/// A connection whose handshake is complete.
+pub(super) struct Dialed {
+    pub(super) connection: FrameReader<PeerSocket>,
+    /// The address that answered.
+    pub(super) peer: ResolvedPeer,
+    /// The highest feature level that the peer accepts. `None` for a build from before feature levels.
+    pub(super) level_max: Option<Level>,
 }
 
 #[derive(Clone)]
@@ -120,14 +132,13 @@ impl Display for PeerAddress {
 }
 
 impl DialParams {
-    /// Dials a URL. Returns the connection and the address that answered.
-    pub(super) fn dial_url(&self, url: &str) -> Result<(FrameReader<PeerSocket>, ResolvedPeer), DialError> {
+    pub(super) fn dial_url(&self, url: &str) -> Result<Dialed, DialError> {
         let failure = |text: String| DialError::Io(format!("{url}: {text}"));
         let peers = ResolvedPeer::resolve(url, &self.credentials).map_err(failure)?;
         let mut first = None;
         for peer in peers {
             match self.connect(&peer, &url) {
-                Ok(connection) => return Ok((connection, peer)),
+                Ok(dialed) => return Ok(dialed),
                 // A peer answered, so the other addresses are not tried.
                 Err(refused @ DialError::Refused(..)) => return Err(refused),
                 Err(failure) => drop(first.get_or_insert(failure)),
@@ -137,12 +148,12 @@ impl DialParams {
     }
 
     /// Dials an address that answered before.
-    pub(super) fn dial_resolved(&self, peer: &ResolvedPeer) -> Result<FrameReader<PeerSocket>, DialError> {
+    pub(super) fn dial_resolved(&self, peer: &ResolvedPeer) -> Result<Dialed, DialError> {
         self.connect(peer, &peer.address)
     }
 
     /// Connects and performs the handshake. Errors call the address `name`.
-    fn connect(&self, peer: &ResolvedPeer, name: &dyn Display) -> Result<FrameReader<PeerSocket>, DialError> {
+    fn connect(&self, peer: &ResolvedPeer, name: &dyn Display) -> Result<Dialed, DialError> {
         let io = |error: io::Error| DialError::new(name, &error);
         let connection = peer.address.connect(self.credentials.local_address()).map_err(io)?;
         connection.set_read_timeout(Some(DIAL_TIMEOUT)).map_err(io)?;
@@ -156,7 +167,12 @@ impl DialParams {
         let mut connection = FrameReader::new(socket);
         connection.source().write_all(&bytes).map_err(io)?;
         match connection.next().map_err(io)? {
-            (FrameKind::Welcome, _) => Ok(connection),
+            (FrameKind::Welcome, payload) => {
+                let level_max = handshake::decode_level(payload);
+                handshake::check_level(self.hello.to, level_max.unwrap_or_default(), self.members.level())
+                    .map_err(|detail| DialError::Refused(RefusalReason::Protocol, detail))?;
+                Ok(Dialed { connection, peer: peer.clone(), level_max })
+            }
             (FrameKind::Refused, text) => {
                 let (reason, detail) = handshake::decode_refusal(text);
                 Err(DialError::Refused(reason, detail))

@@ -46,11 +46,13 @@ pub enum FrameKind {
     End,
     /// The receiver has made the Raft snapshot durable.
     Taken,
+    /// The cluster's feature level, as u32. The receiver raises its fence before it reads on. Never sent at level 0.
+    Level,
 }
 
-const KINDS: [FrameKind; 13] = {
+const KINDS: [FrameKind; 14] = {
     use FrameKind::*;
-    [Ping, Message, Forward, Placed, RpcRequest, RpcResponse, Hello, Welcome, Refused, Head, Rows, End, Taken]
+    [Ping, Message, Forward, Placed, RpcRequest, RpcResponse, Hello, Welcome, Refused, Head, Rows, End, Taken, Level]
 };
 
 /// Appends a frame to `out` whose payload `write` appends.

@@ -1,6 +1,6 @@
 //! Fuzzes frames and handshakes. The input is what a peer sends after the magic bytes.
 
-use kuorum_state::cluster::{ClusterId, MemberId};
+use kuorum_state::cluster::{ClusterId, Level, MemberId};
 
 use super::frame::{self, FrameKind, FrameReader};
 use super::handshake::{self, Handshake, PeerStream, RefusalReason};
@@ -15,6 +15,7 @@ pub fn seeds(payloads: Vec<(FrameKind, Vec<u8>)>) -> Vec<Vec<u8>> {
         to,
         data_dir: 4,
         peer_urls: vec!["http://a:1".into()],
+        level_max: Level::MAX,
     };
     let mut seeds = vec![Vec::new(); payloads.len() + 1];
     frame::write(&mut seeds[0], FrameKind::Hello, |out| handshake.encode(out));

@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! magic (8 bytes), then a Hello frame: protocol u16, stream u8, cluster u64, from u64, to u64, data directory u64,
-//! the caller's peer URLs, separated by commas
-//! answered by a Welcome frame, or a Refused frame: reason u8 and a sentence
+//! as many commas as the caller's highest feature level, the caller's peer URLs, separated by commas
+//! answered by a Welcome frame: highest feature level u32, or a Refused frame: reason u8 and a sentence
 //! ```
+//!
+//! Builds from before feature levels refuse any other Hello, but skip empty URLs: hence the commas. Their Welcome is empty.
 
 use bytes::{Buf, BufMut};
-use kuorum_state::cluster::{ClusterId, MemberId};
+use kuorum_state::cluster::{ClusterId, Level, MemberId};
 
 /// Starts every connection between members; no HTTP request begins like this.
 pub const MAGIC: [u8; 8] = *b"kuorum\0\x01";
@@ -46,6 +48,8 @@ pub struct Handshake {
     pub(crate) data_dir: u64,
     /// The URLs at which a member that does not know the sender yet can dial it back.
     pub(crate) peer_urls: Vec<String>,
+    /// The highest feature level that the sender accepts.
+    pub(crate) level_max: Level,
 }
 
 /// Why a handshake is refused. The dialling member decides by it whether to retry.
@@ -57,7 +61,7 @@ pub enum RefusalReason {
     Removed,
     /// The sender has another data directory than the one it joined with.
     Wiped,
-    /// The sender speaks another protocol.
+    /// The sender speaks another protocol, or does not know the cluster's feature level.
     Protocol,
 }
 
@@ -72,8 +76,10 @@ impl Handshake {
             out.put_u64_le(number);
         }
         let urls = self.peer_urls.join(",");
+        let commas = self.level_max.0 as usize;
+        out.put_bytes(b',', commas);
         // Longer URLs are omitted. Peers learn them only from the Raft log.
-        if urls.len() <= URLS_BYTES_MAX {
+        if commas + urls.len() <= URLS_BYTES_MAX {
             out.put_slice(urls.as_bytes());
         }
     }
@@ -102,8 +108,26 @@ impl Handshake {
         let data_dir = number();
         let urls = str::from_utf8(bytes).map_err(|_| wrong("a greeting with URLs that are no text".to_owned()))?;
         let peer_urls = urls.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect();
-        Ok(Self { stream, cluster, from, to, data_dir, peer_urls })
+        let commas = urls.len() - urls.trim_start_matches(',').len();
+        let level_max = Level(u32::try_from(commas).expect("the length is checked above"));
+        Ok(Self { stream, cluster, from, to, data_dir, peer_urls, level_max })
     }
+}
+
+/// Refuses a peer that does not know the cluster's feature level.
+pub fn check_level(peer: MemberId, level_max: Level, level: Level) -> Result<(), String> {
+    if level_max >= level {
+        return Ok(());
+    }
+    Err(format!(
+        "member {peer} knows feature levels up to {level_max}, and the cluster is finalized at level {level}: start that \
+         member with a newer build of Kuorum, and without --max-feature-level"
+    ))
+}
+
+/// Reads the level in a Welcome or Level frame. `None` if there is none.
+pub(super) fn decode_level(mut payload: &[u8]) -> Option<Level> {
+    payload.try_get_u32_le().ok().map(Level)
 }
 
 pub(super) fn encode_refusal(reason: RefusalReason, detail: &str, out: &mut Vec<u8>) {
@@ -126,7 +150,8 @@ mod tests {
         for stream in PeerStream::ALL {
             let (from, to) = (MemberId(u64::MAX), MemberId(2));
             let peer_urls = vec!["http://a:1".to_owned(), "http://b:2".to_owned()];
-            let hello = Handshake { stream, cluster: ClusterId(7), from, to, data_dir: 3, peer_urls };
+            let hello =
+                Handshake { stream, cluster: ClusterId(7), from, to, data_dir: 3, peer_urls, level_max: Level(2) };
             let mut bytes = Vec::new();
             hello.encode(&mut bytes);
             assert_eq!(Handshake::decode(&bytes), Ok(hello));

@@ -108,21 +108,22 @@ impl InboundConnections {
         reader.frame_bytes_max = HANDSHAKE_BYTES_MAX;
         let (kind, payload) = reader.next()?;
         let checked = match kind {
-            FrameKind::Hello => {
-                Handshake::decode(payload).and_then(|hello| self.peers()?.admit(&hello).map(|()| hello))
-            }
+            FrameKind::Hello => Handshake::decode(payload).and_then(|hello| {
+                let peers = self.peers()?;
+                peers.admit(&hello).map(|()| (hello, peers.0.local.fence.level_max()))
+            }),
             _ => Err((RefusalReason::Protocol, "the first frame is no greeting".to_owned())),
         };
         let mut response = Vec::new();
         match &checked {
-            Ok(_) => frame::write(&mut response, FrameKind::Welcome, |_| ()),
+            Ok((_, level)) => frame::write(&mut response, FrameKind::Welcome, |out| out.extend(level.0.to_le_bytes())),
             Err((reason, detail)) => {
                 frame::write(&mut response, FrameKind::Refused, |out| handshake::encode_refusal(*reason, detail, out));
             }
         }
         reader.source().write_all(&response)?;
         match checked {
-            Ok(hello) => {
+            Ok((hello, _)) => {
                 reader.frame_bytes_max = FRAME_BYTES_MAX;
                 reader.source().set_deadline(None);
                 Ok(Some((reader, hello)))
@@ -208,7 +209,12 @@ impl InboundConnections {
                     Err(detail) => return detail,
                 }
             }
+            // The level may have risen since the handshake.
+            if let Err(detail) = handshake::check_level(hello.from, hello.level_max, peers.0.members.level()) {
+                return detail;
+            }
             let handled = match next {
+                Ok((FrameKind::Level, payload)) => peers.raise_fence(payload),
                 Ok((FrameKind::Ping, _)) => Ok(()),
                 Ok((kind, payload)) => self.handler.frame(hello.from, kind, payload),
                 Err(error) => {

@@ -13,12 +13,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kuorum_base::{info, metrics, warn};
+use kuorum_state::cluster::Level;
 use parking_lot::{Condvar, Mutex};
 
 use super::PeerHandler;
-use super::dial::{DialError, DialParams, ResolvedPeer};
+use super::dial::{DialError, DialParams, Dialed, ResolvedPeer};
 use super::frame::{self, FrameKind, FrameReader};
-use super::handshake::PeerStream;
+use super::handshake::{self, PeerStream};
 use super::socket::{PeerSocket, SocketCloser};
 
 /// Bytes that may be queued. Beyond it frames are dropped, and Raft probes until the peer keeps up again.
@@ -65,6 +66,8 @@ struct LinkQueue {
     connection: Option<SocketCloser>,
     /// When the connection was established.
     since: Option<Instant>,
+    /// The highest feature level that the peer stated on this connection.
+    level_max: Option<Level>,
     urls: Vec<String>,
     local_urls: Vec<String>,
     /// URLs that the peer claimed in its handshake, or may have moved to. This member may have missed their ConfChange. But
@@ -156,6 +159,12 @@ impl PeerLink {
 
     pub(super) fn connected_for(&self) -> Option<Duration> {
         self.shared.queue.lock().since.map(|since| since.elapsed())
+    }
+
+    /// Whether the peer stated a feature level. `None` while there is no connection.
+    pub(super) fn knows_levels(&self) -> Option<bool> {
+        let queue = self.shared.queue.lock();
+        queue.since.map(|_| queue.level_max.is_some())
     }
 
     /// The URLs at which the peer may be. Those from the member list come first.
@@ -348,8 +357,8 @@ impl Dialer {
         attempt: usize,
         failed: usize,
     ) -> Result<(PeerSocket, ResolvedPeer), DialError> {
-        let (connection, peer) = match last_peer {
-            Some(peer) => (self.params.dial_resolved(peer)?, peer.clone()),
+        let Dialed { connection, peer, level_max } = match last_peer {
+            Some(peer) => self.params.dial_resolved(peer)?,
             None => {
                 let queue = self.shared.queue.lock();
                 self.params.hello.peer_urls.clone_from(&queue.local_urls);
@@ -365,6 +374,7 @@ impl Dialer {
         let mut queue = self.shared.queue.lock();
         queue.connection = Some(connection.closer());
         queue.since = Some(now());
+        queue.level_max = level_max;
         drop(queue);
         if let Some(peer_metrics) = self.connection_metrics() {
             peer_metrics.active.set(1.0);
@@ -380,7 +390,7 @@ impl Dialer {
     /// Writes queued frames until the connection fails or the link stops. Returns the error in the first case.
     fn write_all(&self, connection: &mut PeerSocket) -> Option<io::Error> {
         let (mut urgent, mut bulk) = (Vec::new(), Vec::new());
-        let mut timeout = PING_AFTER;
+        let (mut timeout, mut announced) = (PING_AFTER, Level(0));
         let mut claimed_until = self.is_claimed.then(|| now() + CLAIMED_FOR);
         loop {
             if claimed_until.is_some_and(|until| now() > until) {
@@ -391,7 +401,7 @@ impl Dialer {
             }
             let is_suspect = self.shared.take(&mut urgent, &mut bulk, timeout)?;
             timeout = if is_suspect { PROBE_AFTER } else { (timeout * 2).min(PING_AFTER) };
-            if let Err(error) = connection.probe() {
+            if let Err(error) = connection.probe().and_then(|()| self.announce_level(connection, &mut announced)) {
                 // Frames written now would be lost silently.
                 self.report_unsent(&urgent);
                 self.report_unsent(&bulk);
@@ -406,6 +416,21 @@ impl Dialer {
             bulk.clear();
             bulk.shrink_to(RETAINED_BYTES_MAX);
         }
+    }
+
+    /// Tells the peer the cluster's feature level, if that is above `announced`. This precedes every entry of that level, so a
+    /// member that joins raises its fence before it stores one. Fails if the peer does not know the level.
+    fn announce_level(&self, connection: &mut PeerSocket, announced: &mut Level) -> io::Result<()> {
+        let level = self.params.members.level();
+        if level <= *announced {
+            return Ok(());
+        }
+        let level_max = self.shared.queue.lock().level_max.unwrap_or_default();
+        handshake::check_level(self.params.hello.to, level_max, level).map_err(io::Error::other)?;
+        let mut bytes = Vec::new();
+        frame::write(&mut bytes, FrameKind::Level, |out| out.extend(level.0.to_le_bytes()));
+        *announced = level;
+        connection.write_all(&bytes)
     }
 
     /// Writes both buffers, and inserts newly queued urgent frames between bulk frames. Returns requests as unsent if the

@@ -264,7 +264,8 @@ fn handshake(end: &TestPeer, from: u64, peer_url: &str) -> (TcpStream, FrameKind
     let mut connection = TcpStream::connect(end.url.strip_prefix("http://").unwrap()).unwrap();
     let (cluster, from, to) = (ClusterId(5), MemberId(from), end.peers.0.identity.member_id);
     let peer_urls = vec![peer_url.to_owned()];
-    let hello = Handshake { stream: PeerStream::Messages, cluster, from, to, data_dir: 7, peer_urls };
+    let hello =
+        Handshake { stream: PeerStream::Messages, cluster, from, to, data_dir: 7, peer_urls, level_max: Level(0) };
     let mut handshake = MAGIC.to_vec();
     frame::write(&mut handshake, FrameKind::Hello, |out| hello.encode(out));
     connection.write_all(&handshake).unwrap();
@@ -398,6 +399,7 @@ fn refusals_say_what_to_do() {
         to: MemberId(to),
         data_dir,
         peer_urls: Vec::new(),
+        level_max: Level(0),
     };
     members.put(member(4, "", 0));
     members.change(&MemberChange::Remove(MemberId(4))).unwrap();
@@ -427,7 +429,15 @@ fn garbage_ends_its_own_connection_and_no_other() {
     frame::write(&mut hello, FrameKind::Ping, |_| ());
     let mut nonsense = MAGIC.to_vec();
     let (cluster, from, to) = (ClusterId(5), MemberId(1), MemberId(2));
-    let handshake = Handshake { stream: PeerStream::Requests, cluster, from, to, data_dir: 6, peer_urls: Vec::new() };
+    let handshake = Handshake {
+        stream: PeerStream::Requests,
+        cluster,
+        from,
+        to,
+        data_dir: 6,
+        peer_urls: Vec::new(),
+        level_max: Level(0),
+    };
     frame::write(&mut nonsense, FrameKind::Hello, |out| handshake.encode(out));
     frame::write(&mut nonsense, FrameKind::Message, |out| out.extend_from_slice(b"nonsense"));
     for bytes in [&MAGIC[..], &[MAGIC, [0xff; 8]].concat(), &hello, &nonsense] {

@@ -69,6 +69,7 @@ impl Applier {
             | Command::Plugin(_)
             | Command::Mark(_)
             | Command::Quota(_)
+            | Command::Level(_)
             | Command::Membership(_) => Ok(()),
         }
     }

@@ -57,6 +57,9 @@ pub fn check(input: &[u8]) -> bool {
     if let Ok(txn) = TxnRequest::decode(payload.clone()) {
         assert_eq!(decode_txn(payload.clone()), Ok(txn));
     }
+    // The leader refuses forwarded entries by this check, so that none stops a member.
+    let is_unknown = envelope::check(&payload) == Err(DecodeError::Unknown);
+    assert_eq!(Command::decode(EntryKind::Normal, payload.clone()) == Err(DecodeError::Unknown), is_unknown);
     let mut is_accepted = false;
     for kind in [EntryKind::Normal, EntryKind::ConfChange] {
         let Ok((_, command)) = Command::decode(kind, payload.clone()) else { continue };

@@ -27,6 +27,8 @@ pub enum StorageError {
     FlushTimeout,
     /// A record is malformed, missing or out of order.
     CorruptRecord { what: &'static str },
+    /// The data is intact, and only a newer build can use it. `what` says what was found, and where.
+    TooNew { what: String },
 }
 
 impl fmt::Display for StorageError {
@@ -58,6 +60,7 @@ impl fmt::Display for StorageError {
                 major_compaction::FLUSH_TIMEOUT.as_secs()
             ),
             Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
+            Self::TooNew { what } => write!(f, "{what}, which this build of Kuorum does not know: run a newer build"),
         }
     }
 }
@@ -84,7 +87,11 @@ impl StorageError {
                 error => io_cause(error).is_none_or(|error| matches!(error.kind(), UnexpectedEof | InvalidData)),
             },
             Self::CorruptFile { .. } | Self::CorruptRecord { .. } => true,
-            Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::FlushTimeout => false,
+            Self::Io { .. }
+            | Self::ForeignFile { .. }
+            | Self::NoSpace { .. }
+            | Self::FlushTimeout
+            | Self::TooNew { .. } => false,
         }
     }
 }

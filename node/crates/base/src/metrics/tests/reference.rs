@@ -20,12 +20,13 @@ Plugins can also define counters, gauges and histograms of their own, which are 
 ";
 
 /// The sections of the page. A metric belongs to the first one that has a prefix of its name.
-const SECTIONS: [(&str, &[&str]); 9] = [
+const SECTIONS: [(&str, &[&str]); 10] = [
     ("Server and Raft", &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"]),
     ("Store, watches and leases", &["etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_lease_"]),
     ("Disk and WAL", &["etcd_disk_"]),
     ("Clients and gRPC", &["grpc_", "etcd_network_client_", "kuorum_client_"]),
     ("Peers", &["etcd_network_"]),
+    ("Build and feature level", &["kuorum_build_", "kuorum_feature_"]),
     ("Backups", &["kuorum_backup_"]),
     ("Audit log", &["kuorum_audit_"]),
     ("Plugins", &["plugin_"]),
@@ -46,6 +47,8 @@ fn full_scrape() -> String {
         (metrics.policies(), metrics.plugin("a"), metrics.plans("a")),
     );
     metrics.count_learner_refused("a");
+    metrics.set_build("a", "a");
+    metrics.set_feature_levels(0, 0);
     metrics.count_quota_decision("a", "a", "a");
     metrics.count_health_check("a", "a", true);
     metrics.set_feature_gate("a", "a", true);

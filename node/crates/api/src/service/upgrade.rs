@@ -1,0 +1,238 @@
+//! The service `kuorum.v1.Upgrade`: shows the members' builds, and raises the feature level.
+//!
+//! Any member can raise the level. It asks all members first, so that nobody is fenced while one is down or old. Then it has
+//! each raise its fence, and proposes the level with the list of those that did. Every step is safe to repeat.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kuorum_base::info;
+use kuorum_proto::kuorum::v1::{
+    MemberBuild, MemberBuildRequest, UpgradeFinalizeRequest, UpgradeFinalizeResponse, UpgradeMember,
+    UpgradeStatusRequest, UpgradeStatusResponse,
+};
+use kuorum_state::admission::{Admitted, Admitter};
+use kuorum_state::auth::AuthState;
+use kuorum_state::cluster::{Fence, Level, LevelError, Member, MemberId};
+use kuorum_state::refusal::Refusal;
+use tokio::time::{sleep, timeout};
+
+use super::caller::Caller;
+use super::member_space::call_member;
+use super::peer_rpc::PeerMethod;
+use super::{Node, Result, users};
+
+/// How often, and how many times, a member is checked for a connection, or for having applied the level. One that has just
+/// started is connected within half a second.
+const POLL: Duration = Duration::from_millis(20);
+const POLLS_MAX: u32 = 50;
+/// A connected member that does not answer within this time counts as unreachable. Raising a fence takes three fsyncs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The build that this member runs, and the feature levels of its data directory.
+pub struct LocalBuild {
+    pub version: &'static str,
+    pub commit: &'static str,
+    pub fence: Fence,
+    /// The level at which this member meant to found its cluster. 0 if it is no founder.
+    pub founder_level: Level,
+}
+
+pub(crate) async fn status(node: Arc<Node>, _: Arc<Caller>, _: UpgradeStatusRequest) -> Result<UpgradeStatusResponse> {
+    Ok(summarize(ask_all(&node, node.members.list(), Level(0)).await))
+}
+
+pub(crate) async fn finalize(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    _: UpgradeFinalizeRequest,
+) -> Result<UpgradeFinalizeResponse> {
+    let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;
+    // Without a quorum the barrier fails. The names of the members that are down help more, so they come first.
+    let barrier = timeout(ANSWER_TIMEOUT, node.consensus.read_barrier()).await.unwrap_or(Err(Refusal::Timeout));
+    let members = ask_all(&node, node.members.list(), Level(0)).await;
+    let (previous, level) = (node.members.level(), target(&members));
+    if previous < level {
+        check_ready(&members, level)?;
+        barrier?;
+        node.consensus.propose(fence_all(&node, &members, level).await?).await?;
+        let remote = caller.peer.to_string();
+        info!("an operator finalized the upgrade", "feature-level" = u64::from(level.0), user = user, remote = remote);
+        wait_until_applied(&node, level).await;
+    }
+    Ok(UpgradeFinalizeResponse { previous_level: previous.0, level: level.0 })
+}
+
+/// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or if only
+/// an operator may raise it, because not all members are founders of this build.
+///
+/// # Errors
+/// While a founder is unreachable.
+pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
+    let level = node.build.founder_level;
+    if node.members.level() >= level || !node.members.removed().is_empty() {
+        return Ok(None);
+    }
+    let members = ask_all(node, node.members.list(), Level(0)).await;
+    let is_founder = |member: &UpgradeMember| member.build.as_ref().is_some_and(|build| build.founder_level >= level.0);
+    if members.iter().any(|member| member.is_reachable && !is_founder(member)) || node.members.level() >= level {
+        return Ok(None);
+    }
+    check_ready(&members, level)?;
+    fence_all(node, &members, level).await.map(Some)
+}
+
+/// Has these members raise their fences. Returns the command that sets the level.
+async fn fence_all(node: &Node, members: &[UpgradeMember], level: Level) -> Result<Admitted> {
+    let listed = members.iter().filter_map(|member| node.members.get(MemberId(member.id)));
+    let answers = ask_all(node, listed.collect(), level).await;
+    for member in &answers {
+        let reason = match &member.build {
+            Some(build) if build.marked_level >= level.0 => continue,
+            Some(build) => &build.failure,
+            None => "it does not answer",
+        };
+        let name = label(member);
+        let text = format!("{name} has not marked its data directory ({reason}): run `kuorum upgrade finalize` again");
+        return Err(LevelError::NotReady(text).into());
+    }
+    Ok(Admitter::level(level, answers.iter().map(|member| MemberId(member.id))))
+}
+
+/// Gives the members a moment to apply the level, so that a status right after finalizing shows it.
+async fn wait_until_applied(node: &Node, level: Level) {
+    let applied = async {
+        let lags = |member: &UpgradeMember| member.build.as_ref().is_some_and(|build| build.level < level.0);
+        while ask_all(node, node.members.list(), Level(0)).await.iter().any(lags) {
+            sleep(POLL).await;
+        }
+    };
+    // The level is committed, so a slow member is no failure.
+    timeout(POLL * POLLS_MAX, applied).await.ok();
+}
+
+/// Asks members for their builds. Each first raises its fence to `mark`.
+async fn ask_all(node: &Node, members: Vec<Member>, mark: Level) -> Vec<UpgradeMember> {
+    let asked = |Member { id, name, is_learner, .. }: Member| async move {
+        let answer = timeout(ANSWER_TIMEOUT, ask(node, id, mark)).await.ok().and_then(Result::ok);
+        UpgradeMember { id: id.0, name, is_learner, is_reachable: answer.is_some(), build: answer.flatten() }
+    };
+    join_all(members.into_iter().map(asked)).await
+}
+
+/// Asks one member. `None` for a build from before feature levels.
+async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Option<MemberBuild>> {
+    let (request, is_local) = (MemberBuildRequest { mark_level: mark.0 }, member == node.header_fields.member_id);
+    for _ in 0..POLLS_MAX {
+        match is_local.then_some(true).or_else(|| node.peers.knows_levels(member)) {
+            Some(false) => return Ok(None),
+            Some(true) => match call_member(node, member, PeerMethod::Build, &request, build_local).await {
+                // The connection has ended.
+                Err(Refusal::NotLeader) => {}
+                answer => return answer.map(Some),
+            },
+            None => {}
+        }
+        sleep(POLL).await;
+    }
+    Err(Refusal::Timeout)
+}
+
+pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
+    let LocalBuild { version, commit, fence, founder_level } = &node.build;
+    let (mark, mut failure) = (Level(request.mark_level), None);
+    if mark > fence.marked() {
+        let fence = fence.clone();
+        failure = tokio::task::spawn_blocking(move || fence.raise(mark)).await.map_err(|_| Refusal::Stopped)?.err();
+    }
+    Ok(MemberBuild {
+        version: (*version).to_owned(),
+        commit: (*commit).to_owned(),
+        level: node.members.level().0,
+        level_max: fence.level_max().0,
+        marked_level: fence.marked().0,
+        founder_level: founder_level.0,
+        failure: failure.map(|error| error.to_string()).unwrap_or_default(),
+    })
+}
+
+fn builds(members: &[UpgradeMember]) -> impl Iterator<Item = &MemberBuild> {
+    members.iter().filter_map(|member| member.build.as_ref())
+}
+
+/// The level that finalizing aims at: the highest that any member's build knows.
+fn target(members: &[UpgradeMember]) -> Level {
+    builds(members).map(|build| Level(build.level_max)).fold(Level::MAX, Level::max)
+}
+
+/// Names each member that can't take the level, with what to do.
+fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError> {
+    let obstacle = |member: &UpgradeMember| {
+        let advice = match &member.build {
+            Some(build) if build.level_max >= level.0 => return None,
+            Some(build) => format!(
+                "accepts feature levels up to {}: restart it with the new build, and without --max-feature-level",
+                build.level_max
+            ),
+            None if member.is_reachable => "runs an old build: restart it with the new one".to_owned(),
+            None => "is unreachable: start it with the new build, or remove it from the cluster".to_owned(),
+        };
+        Some(format!("{} {advice}", label(member)))
+    };
+    let obstacles: Vec<String> = members.iter().filter_map(obstacle).collect();
+    if obstacles.is_empty() { Ok(()) } else { Err(LevelError::NotReady(obstacles.join("; "))) }
+}
+
+fn label(member: &UpgradeMember) -> String {
+    let id = MemberId(member.id);
+    if member.name.is_empty() { format!("member {id}") } else { format!("member {} ({id})", member.name) }
+}
+
+fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
+    let (level, target) = (builds(&members).map(|build| build.level).max().unwrap_or(0), target(&members));
+    let known =
+        |member: &UpgradeMember| member.is_reachable.then(|| member.build.as_ref().map_or(0, |build| build.level_max));
+    // `None` sorts first.
+    let level_max = members.iter().map(known).min().flatten();
+    let (is_final, ready) = (level >= target.0, check_ready(&members, target));
+    let can_finalize = !is_final && ready.is_ok();
+    let is_begun = builds(&members).any(|build| build.marked_level > level);
+    let next = match ready {
+        Err(obstacles) if is_final => obstacles.to_string(),
+        Err(obstacles) => format!("{obstacles}; then run `kuorum upgrade finalize`"),
+        Ok(()) if is_final => "nothing: the cluster is at the highest feature level".to_owned(),
+        Ok(()) if is_begun => "finalizing was interrupted: run `kuorum upgrade finalize` again".to_owned(),
+        Ok(()) => format!("run `kuorum upgrade finalize` for level {target}; until then members can be rolled back"),
+    };
+    UpgradeStatusResponse { level, level_max, can_finalize, next, members }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_says_what_to_do_next() {
+        let new = |level, marked_level, level_max| UpgradeMember {
+            is_reachable: true,
+            build: Some(MemberBuild { level, marked_level, level_max, ..MemberBuild::default() }),
+            ..UpgradeMember::default()
+        };
+        let (max, down) = (Level::MAX.0, UpgradeMember { id: 0xa, name: "n2".into(), ..UpgradeMember::default() });
+        let old = UpgradeMember { is_reachable: true, ..down.clone() };
+        for (other, expected, next) in [
+            (down, (0, None, false), "member n2 (a) is unreachable: start it"),
+            (old, (0, Some(0), false), "member n2 (a) runs an old build: restart it"),
+            (new(0, 0, 0), (0, Some(0), false), "member 0 accepts feature levels up to 0"),
+            (new(0, 0, max + 1), (0, Some(max), false), "member 0 accepts feature levels up to"),
+            (new(0, 0, max), (0, Some(max), true), "run `kuorum upgrade finalize`"),
+            (new(0, max, max), (0, Some(max), true), "finalizing was interrupted"),
+            (new(max, max, max), (max, Some(max), false), "nothing"),
+        ] {
+            let status = summarize(vec![new(0, 0, max), other]);
+            assert_eq!((status.level, status.level_max, status.can_finalize), expected, "{status:?}");
+            assert!(status.next.starts_with(next), "{status:?}");
+        }
+    }
+}

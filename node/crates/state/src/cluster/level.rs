@@ -1,0 +1,131 @@
+//! The feature level: one replicated number that says which commands, records and frames members may use.
+//!
+//! A build knows the levels from 0 to [`Level::MAX`]. It writes and sends nothing of a level above the cluster's, so builds run
+//! side by side, and each can be rolled back. Raising the level takes two steps. First every member raises its
+//! [`Fence`](super::Fence), which keeps older builds off its data. Then a Raft entry sets the level. The level never falls.
+
+use std::fmt;
+
+use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_proto::kuorum::v1::LevelCommand;
+use kuorum_store::mvcc::Store;
+use kuorum_store::storage::StorageError;
+
+use super::{Member, MemberId};
+
+/// The key of the level in the store's `sys` keyspace. The record is missing at level 0.
+pub const LEVEL_KEY: &[u8] = b"level";
+
+/// A feature level. Builds from before feature levels know only the default, 0.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Level(pub u32);
+
+/// A behaviour that builds of a lower level would refuse or misread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Feature {
+    /// An entry with a command of Kuorum's also has a request of etcd's, so that etcd's tools can read the WAL.
+    PlaceholderRequest,
+}
+
+impl Feature {
+    /// The level that brought the feature, and its name in messages.
+    fn describe(self) -> (Level, &'static str) {
+        match self {
+            Self::PlaceholderRequest => (Level(1), "a WAL for etcd's tools"),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LevelError {
+    /// The cluster's level is too low for a feature.
+    TooLow { feature: Feature, level: Level },
+    /// A member was added after the others had raised their fences.
+    Unconfirmed(MemberId),
+    /// Some members can't take the level. The sentence names them, and says what to do.
+    NotReady(String),
+}
+
+impl Level {
+    /// The highest level that this build knows.
+    pub const MAX: Self = Self(1);
+
+    /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
+    ///
+    /// # Errors
+    /// The refusal for the client, which says what to run.
+    pub fn require(self, feature: Feature) -> Result<(), LevelError> {
+        if self >= feature.describe().0 { Ok(()) } else { Err(LevelError::TooLow { feature, level: self }) }
+    }
+
+    /// Refuses a level above [`Level::MAX`]. `place` names what has the level.
+    pub fn check_known(self, place: impl fmt::Display) -> Result<Self, StorageError> {
+        if self > Self::MAX {
+            return Err(StorageError::TooNew { what: format!("{place} needs feature level {self}") });
+        }
+        Ok(self)
+    }
+
+    /// Reads a store's level. Call it before reading other records, whose format may depend on it.
+    pub fn of_store(store: &Store) -> Result<Self, StorageError> {
+        let Some(record) = store.sys_get(LEVEL_KEY)? else { return Ok(Self::default()) };
+        let level = Self::from_record(&record).ok_or(StorageError::CorruptRecord { what: "the feature level" })?;
+        level.check_known("the store")
+    }
+
+    pub fn from_record(record: &[u8]) -> Option<Self> {
+        str::from_utf8(record).ok()?.parse().ok().map(Self)
+    }
+
+    pub fn to_record(self) -> Vec<u8> {
+        self.to_string().into_bytes()
+    }
+}
+
+/// Refuses a command that not all of these members have confirmed.
+pub(crate) fn check_confirmed(command: &LevelCommand, members: &[Member]) -> Result<(), LevelError> {
+    match members.iter().find(|member| !command.confirmed.contains(&member.id.0)) {
+        Some(member) if !is_enabled(Failpoint::UnconfirmedLevel) => Err(LevelError::Unconfirmed(member.id)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for LevelError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooLow { feature, level } => {
+                let (needed, name) = feature.describe();
+                write!(
+                    f,
+                    "{name} needs feature level {needed}, and the cluster is at level {level}: upgrade all members, then run \
+                     `kuorum upgrade finalize`"
+                )
+            }
+            Self::Unconfirmed(member) => {
+                write!(f, "member {member} was added meanwhile: start it, then run `kuorum upgrade finalize` again")
+            }
+            Self::NotReady(text) => f.write_str(text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feature_of_a_higher_level_says_what_to_run() {
+        assert_eq!(Level::MAX.require(Feature::PlaceholderRequest), Ok(()));
+        assert_eq!(
+            Level(0).require(Feature::PlaceholderRequest).unwrap_err().to_string(),
+            "a WAL for etcd's tools needs feature level 1, and the cluster is at level 0: upgrade all members, then run \
+             `kuorum upgrade finalize`"
+        );
+    }
+}

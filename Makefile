@@ -35,6 +35,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
+.PHONY: lint-scripts
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
@@ -60,10 +61,20 @@ test: setup lint alerts oracle compile unit blackbox
 setup:
 	.ci/setup
 
-lint:
+lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
+
+SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
+SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
+PYTHON_TOOLS := $(TARGET)/tools/python/bin
+
+# `make setup` installs the linters.
+lint-scripts:
+	shellcheck $(SHELL_SCRIPTS)
+	$(PYTHON_TOOLS)/ruff check --cache-dir $(TARGET)/ruff $(filter %.py,$(SCRIPTS))
+	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter %.py,$(SCRIPTS))
 
 # Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
 alerts:

@@ -7,7 +7,6 @@ The first argument is a directory for what is downloaded and built. The tests lo
 
 import contextlib
 import json
-import os
 import pathlib
 import shutil
 import socket

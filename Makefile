@@ -35,7 +35,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: lint-scripts
+.PHONY: package package-test deployment-test lint-scripts
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
@@ -54,8 +54,25 @@ run:
 build:
 	$(CARGO) build --release --workspace --exclude kuorum-tests
 
+# The tarball, the .deb, the OCI image and the Helm chart. Of a binary that is built already: make package PACKAGE_BIN=FILE
+PACKAGE_BIN ?=
+PACKAGE_DIR ?= $(TARGET)/packages
+
+package:
+	$(if $(PACKAGE_BIN),,$(CARGO) build --release --locked --package kuorum --bin kuorum)
+	node/packaging/build.sh "$(or $(PACKAGE_BIN),$(TARGET)/release/kuorum)" "$(PACKAGE_DIR)"
+
+# Packages the debug binary twice, and has each package serve a put. Run `make compile` first.
+package-test:
+	KUORUM_BIN=$(KUORUM_BIN) tests/clients/packages.py
+
+# The image under kubeadm's manifest, and the Helm chart on a real kube-apiserver: a minute. Says what it needs. Never part of
+# `make test`.
+deployment-test: compile oracle
+	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/deployments.py
+
 # Cheap checks first; the suites that start processes come last.
-test: setup lint alerts oracle compile unit blackbox
+test: setup lint alerts oracle compile unit package-test blackbox
 
 # Installs what is missing.
 setup:

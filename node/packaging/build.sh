@@ -1,0 +1,236 @@
+#!/usr/bin/env bash
+# Usage: build.sh BINARY DIRECTORY
+#
+# Makes the tarball, the .deb, the OCI image and the Helm chart of a binary for this machine's architecture. It needs Debian or
+# Ubuntu, but neither root nor the network. The same binary, source and system packages give the same bytes.
+set -euo pipefail
+shopt -s inherit_errexit
+export LC_ALL=C TZ=UTC
+umask 022
+
+# The user that the chart and `docker run --user` name.
+readonly IMAGE_USER=65532
+# kubeadm appends /etcd to a repository. No runtime looks for a name below localhost in a public registry.
+readonly IMAGE_NAME=localhost/kuorum/etcd
+readonly GZIP_LEVEL=${GZIP_LEVEL:-9}
+
+fail() {
+  echo "make package: $*" >&2
+  exit 1
+}
+
+check_tools() {
+  local tool
+  for tool in dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev strip:binutils; do
+    command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing: on Debian or Ubuntu, install ${tool#*:}"
+  done
+  [ -d /usr/share/ca-certificates/mozilla ] || fail "the image needs CA certificates: install ca-certificates"
+}
+
+reported() { sed -n "s|^$1: ||p" <<<"$report"; }
+
+# Names the packages after the binary, which may be older than the checkout. The commit's time orders the builds of one version.
+read_version() {
+  report=$("$binary" --version) || fail "$binary does not run on this machine"
+  release=$(reported 'Kuorum Version')
+  [ -n "$release" ] || fail "$binary is not Kuorum: its --version names no Kuorum Version"
+  architecture=$(dpkg --print-architecture)
+  [[ $architecture =~ ^(amd64|arm64)$ ]] || fail "packages are made on amd64 and arm64, not on $architecture"
+
+  commit=$(reported 'Git SHA')
+  local suffix=unknown
+  if [[ $commit =~ ^([0-9a-f]{7})[0-9a-f]*(-[a-z]+)?$ ]]; then
+    suffix=g${BASH_REMATCH[1]}${BASH_REMATCH[2]/-/.}
+  else
+    commit=unknown
+    echo "make package: warning: $binary names no commit, so the packages name none" >&2
+  fi
+  if [ -z "${SOURCE_DATE_EPOCH:-}" ]; then
+    SOURCE_DATE_EPOCH=$(commit_time "${commit%-*}" || commit_time HEAD || stat --format=%Y "$root/Cargo.toml")
+  fi
+  export SOURCE_DATE_EPOCH
+  version=$release+$(date --date="@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S).$suffix
+  # kubeadm and etcd's operator read the tag as etcd's semantic version.
+  tag=$(reported 'etcd Version')-kuorum.${version/+/.}
+}
+
+commit_time() { git -C "$root" log -1 --format=%ct "$1" -- 2>/dev/null; }
+
+archive() { # archive DIRECTORY NAME... writes a tar file that has no trace of this machine or of the time
+  tar --create --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --file=- \
+    --directory="$1" "${@:2}"
+}
+
+compress() { gzip --no-name "-$GZIP_LEVEL"; }
+
+digest() { sha256sum <"$1" | cut -d ' ' -f 1; }
+
+# Fills $prefix with the files that belong in /usr or /usr/local.
+stage() {
+  local share=$prefix/share
+  mkdir -p "$prefix/bin" "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
+  strip --remove-section=.comment -o "$prefix/bin/kuorum" "$binary"
+  chmod 755 "$prefix/bin/kuorum"
+  "$binary" completions bash >"$share/bash-completion/completions/kuorum"
+  "$binary" completions zsh >"$share/zsh/site-functions/_kuorum"
+  "$binary" completions fish >"$share/fish/vendor_completions.d/kuorum.fish"
+  "$binary" man "$share/man/man1" >/dev/null
+  gzip --no-name -9 "$share"/man/man1/*
+  install -D -m 644 "$root/LICENSE" "$share/doc/kuorum/LICENSE"
+  gzip --no-name -9 <"$root/node/CHANGELOG.md" >"$share/doc/kuorum/changelog.gz"
+}
+
+make_tarball() {
+  archive "$work" "${prefix##*/}" | compress >"$made/${prefix##*/}.tar.gz"
+}
+
+make_deb() {
+  local tree=$work/debian/kuorum libraries
+  mkdir -p "$tree"
+  cp -R "$prefix" "$tree/usr"
+  mv "$tree"/usr/share/zsh/{site-functions,vendor-completions}
+  install -m 644 "$here/debian/copyright" "$tree/usr/share/doc/kuorum"
+  install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here"/systemd/*.service
+  install -D -m 644 "$here/systemd/kuorum.default" "$tree/etc/default/kuorum"
+  install -D -m 755 -t "$tree/DEBIAN" "$here"/debian/{postinst,prerm,postrm}
+  echo /etc/default/kuorum >"$tree/DEBIAN/conffiles"
+  (cd "$tree" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
+
+  # dpkg-shlibdeps runs only where debian/control exists.
+  touch "$work/debian/control"
+  libraries=$(cd "$work" && dpkg-shlibdeps -O debian/kuorum/usr/bin/kuorum)
+  sed -e "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@LIBRARIES@/${libraries#*=}/" \
+    -e "s/@SIZE_KIB@/$(($(find "$tree/usr" -type f -exec cat {} + | wc -c) / 1024))/" "$here/debian/control" >"$tree/DEBIAN/control"
+  find "$tree" -exec touch --date="@$SOURCE_DATE_EPOCH" {} +
+  dpkg-deb --root-owner-group -Zgzip "-z$GZIP_LEVEL" --build "$tree" "$made/kuorum_${version}_$architecture.deb" >/dev/null
+}
+
+stage_image() { # stage_image DIRECTORY
+  local tree=$1 libraries library package
+  mkdir -p "$tree"/{dev,etc/ssl/certs,proc,sys,tmp,usr/local/bin,var/lib/dpkg/status.d}
+  chmod 1777 "$tree/tmp"
+  cp "$prefix/bin/kuorum" "$tree/usr/local/bin"
+  ln -s kuorum "$tree/usr/local/bin/etcd"
+  install -D -m 644 "$root/LICENSE" "$tree/usr/share/doc/kuorum/LICENSE"
+
+  libraries=$(ldd "$binary" | grep -o '/[^ ]*')
+  # Before 2.34, glibc loads these to resolve a host name.
+  for library in $libraries "$(dirname "$(grep /libc.so <<<"$libraries")")"/lib{nss_files,nss_dns,resolv}.so.2; do
+    install -D -m 755 "$library" "$tree$library"
+  done
+  # Not this machine's bundle, which may have private CAs.
+  awk 1 /usr/share/ca-certificates/mozilla/*.crt >"$tree/etc/ssl/certs/ca-certificates.crt"
+  # Vulnerability scanners read the versions from status.d.
+  for package in "libc6:$architecture" "libgcc-s1:$architecture" ca-certificates; do
+    dpkg-query --status "$package" >"$tree/var/lib/dpkg/status.d/${package%:*}"
+    install -D -m 644 -t "$tree/usr/share/doc/${package%:*}" "/usr/share/doc/${package%:*}/copyright"
+  done
+  install -m 644 /etc/os-release "$tree/etc"
+
+  echo 'hosts: files dns' >"$tree/etc/nsswitch.conf"
+  printf '%s\n' root:x:0:0::/:/sbin/nologin "kuorum:x:$IMAGE_USER:$IMAGE_USER::/var/lib/kuorum:/sbin/nologin" >"$tree/etc/passwd"
+  printf '%s\n' root:x:0: "kuorum:x:$IMAGE_USER:" >"$tree/etc/group"
+}
+
+add_blob() { # add_blob FILE MEDIA_TYPE moves a file into $layout, and prints the fields of its descriptor
+  printf '"mediaType": "application/vnd.oci.image.%s", "digest": "sha256:%s", "size": %s' "$2" "$(digest "$1")" "$(wc -c <"$1")"
+  mv "$1" "$layout/blobs/sha256/$(digest "$1")"
+}
+
+# An OCI layout with one layer. Docker without containerd's image store reads manifest.json instead of index.json.
+#
+# The image names no user. kubeadm's manifest and etcd's operator name none either, and their volumes and keys belong to root.
+# Like etcd's image it has no entry point, so that a command line may begin with `etcd`.
+make_image() {
+  local tree=$work/image layout=$work/layout layer config manifest
+  mkdir -p "$layout/blobs/sha256" "$work/home/var/lib/kuorum"
+  stage_image "$tree"
+  archive "$tree" . >"$work/layer.tar"
+  archive "$work/home" --owner=$IMAGE_USER --group=$IMAGE_USER ./var/lib/kuorum >"$work/home.tar"
+  tar --concatenate --file="$work/layer.tar" "$work/home.tar"
+  compress <"$work/layer.tar" >"$work/layer"
+  cat >"$work/config" <<END
+{
+  "created": "$(date --date="@$SOURCE_DATE_EPOCH" +%FT%TZ)",
+  "architecture": "$architecture",
+  "os": "linux",
+  "config": {
+    "Env": ["PATH=/usr/local/bin"],
+    "Cmd": ["/usr/local/bin/kuorum"],
+    "WorkingDir": "/var/lib/kuorum",
+    "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}},
+    "Labels": {
+      "org.opencontainers.image.title": "Kuorum",
+      "org.opencontainers.image.version": "$version",
+      "org.opencontainers.image.revision": "$commit",
+      "org.opencontainers.image.licenses": "Apache-2.0"
+    }
+  },
+  "rootfs": {"type": "layers", "diff_ids": ["sha256:$(digest "$work/layer.tar")"]},
+  "history": [{"created": "$(date --date="@$SOURCE_DATE_EPOCH" +%FT%TZ)", "created_by": "make package"}]
+}
+END
+  printf '[{"Config": "blobs/sha256/%s", "RepoTags": ["%s"], "Layers": ["blobs/sha256/%s"]}]\n' \
+    "$(digest "$work/config")" "$IMAGE_NAME:$tag" "$(digest "$work/layer")" >"$layout/manifest.json"
+  config=$(add_blob "$work/config" config.v1+json)
+  layer=$(add_blob "$work/layer" layer.v1.tar+gzip)
+  printf '{"schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json", "config": {%s}, "layers": [{%s}]}\n' \
+    "$config" "$layer" >"$work/manifest"
+  manifest=$(add_blob "$work/manifest" manifest.v1+json)
+  cat >"$layout/index.json" <<END
+{
+  "schemaVersion": 2,
+  "mediaType": "application/vnd.oci.image.index.v1+json",
+  "manifests": [{
+    $manifest,
+    "platform": {"architecture": "$architecture", "os": "linux"},
+    "annotations": {"io.containerd.image.name": "$IMAGE_NAME:$tag", "org.opencontainers.image.ref.name": "$tag"}
+  }]
+}
+END
+  echo '{"imageLayoutVersion": "1.0.0"}' >"$layout/oci-layout"
+  archive "$layout" blobs index.json manifest.json oci-layout >"$made/kuorum-$version-linux-$architecture.oci.tar"
+}
+
+make_chart() {
+  mkdir "$work/chart"
+  cp -R --no-preserve=mode "$here/chart" "$work/chart/kuorum"
+  install -m 644 "$root/LICENSE" "$work/chart/kuorum"
+  sed -i "s/^version: .*/version: $version/; s/^appVersion: .*/appVersion: $tag/" "$work/chart/kuorum/Chart.yaml"
+  archive "$work/chart" kuorum | compress >"$made/kuorum-$version.tgz"
+}
+
+# Replaces the packages of the last run, so that a pattern such as kuorum_*.deb matches one file.
+publish() {
+  local name
+  (cd "$made" && sha256sum kuorum* >SHA256SUMS)
+  mkdir -p "$destination"
+  if [ -f "$destination/SHA256SUMS" ]; then
+    while read -r _ name; do
+      if [[ $name =~ ^kuorum[-_][^/]*$ ]]; then rm -f "$destination/$name"; fi
+    done <"$destination/SHA256SUMS"
+  fi
+  mv "$made"/* "$destination"
+  echo "The image is $IMAGE_NAME:$tag. In $destination:"
+  cut -d ' ' -f 3- "$destination/SHA256SUMS"
+}
+
+[ $# = 2 ] || fail "usage: $0 BINARY DIRECTORY"
+[[ -f $1 && -x $1 ]] || fail "$1 is not an executable file"
+check_tools
+binary=$(realpath "$1")
+destination=$2
+here=$(dirname "$(realpath "$0")")
+root=$here/../..
+read_version
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+prefix=$work/kuorum-$version-linux-$architecture
+made=$work/made
+mkdir "$made"
+stage
+make_tarball
+make_deb
+make_image
+make_chart
+publish

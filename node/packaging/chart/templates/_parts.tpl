@@ -1,0 +1,121 @@
+{{- define "kuorum.name" -}}
+{{ .Release.Name }}{{ if not (contains "kuorum" .Release.Name) }}-kuorum{{ end }}
+{{- end }}
+
+{{- define "kuorum.labels" -}}
+app.kubernetes.io/name: kuorum
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Selects the members, and not the pods of jobs. */}}
+{{- define "kuorum.memberLabels" -}}
+{{ include "kuorum.labels" . }}
+app.kubernetes.io/component: member
+{{- end }}
+
+{{- define "kuorum.scheme" -}}
+{{ if .Values.tls.secret }}https{{ else }}http{{ end }}
+{{- end }}
+
+{{/* The client Service. */}}
+{{- define "kuorum.url" -}}
+{{ include "kuorum.scheme" . }}://{{ include "kuorum.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:2379
+{{- end }}
+
+{{/* A member's host name is its pod's name in this domain. */}}
+{{- define "kuorum.domain" -}}
+{{ include "kuorum.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "kuorum.initialCluster" -}}
+{{- range $index := until (int .Values.replicas) }}
+{{- $member := printf "%s-%d" (include "kuorum.name" $) $index }}
+{{- if $index }},{{ end }}{{ $member }}={{ include "kuorum.scheme" $ }}://{{ $member }}.{{ include "kuorum.domain" $ }}:2380
+{{- end }}
+{{- end }}
+
+{{/* The fields that the pods of members and of jobs share. */}}
+{{- define "kuorum.pod" -}}
+automountServiceAccountToken: false
+# A Service named etcd would set ETCD_* variables.
+enableServiceLinks: false
+securityContext: {{ toJson .Values.podSecurityContext }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{- define "kuorum.container" -}}
+name: kuorum
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+command: [/usr/local/bin/kuorum]
+terminationMessagePolicy: FallbackToLogsOnError
+resources: {{ toJson .Values.resources }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The TLS settings of commands such as `kuorum backup`. */}}
+{{- define "kuorum.clientTls" -}}
+- {name: KUORUM_CACERT, value: /etc/kuorum/tls/ca.crt}
+- {name: KUORUM_CERT, value: /etc/kuorum/tls/tls.crt}
+- {name: KUORUM_KEY, value: /etc/kuorum/tls/tls.key}
+{{- end }}
+
+{{/* The items make a Secret that lacks a key an error of the mount, which `kubectl describe pod` shows. */}}
+{{- define "kuorum.tlsVolume" -}}
+- name: tls
+  secret:
+    secretName: {{ quote .Values.tls.secret }}
+    defaultMode: 288 # 0440
+    items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}, {key: ca.crt, path: ca.crt}]
+{{- end }}
+
+{{/* A hook that runs a command against the cluster. Its pods stay after a failure, for their logs. */}}
+{{- define "kuorum.job" -}}
+{{- $job := . }}
+{{- with .root -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "kuorum.name" . }}-{{ $job.name }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "kuorum.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: {{ $job.hooks }}
+    helm.sh/hook-weight: {{ quote $job.weight }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  # About ten minutes of attempts.
+  backoffLimit: 6
+  template:
+    metadata:
+      labels: {{- include "kuorum.labels" . | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      {{- include "kuorum.pod" . | nindent 6 }}
+      containers:
+        - {{- include "kuorum.container" . | nindent 10 }}
+          args: {{ toJson $job.args }}
+          env:
+            - {name: KUORUM_ENDPOINTS, value: {{ include "kuorum.url" . | quote }}}
+            {{- with .Values.auth.rootSecret }}
+            - {name: KUORUM_USER, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: user}}}
+            {{- end }}
+      {{- if .Values.tls.secret }}
+            {{- include "kuorum.clientTls" . | nindent 12 }}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/kuorum/tls, readOnly: true}
+      volumes: {{- include "kuorum.tlsVolume" . | nindent 8 }}
+      {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,34 @@
+{{- /*
+Members without data that reach no other member would found a second, empty cluster. So a job waits until the cluster
+serves, and then a ConfigMap forbids founding. As a hook it outlives the release, like the volumes.
+
+`helm template` renders neither: kubectl would create the ConfigMap at once, and no cluster would ever form.
+*/}}
+{{- $formed := printf "%s-formed" (include "kuorum.name" .) }}
+{{- $isConnected := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
+{{- if and $isConnected (not (lookup "v1" "ConfigMap" .Release.Namespace $formed)) }}
+---
+{{ include "kuorum.job" (dict "root" . "name" "serves" "hooks" "post-install,post-upgrade" "weight" 0 "args" (list "quota" "show")) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $formed }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "kuorum.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook-weight: "1"
+data:
+  ETCD_INITIAL_CLUSTER_STATE: existing
+  {{- range list "RESTORE_FROM" "RESTORE_REVISION" "RESTORE_TIME" "RESTORE_CLUSTER" "RESTORE_IDENTITY" "BUMP_REVISION" "MARK_COMPACTED" }}
+  ETCD_{{ . }}: ""
+  {{- end }}
+{{- end }}
+
+{{- /* Backups that do not work fail the release. A plugin is loaded after the install, so only `helm test` can check it. */}}
+{{- if or .Values.backup.claim .Values.backup.credentialsSecret }}
+{{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty .Values.backup.claim) }}
+---
+{{ include "kuorum.job" (dict "root" . "name" "backup" "hooks" $hooks "weight" 2 "args" (list "backup" "now")) }}
+{{- end }}

@@ -1,0 +1,143 @@
+{{- $name := include "kuorum.name" . }}
+{{- $scheme := include "kuorum.scheme" . }}
+{{- $domain := include "kuorum.domain" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "kuorum.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-members
+  replicas: {{ .Values.replicas }}
+  # No member is ready without a quorum. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "kuorum.memberLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "kuorum.memberLabels" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "kuorum.pod" . | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- else }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "kuorum.memberLabels" . | nindent 20 }}
+      {{- end }}
+      containers:
+        - {{- include "kuorum.container" . | nindent 10 }}
+          args:
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/kuorum/data
+            - --initial-cluster={{ include "kuorum.initialCluster" . }}
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
+            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            {{- if .Values.tls.secret }}
+            {{- range list "" "peer-" }}
+            - --{{ . }}cert-file=/etc/kuorum/tls/tls.crt
+            - --{{ . }}key-file=/etc/kuorum/tls/tls.key
+            - --{{ . }}trusted-ca-file=/etc/kuorum/tls/ca.crt
+            - --{{ . }}client-cert-auth
+            {{- end }}
+            # The reverse DNS of a new pod lags. A peer proves instead that it has the certificate that the members share.
+            - --peer-skip-client-san-verification
+            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
+            {{- end }}
+            {{- if .Values.backup.claim }}
+            - --backup-dir=/backups
+            {{- end }}
+            {{- if .Values.backup.credentialsSecret }}
+            - --plugin-credentials=/etc/kuorum/credentials/credentials.toml
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          envFrom:
+            {{- if .Values.restore }}
+            - configMapRef: {name: {{ $name }}-restore}
+            {{- end }}
+            # Once this exists, a member without data may only join. See hooks.yaml.
+            - configMapRef: {name: {{ $name }}-formed, optional: true}
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: KUORUM_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
+            {{- if .Values.tls.secret }}
+            {{- include "kuorum.clientTls" . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # A restore or a long WAL may take an hour.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kuorum}
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.tls.secret }}
+            - {name: tls, mountPath: /etc/kuorum/tls, readOnly: true}
+            {{- end }}
+            {{- if .Values.backup.claim }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+            {{- if .Values.backup.credentialsSecret }}
+            - {name: credentials, mountPath: /etc/kuorum/credentials, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        {{- if .Values.tls.secret }}
+        {{- include "kuorum.tlsVolume" . | nindent 8 }}
+        {{- end }}
+        {{- with .Values.backup.claim }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+        {{- end }}
+        {{- with .Values.backup.credentialsSecret }}
+        - name: credentials
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+            items: [{key: credentials.toml, path: credentials.toml}]
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        annotations:
+          # Kubernetes refuses to change this, which protects the membership also from `helm template | kubectl apply`.
+          kuorum/initial-cluster: {{ include "kuorum.initialCluster" . }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}

@@ -4,6 +4,7 @@
 //! `kill` kills members under load. `damage` has torn and corrupt WALs. `restart` compares a member before and after,
 //! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
 //! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
+//! `releases` opens the data that earlier releases wrote.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,6 +13,7 @@ mod damage;
 mod interrupted;
 mod kill;
 mod quota;
+mod releases;
 mod restart;
 mod restore_points;
 mod ring;

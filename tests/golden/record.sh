@@ -1,0 +1,285 @@
+#!/usr/bin/env bash
+# Has a release write its golden data, and records its answers: record.sh BINARY NAME [FEATURE_THAT_IT_LACKS]...
+# README.md explains the result. Needs `make oracle`, and the ports 23791 to 23794.
+set -euo pipefail
+
+if (($# < 2)); then
+  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover]" >&2
+  exit 2
+fi
+golden=$(realpath "$(dirname "$0")")
+binary=$(realpath "$1")
+release=$golden/releases/$2
+lacks=" ${*:3} "
+PATH=${KUORUM_ORACLE_DIR:-${CARGO_TARGET_DIR:-$golden/../../target}/oracle}:$PATH
+export ETCDCTL_ENDPOINTS=127.0.0.1:23791 KUORUM_ENDPOINTS=127.0.0.1:23791 ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+
+# A key pair for tests only.
+recipient=age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5
+identity=AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW
+# The history is compacted at this revision.
+compacted=5
+
+mkdir -p "$golden/releases"
+mkdir "$release"
+scratch=$(mktemp -d)
+trap 'jobs -p | xargs -r kill; wait; rm -rf "$scratch"' EXIT
+trap 'tail -n 20 "$scratch/log" >&2' ERR
+set -o errtrace
+
+has() { [[ $lacks != *" $1 "* ]]; }
+kuorum() { "$binary" "$@"; }
+
+# Waits up to a minute for a command to succeed.
+await() {
+  for _ in {1..300}; do
+    if "$@" >/dev/null 2>&1; then return; fi
+    sleep 0.2
+  done
+  "$@"
+}
+
+# Begins in an empty directory. All paths are relative, so that none of this machine gets into the data.
+begin() {
+  cd "$(mktemp -d -p "$scratch")"
+  unset ETCDCTL_USER KUORUM_USER
+}
+
+# start PROGRAM [FLAG]...
+start() {
+  local client=http://$ETCDCTL_ENDPOINTS peer=http://127.0.0.1:$((${ETCDCTL_ENDPOINTS#*:} + 1))
+  "$1" --name n1 --data-dir data --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
+    --initial-advertise-peer-urls "$peer" --initial-cluster "n1=$peer" --bcrypt-cost 4 "${@:2}" 2>>"$scratch/log" &
+  member=$!
+  await etcdctl get ready
+}
+
+# stop SIGNAL
+stop() {
+  kill "-$1" "$member"
+  wait "$member" || true
+}
+
+# pack NAME FILE... turns preallocated space into holes. It keeps file times to the nanosecond, which a takeover compares.
+pack() {
+  local copy
+  copy=$(mktemp -d -p "$scratch")
+  cp --archive --sparse=always "${@:2}" "$copy"
+  tar --create --directory "$copy" --format=posix --pax-option=delete=atime,delete=ctime --sparse --sort=name \
+    --owner=0 --group=0 --numeric-owner --exclude='member/plugins/*' "${@:2}" | gzip -9n >"$release/$1.tar.gz"
+}
+
+grant() { etcdctl lease grant "$1" | cut -d ' ' -f 2; }
+revision() { etcdctl get ready --write-out fields | sed -n 's/^"Revision" : //p'; }
+
+# The first part of the history: versions, a tombstone before the compaction and one after it, leases and users.
+write_early() {
+  etcdctl put app/a 1
+  etcdctl put gone 1
+  etcdctl del gone
+  etcdctl put app/a 2
+  lease=$(grant 3600)
+  etcdctl put app/leased 1 --lease "$lease"
+  etcdctl put $'bytes\xff' $'\x01\xfe'
+  etcdctl del app/a
+  etcdctl compact --physical "$compacted"
+  if has users; then
+    etcdctl user add root:root
+    etcdctl user grant-role root root
+    etcdctl user add alice:old
+    etcdctl role add app
+    etcdctl role grant-permission app readwrite app/ --prefix
+    etcdctl user grant-role alice app
+    etcdctl auth enable
+    export ETCDCTL_USER=root:root KUORUM_USER=root:root
+  fi
+}
+
+# A plugin in force with a revision before it, and a quota.
+write_policies() {
+  for config in '{}' '{"second":true}'; do
+    kuorum plugin load "$golden/c-guard.wasm" --config-json "$config" --wait 600
+    kuorum plugin activate c-guard
+  done
+  if has quota; then kuorum quota set 64MiB; fi
+}
+
+# The second part: a key that comes back, a transaction, a revoked lease, a lease without keys, and changes to users.
+write_late() {
+  etcdctl put app/a 3
+  printf 'value("app/a") = "3"\n\nput app/a 4\nput shared 1 --lease %s\n\n\n' "$lease" | etcdctl txn
+  local revoked
+  revoked=$(grant 600)
+  etcdctl put revoked 1 --lease "$revoked"
+  etcdctl lease revoke "$revoked"
+  grant 7200
+  if has users; then
+    etcdctl user passwd alice --interactive=false <<<new
+    etcdctl role grant-permission app read shared
+  fi
+  etcdctl put app/empty ''
+}
+
+# The functions below print steps of a transcript.
+
+log_in() { if has users; then echo 'login root root'; fi; }
+
+# Asks for all that the running member holds now. Its hash is noted as the answer, so that the release cannot record a loss
+# of its own as correct.
+ask_data() {
+  local last
+  last=$(revision)
+  log_in
+  seq -f 'keys %g' $((compacted - 1)) $((last + 1))
+  printf '%s\n' "events $compacted" "hash $((compacted + 1))" 'hash 0'
+  etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p'
+  echo leases
+  if has users; then echo users; fi
+}
+
+ask_policies() {
+  echo 'put long 1025'
+  echo 'kuorum plugin inspect c-guard --output json -> /policy_epoch' /plugin/{current,previous}/{revision,mode,config,sha256}
+  if has quota; then echo 'kuorum quota show --output json -> /is_set /quota_bytes'; fi
+}
+
+ask_to_write() {
+  if has users; then
+    printf '%s\n' 'login alice new' 'get shared' 'put shared 1' 'get gone' 'put app/b 1' 'login root root'
+  fi
+  printf '%s\n' 'put app/a 5' "revoke $((16#$lease))" stop start
+  log_in
+  printf '%s\n' 'keys 0' 'hash 0' leases
+}
+
+ask_directory() {
+  printf '%s\n' start "$(ask_data)" members "$(ask_policies)" "$(ask_to_write)" "$(ask_policies)"
+}
+
+restore() { echo "kuorum snapshot restore $* --data-dir data"; }
+
+# transcript NAME STEPS...
+transcript() { printf '%s\n' "${@:2}" >"$release/$1.txt"; }
+
+# The functions below write the data of the release.
+
+# A restart and a defragmentation put the early part into the engine's tables. The late part is in its journal.
+one_member() {
+  begin
+  local flags=()
+  if has backups; then mkdir backups && flags=(--backup-dir backups); fi
+  start "$binary" "${flags[@]}"
+  write_early
+  write_policies
+  etcdctl defrag
+  if has backups; then kuorum backup now --full; fi
+  stop TERM
+  start "$binary" "${flags[@]}"
+  write_late
+  local steps
+  steps=$(ask_directory)
+  stop KILL
+  pack killed data
+  transcript killed 'unpack killed' "$steps"
+  transcript wal-alone 'unpack killed' 'remove data/member/store' "$steps"
+
+  start "$binary" "${flags[@]}"
+  if has backups; then snapshot_and_backups; fi
+  stop TERM
+  pack stopped data
+  transcript stopped 'unpack stopped' "$steps"
+  if has backups; then pack backups backups; fi
+}
+
+snapshot_and_backups() {
+  kuorum snapshot save snapshot.db
+  pack snapshot snapshot.db
+  transcript snapshot 'unpack snapshot' "$(restore snapshot.db)" start "$(ask_data)" "$(ask_to_write)"
+  kuorum backup now
+  transcript backups 'unpack backups' 'kuorum backup verify backups --output json -> /revision /hash /totalKey' \
+    "$(restore --from backups)" start "$(ask_data)" stop \
+    'remove data' "$(restore --from backups --revision $(($(revision) - 2)))" start "$(log_in)" 'keys 0' 'hash 0' leases
+  transcript backups-continued 'unpack stopped' 'unpack backups' 'start --backup-dir backups' "$(log_in)" 'put app/a 5' \
+    'kuorum backup now' stop 'remove data' "$(restore --from backups --revision $(($(revision) + 1)))" \
+    start "$(log_in)" 'keys 0' 'hash 0' leases
+}
+
+encrypted_backups() {
+  begin
+  mkdir backups
+  start "$binary" --backup-dir backups --backup-recipients "$recipient"
+  write_early
+  kuorum backup now --full
+  write_late
+  kuorum backup now
+  transcript encrypted-backups 'unpack encrypted-backups' "$(restore --from backups --identity key.txt)" start "$(ask_data)"
+  stop TERM
+  echo "$identity" >key.txt
+  pack encrypted-backups backups key.txt
+}
+
+recording() {
+  begin
+  start "$binary"
+  write_early
+  write_policies
+  "$binary" plugin record --out recording --kv-read app/ 2>said &
+  local recorder=$! replay='kuorum plugin replay recording --output json --new'
+  await grep recording said
+  write_late
+  if etcdctl put long "$(printf '%1025s' '')"; then false; fi
+  await grep long recording
+  kill -INT "$recorder"
+  wait "$recorder"
+  stop TERM
+  pack recording recording
+  transcript recording 'unpack recording' "$replay golden/c-guard.wasm -> /compared /differ" \
+    "$replay golden/tiny-admission.wasm --config-json {\"value_bytes_max\":0} -> /question /user /unix_ms /old /new /compared /differ"
+}
+
+# A second member joins after the log was cut, and then remains alone.
+raft_snapshot() {
+  begin
+  local flags=(--snapshot-count 5 --snapshot-catchup-entries 1 --strict-reconfig-check=false) first first_id
+  ETCDCTL_ENDPOINTS=127.0.0.1:23793 KUORUM_ENDPOINTS=127.0.0.1:23793
+  start "$binary" "${flags[@]}" --data-dir first --name n0 --initial-cluster n0=http://127.0.0.1:23794
+  first=$member first_id=$(etcdctl member list | cut -d , -f 1)
+  write_early
+  write_policies
+  # The log is cut after a checkpoint.
+  sleep 7
+  etcdctl member add n1 --peer-urls http://127.0.0.1:23792
+  ETCDCTL_ENDPOINTS=127.0.0.1:23791 KUORUM_ENDPOINTS=127.0.0.1:23791
+  start "$binary" --initial-cluster n0=http://127.0.0.1:23794,n1=http://127.0.0.1:23792 --initial-cluster-state existing \
+    --strict-reconfig-check=false
+  test -f data/member/current
+  await etcdctl member remove "$first_id"
+  wait "$first" || true
+  await etcdctl get ready
+  write_late
+  transcript raft-snapshot 'unpack raft-snapshot' "$(ask_directory)"
+  stop KILL
+  pack raft-snapshot data
+}
+
+takeover() {
+  begin
+  start etcd
+  write_early
+  stop TERM
+  start "$binary"
+  write_policies
+  write_late
+  transcript takeover 'unpack takeover' "$(ask_directory)"
+  stop TERM
+  pack takeover data
+}
+
+one_member
+raft_snapshot
+if has backups; then encrypted_backups; fi
+if has recordings; then recording; fi
+if has takeover; then takeover; fi
+
+cd "$golden"
+KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --test crash releases::

@@ -37,7 +37,7 @@ ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: package package-test deployment-test lint-scripts
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
-	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
+	upgrade-test fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
 # which defeats DNS rebinding. ETCD_CORS and ETCD_HOST_WHITELIST choose otherwise.
@@ -144,6 +144,22 @@ SOAK ?=
 soak: build
 	$(CARGO) build --profile fast -p kuorum-tests --bin soak
 	KUORUM_BIN=$(TARGET)/release/kuorum $(TARGET)/fast/soak $(SOAK)
+
+# Three members go from the previous release to this build and back under load, and finalize: about three minutes. The first
+# run builds that release from git, unless PREVIOUS_BIN names its binary. Never part of `make test`.
+PREVIOUS ?= 01855d9
+PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
+
+upgrade-test: compile $(PREVIOUS_BIN)
+	KUORUM_BIN=$(KUORUM_BIN) $(TARGET)/debug/upgrade $(PREVIOUS_BIN)
+
+$(TARGET)/releases/%/kuorum:
+	mkdir -p $(@D)/source
+	git archive --output $(@D)/source.tar $*
+	tar -xf $(@D)/source.tar -C $(@D)/source
+	cd $(@D)/source && $(CARGO) build --locked --profile trial --package kuorum --bin kuorum --no-default-features --target-dir target
+	mv $(@D)/source/target/trial/kuorum $@
+	rm -r $(@D)/source $(@D)/source.tar
 
 # Compares Kuorum with a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
 # Never part of `make test`. One row: make bench BENCH='--row "put, 100"'

@@ -34,6 +34,9 @@ use super::{recovery, url_texts};
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a removed leader checks whether it still leads.
 const LEAVE_POLL: Duration = Duration::from_millis(10);
+/// How long a removed leader stays after it has stepped down. Proposals that followers have forwarded to it may be in flight.
+/// A follower sends one to the next leader only if this member declines it.
+const LEAVE_DELAY: Duration = Duration::from_millis(300);
 
 /// The channels to the raft thread and to other members.
 pub(super) struct RaftLinks {
@@ -193,10 +196,13 @@ pub(super) fn transfer_leadership(node: &Node) {
 
 /// Waits until a removed member no longer leads. Its driver transfers leadership once the others know of the removal.
 pub(super) fn wait_until_not_leader(node: &Node, timeout: Duration) {
+    if !node.consensus.status().is_leader {
+        return;
+    }
     let polls = timeout.as_millis() / LEAVE_POLL.as_millis();
     for _ in 0..polls {
         if !node.consensus.status().is_leader {
-            return;
+            return std::thread::sleep(LEAVE_DELAY);
         }
         std::thread::sleep(LEAVE_POLL);
     }

@@ -52,7 +52,7 @@ enum Cli {
     /// Take, list, verify and restore backups.
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
-    /// Repair a member that is stopped.
+    /// Replace a member, or repair one that is stopped.
     #[command(subcommand)]
     Member(member::MemberCommand),
     /// Show the members' builds, and finalize a rolling upgrade.

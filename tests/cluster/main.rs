@@ -4,7 +4,7 @@
 //! and `membership` membership changes. `faults` breaks members and links under load. `greedy` has clients that
 //! could harm others, and `leases` lease holders. `secured` has mTLS, and `strangers` connections that the peer URL must refuse.
 //! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place.
-//! `run_books` restores, deletes and moves a member's directory.
+//! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -19,6 +19,7 @@ mod leases;
 mod loss;
 mod membership;
 mod predecessor;
+mod replacement;
 mod run_books;
 mod secured;
 mod strangers;

@@ -1,4 +1,10 @@
-//! `kuorum member`: repairs a member that is stopped.
+//! `kuorum member`: replaces a member of a running cluster, or repairs one that is stopped.
+
+mod cluster;
+mod learner;
+mod new_member;
+mod plan;
+mod replace;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -20,6 +26,12 @@ pub(super) enum MemberCommand {
         #[arg(value_name = "SERVER_FLAGS")]
         flags: Vec<OsString>,
     },
+    /// Replace a voter with a new member, while the cluster serves.
+    ///
+    /// Adds the new member as a learner, and prints how to start it. Once it has caught up and prepared the plugins, it is
+    /// promoted, and OLD hands over leadership and is removed. If OLD is down, it may be removed first. A step that would cost
+    /// the quorum is refused. After an interruption, run the same command again.
+    Replace(Box<replace::ReplaceArgs>),
 }
 
 /// Runs `kuorum member` with these arguments.
@@ -28,9 +40,16 @@ pub fn run(arguments: impl Iterator<Item = OsString>, environment: impl Iterator
 }
 
 pub(super) fn execute(
-    MemberCommand::Rebuild { flags }: MemberCommand,
+    command: MemberCommand,
     environment: impl Iterator<Item = (String, String)>,
 ) -> anyhow::Result<()> {
+    match command {
+        MemberCommand::Rebuild { flags } => rebuild(flags, environment),
+        MemberCommand::Replace(arguments) => replace::execute(*arguments),
+    }
+}
+
+fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
     let parsed = config::parse(flags.into_iter(), environment).map_err(|error| match server_flag_hint(&error) {
         Some(hint) => UsageError(format!("{error} ({hint})")),
         None => UsageError(error.to_string()),

@@ -54,8 +54,9 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
         return Err(UsageError(format!("argument {} is not UTF-8", index + 1)));
     }
     let is_help = |argument: &OsString| ["-h", "--help", "help"].iter().any(|help| argument == help);
+    let has_server_flags = name == "member" && arguments.first().is_some_and(|first| first == "rebuild");
     let (flags, mut positionals) =
-        if name == "member" { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
+        if has_server_flags { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
     let wants_help = match is_etcd_style {
         true => flags.iter().any(is_help) || positionals.first().is_some_and(is_help),
         false => arguments.iter().any(is_help) || (is_plugin_style && arguments.is_empty()),

@@ -100,6 +100,8 @@ fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
         ("plugin --endpoint a:1 list", "did you mean '--endpoints'?"),
         ("plugin list --output jsn", "did you mean 'json'?"),
         ("member rebuild --data-dri d", "did you mean '--data-dir'?"),
+        ("member replace c", "--with <NAME=PEER_URL>"),
+        ("member replace c --with d=http://root:secret@h:1", "must be one URL"),
         ("plugin inspect n --output", "a value is required for '--output"),
         ("plugin inspect", "<NAME>"),
         ("plugin list --timeout 1 --timeout 2", "multiple times"),

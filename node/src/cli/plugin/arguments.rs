@@ -283,8 +283,8 @@ pub(in crate::cli) struct ClusterFlags {
 pub(in crate::cli) struct ClusterEndpoints {
     /// URLs.
     pub(in crate::cli) endpoints: Vec<String>,
-    pub(super) access: ClientTls,
-    pub(super) timeout: Duration,
+    pub(in crate::cli) access: ClientTls,
+    pub(in crate::cli) timeout: Duration,
 }
 
 impl ClusterFlags {

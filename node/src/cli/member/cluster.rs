@@ -1,0 +1,266 @@
+//! Calls a cluster whose members come and go. It logs in again when a token expires, and turns to another voter when one fails.
+//!
+//! One reachable voter is enough, since it asks the others over their peer URLs. The client URLs that members advertise are
+//! tried after `--endpoints`, and count only if the same cluster answers there.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use kuorum_config::Url;
+use kuorum_net::channel::{AuthChannel, Channel, TokenInterceptor};
+use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
+use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kuorum_proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest, StatusRequest};
+use kuorum_proto::kuorum::v1::QuotaShowRequest;
+use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Response, Status};
+
+use super::plan::View;
+use crate::cli::access::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
+use crate::cli::login;
+
+/// Longer than a member's default request timeout of 7 s, so that the member can say what is wrong.
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long a learner may take to tell its status. It is below [`CONNECT_TIMEOUT`], which also covers a TLS handshake.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a voter that has fallen silent is asked again. It may just be reconnecting.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// A call that failed.
+#[derive(Debug)]
+pub(super) struct CallError {
+    code: Code,
+    pub(super) text: String,
+}
+
+impl CallError {
+    fn unavailable(text: String) -> Self {
+        Self { code: Code::Unavailable, text }
+    }
+
+    fn of(status: &Status, url: &str) -> Self {
+        // Only transport errors have a source.
+        match (std::error::Error::source(status), status.message()) {
+            (Some(_), _) => Self::unavailable(format!("the connection to {url} broke{}", certificate_hint(url))),
+            (None, _) if status.code() == Code::Unimplemented => {
+                Self { code: status.code(), text: format!("{url} is not a member of a Kuorum cluster") }
+            }
+            (None, text) if text.ends_with("user name is empty") => {
+                Self { code: status.code(), text: format!("{text}: set KUORUM_USER to NAME:PASSWORD") }
+            }
+            (None, text) => Self { code: status.code(), text: format!("{url}: {text}") },
+        }
+    }
+
+    /// Whether the same call can't succeed later.
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self.code, Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented)
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for CallError {}
+
+/// The status of a learner at its client URL.
+pub(super) enum LearnerStatus {
+    Applied(u64),
+    /// It listens, but does not serve clients yet.
+    Starting,
+    Unreachable,
+}
+
+pub(super) struct Cluster {
+    access: ClientTls,
+    endpoints: Vec<String>,
+    /// The client URLs of the voters that responded last.
+    advertised: Vec<String>,
+    /// The voters that did not.
+    silent: BTreeSet<u64>,
+    pub(super) voter: Voter,
+    has_failed: bool,
+}
+
+impl Cluster {
+    /// Connects to the first of the endpoints that is a voter and has a quorum.
+    pub(super) async fn open(endpoints: Vec<String>, access: ClientTls) -> Result<Self, CallError> {
+        let voter = Voter::first(&access, &endpoints, |_| true).await?;
+        Ok(Self { access, endpoints, advertised: Vec::new(), silent: BTreeSet::new(), voter, has_failed: false })
+    }
+
+    pub(super) async fn view(&mut self) -> Result<View, CallError> {
+        if self.has_failed {
+            self.voter = self.find(&[], |_| true).await?;
+        }
+        self.has_failed = true;
+        let mut view = self.voter.view().await?;
+        if view.silent_voters().any(|voter| !self.silent.contains(&voter.id)) {
+            sleep(RECHECK_DELAY).await;
+            view = self.voter.view().await?;
+        }
+        self.has_failed = false;
+        self.silent = view.silent_voters().map(|voter| voter.id).collect();
+        let responding = view.voters().filter(|voter| view.responds(voter));
+        self.advertised = responding.flat_map(|voter| self.client_urls(voter)).collect();
+        Ok(view)
+    }
+
+    /// Turns to a voter other than `old`, if one is reachable.
+    pub(super) async fn avoid(&mut self, old: u64) {
+        if self.voter.id == old
+            && let Ok(other) = self.find(&[], |id| id != old).await
+        {
+            self.voter = other;
+        }
+    }
+
+    /// Transfers leadership. Returns false if the leader is not reachable, since no other member takes that call.
+    pub(super) async fn move_leader(&self, leader: &Member, target_id: u64) -> Result<bool, CallError> {
+        let Ok(mut leader) = self.find(&self.client_urls(leader), |id| id == leader.id).await else { return Ok(false) };
+        let request = MoveLeaderRequest { target_id };
+        leader.call(async |service| MaintenanceClient::new(service).move_leader(request).await).await?;
+        Ok(true)
+    }
+
+    pub(super) async fn learner_status(&mut self, learner: &Member) -> LearnerStatus {
+        for url in self.client_urls(learner) {
+            let Ok(address) = Url::parse(&url) else { continue };
+            // Otherwise a firewall that drops packets would look like a learner that is starting.
+            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((address.host(), address.port()))).await;
+            if !connected.is_ok_and(|socket| socket.is_ok()) {
+                continue;
+            }
+            match timeout(LEARNER_TIMEOUT, self.applied_index(&url, learner.id)).await {
+                Ok(Some(index)) => return LearnerStatus::Applied(index),
+                Ok(None) => {}
+                Err(_) => return LearnerStatus::Starting,
+            }
+        }
+        LearnerStatus::Unreachable
+    }
+
+    async fn applied_index(&mut self, url: &str, id: u64) -> Option<u64> {
+        let channel = self.access.connect(url, |endpoint| endpoint).await.ok()?;
+        // A learner logs nobody in. It accepts the tokens that voters have issued since it started.
+        let status = async |token: TokenInterceptor| {
+            MaintenanceClient::new(AuthChannel::new(channel.clone(), token)).status(StatusRequest {}).await
+        };
+        let mut response = status(self.voter.token.clone()).await;
+        if response.as_ref().is_err_and(is_token_stale) {
+            self.voter.log_in().await.ok()?;
+            response = status(self.voter.token.clone()).await;
+        }
+        let response = response.ok()?.into_inner();
+        (response.header?.member_id == id).then_some(response.raft_applied_index)
+    }
+
+    /// Connects to a voter of this cluster whose id is wanted. It tries `preferred` first.
+    async fn find(&self, preferred: &[String], is_wanted: impl Fn(u64) -> bool) -> Result<Voter, CallError> {
+        let mut seen = BTreeSet::new();
+        let urls = preferred.iter().chain(&self.endpoints).chain(&self.advertised);
+        let urls: Vec<String> = urls.filter(|url| seen.insert(*url)).cloned().collect();
+        Voter::first(&self.access, &urls, |voter| voter.cluster_id == self.voter.cluster_id && is_wanted(voter.id))
+            .await
+    }
+
+    /// The client URLs of a member that may be called. If `--endpoints` has TLS, no password or token is sent without it.
+    fn client_urls(&self, member: &Member) -> Vec<String> {
+        let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
+        let is_usable = |url: &&String| url.starts_with("https://") || (!needs_tls && url.starts_with("http://"));
+        member.client_ur_ls.iter().filter(is_usable).cloned().collect()
+    }
+}
+
+/// The connection to one voter.
+pub(super) struct Voter {
+    id: u64,
+    cluster_id: u64,
+    url: String,
+    channel: Channel,
+    token: TokenInterceptor,
+}
+
+impl Voter {
+    async fn first(access: &ClientTls, urls: &[String], is_wanted: impl Fn(&Self) -> bool) -> Result<Self, CallError> {
+        let mut errors = Vec::new();
+        for url in urls {
+            match Self::open(access, url).await {
+                Ok(voter) if is_wanted(&voter) => return Ok(voter),
+                Ok(_) => errors.push(format!("{url} belongs to another member")),
+                Err(error) => errors.push(error.text),
+            }
+        }
+        errors.dedup();
+        Err(CallError::unavailable(errors.join("; ")))
+    }
+
+    async fn open(access: &ClientTls, url: &str) -> Result<Self, CallError> {
+        let connected = within(url, access.log_in(url)).await?;
+        let (channel, token) = connected.map_err(|error| CallError::unavailable(format!("{error:#}")))?;
+        let mut voter = Self { id: 0, cluster_id: 0, url: url.to_owned(), channel, token };
+        let request = MemberListRequest { linearizable: true };
+        let listed = voter.call(async |service| ClusterClient::new(service).member_list(request).await).await;
+        let listed =
+            listed.map_err(|error| match error.text.contains("etcdserver: ") && error.code == Code::Unavailable {
+                true => CallError::unavailable(format!("{error} (no membership change works without a quorum)")),
+                false => error,
+            });
+        let header = listed?.header.unwrap_or_default();
+        Ok(Self { id: header.member_id, cluster_id: header.cluster_id, ..voter })
+    }
+
+    async fn view(&mut self) -> Result<View, CallError> {
+        // This call waits for a read index, so the calls after it are up to date too.
+        let quota =
+            self.call(async |service| PluginsClient::new(service).show_quota(QuotaShowRequest::default()).await);
+        let responding = quota.await?.members.into_iter().filter(|member| member.has_answered);
+        let request = MemberListRequest { linearizable: false };
+        let listed = self.call(async |service| ClusterClient::new(service).member_list(request).await).await?;
+        let status = self.call(async |service| MaintenanceClient::new(service).status(StatusRequest {}).await).await?;
+        Ok(View {
+            members: listed.members,
+            responding: responding.map(|member| (member.id, member.in_use_bytes)).collect(),
+            leader: status.leader,
+            commit_index: status.raft_index,
+        })
+    }
+
+    /// Makes a call, and repeats it once with a new token if the member refuses the old one.
+    pub(super) async fn call<T>(
+        &mut self,
+        call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
+    ) -> Result<T, CallError> {
+        let mut response = within(&self.url, call(self.service())).await?;
+        if response.as_ref().is_err_and(is_token_stale) {
+            self.log_in().await?;
+            response = within(&self.url, call(self.service())).await?;
+        }
+        response.map(Response::into_inner).map_err(|status| CallError::of(&status, &self.url))
+    }
+
+    async fn log_in(&mut self) -> Result<(), CallError> {
+        let token = within(&self.url, login::from_environment(&self.channel)).await?;
+        self.token = token.map_err(|error| CallError::unavailable(format!("{error:#}")))?;
+        Ok(())
+    }
+
+    fn service(&self) -> AuthChannel {
+        AuthChannel::new(self.channel.clone(), self.token.clone())
+    }
+}
+
+fn is_token_stale(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
+}
+
+async fn within<T>(url: &str, call: impl Future<Output = T>) -> Result<T, CallError> {
+    let late = |_| CallError::unavailable(format!("{url} did not answer within {} s", CALL_TIMEOUT.as_secs()));
+    timeout(CALL_TIMEOUT, call).await.map_err(late)
+}

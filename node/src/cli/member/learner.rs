@@ -1,0 +1,105 @@
+//! Finds out what a learner lacks before it may vote, and shows that as progress.
+
+use std::fmt;
+use std::mem::{Discriminant, discriminant};
+use std::time::Duration;
+
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::progress::Progress;
+use kuorum_net::channel::AuthChannel;
+use kuorum_proto::etcdserverpb::Member;
+use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
+use kuorum_proto::kuorum::v1::{Plugin, PluginListRequest, PluginMode};
+
+use super::cluster::{CallError, Cluster, LearnerStatus};
+use super::plan::View;
+use crate::cli::plugin::output;
+
+/// The entries by which a learner may trail and count as caught up. Under load it always trails a little.
+const LAG_ENTRIES_MAX: u64 = 1_000;
+/// How often a wait is mentioned again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why a learner can't vote yet. As text, it follows the learner's name.
+pub(super) enum Lack {
+    Start,
+    Response,
+    Data,
+    Entries(u64),
+    Plugin(String),
+    Preparation { plugin: String, failure: String },
+}
+
+impl fmt::Display for Lack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Start => write!(f, "has not started, or is not reachable at its peer URL"),
+            Self::Response => write!(f, "has started, but does not respond at its peer URL"),
+            Self::Data => write!(f, "is catching up"),
+            Self::Entries(entries) => write!(f, "is {entries} entries behind"),
+            Self::Plugin(plugin) => write!(f, "is preparing the plugin {plugin}"),
+            Self::Preparation { plugin, failure } => write!(f, "can't prepare the plugin {plugin} ({failure})"),
+        }
+    }
+}
+
+/// Returns `None` if the learner is ready, as far as that shows from here. The leader checks again at the promotion.
+pub(super) async fn lack(cluster: &mut Cluster, learner: &Member, view: &View) -> Result<Option<Lack>, CallError> {
+    match (learner.name.is_empty(), view.responds(learner)) {
+        (true, false) => return Ok(Some(Lack::Start)),
+        (true, true) => return Ok(Some(Lack::Data)),
+        (false, false) => return Ok(Some(Lack::Response)),
+        (false, true) => {}
+    }
+    // The leader is content with 90% of all entries ever written, which can leave millions.
+    match cluster.learner_status(learner).await {
+        LearnerStatus::Starting => return Ok(Some(Lack::Data)),
+        LearnerStatus::Applied(index) if view.commit_index.saturating_sub(index) > LAG_ENTRIES_MAX => {
+            return Ok(Some(Lack::Entries(view.commit_index - index)));
+        }
+        LearnerStatus::Applied(_) | LearnerStatus::Unreachable => {}
+    }
+    let list = async |service: AuthChannel| {
+        let mut client = PluginsClient::new(service).max_decoding_message_size(usize::MAX);
+        client.list(PluginListRequest { serializable: true }).await
+    };
+    Ok(cluster.voter.call(list).await?.plugins.iter().find_map(|plugin| unprepared(plugin, learner.id)))
+}
+
+fn unprepared(plugin: &Plugin, learner: u64) -> Option<Lack> {
+    let enforced = plugin.current.as_ref().filter(|revision| revision.mode() == PluginMode::Enforce)?;
+    match enforced.acks.iter().find(|ack| ack.member_id == learner) {
+        None => Some(Lack::Plugin(plugin.name.clone())),
+        Some(ack) if ack.failure.is_empty() => None,
+        Some(ack) => Some(Lack::Preparation { plugin: plugin.name.clone(), failure: ack.failure.clone() }),
+    }
+}
+
+/// Shows a wait when its reason changes, and now and then.
+#[derive(Default)]
+pub(super) struct WaitProgress {
+    shown: Option<(Discriminant<Lack>, Stopwatch)>,
+    bytes: Option<Progress>,
+}
+
+impl WaitProgress {
+    pub(super) fn show(&mut self, name: &str, lack: &Lack, learner: &Member, view: &View) {
+        let is_due = self.shown.is_none_or(|(reason, since)| {
+            reason != discriminant(lack) || (self.bytes.is_none() && since.elapsed() >= REMINDER_INTERVAL)
+        });
+        if is_due {
+            *self = Self { shown: Some((discriminant(lack), Stopwatch::start())), bytes: None };
+            output::say(&format!("waiting: {name} {lack}"));
+        }
+        if matches!(lack, Lack::Data) {
+            let total_bytes = view.responding.values().copied().max().unwrap_or(0);
+            let bytes = self.bytes.get_or_insert_with(|| Progress::new("catching up", total_bytes));
+            bytes.set(view.responding.get(&learner.id).copied().unwrap_or(0));
+        }
+    }
+
+    /// Clears the bar, to make room for a line.
+    pub(super) fn clear(&mut self) {
+        self.bytes = None;
+    }
+}

@@ -1,0 +1,321 @@
+//! Chooses the next step of a replacement from the cluster's membership, or refuses. It does no I/O.
+//!
+//! The order is: add a learner, promote it, move leadership, remove the old member. An old member that is down goes first if
+//! it has the new peer URL, or if the voters that respond are too few for a larger cluster. Members refuse to add even a
+//! learner then.
+//!
+//! Nothing records an interrupted run, so its traces can look like a typo. The number of voters tells them apart: one step
+//! away from the usual odd number, it is even.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+use kuorum_base::logging::escaped;
+use kuorum_proto::etcdserverpb::Member;
+use kuorum_state::cluster::MemberId;
+
+use super::new_member::NewMember;
+use crate::cli::usage::redact;
+
+/// How long ago an interrupted run may have added a voter, and how far a member's clock may be ahead.
+const ADDED_SECONDS_MAX: u64 = 24 * 60 * 60;
+const CLOCK_SKEW_SECONDS_MAX: u64 = 10 * 60;
+
+/// The cluster as one voter sees it.
+#[derive(Default)]
+pub(super) struct View {
+    pub(super) members: Vec<Member>,
+    /// The members that respond over their peer URLs, each with the bytes that its store has in use.
+    pub(super) responding: BTreeMap<u64, u64>,
+    pub(super) leader: u64,
+    pub(super) commit_index: u64,
+}
+
+impl View {
+    pub(super) fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub(super) fn responds(&self, member: &Member) -> bool {
+        self.responding.contains_key(&member.id)
+    }
+
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    pub(super) fn silent_voters(&self) -> impl Iterator<Item = &Member> {
+        self.voters().filter(|voter| !self.responds(voter))
+    }
+
+    pub(super) fn learners(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_learner)
+    }
+
+    pub(super) fn has_even_voters(&self) -> bool {
+        self.voters().count().is_multiple_of(2)
+    }
+
+    /// Whether the quorum holds with one more voter, even if that one fails. A sole voter has no such way to grow.
+    fn can_grow(&self) -> bool {
+        let voters = self.voters().count();
+        voters == 1 || voters - self.silent_voters().count() >= quorum(voters + 1)
+    }
+}
+
+pub(super) enum Step<'a> {
+    Add,
+    /// Wait until this learner is ready, then ask [`Plan::when_ready`].
+    Await(&'a Member),
+    Promote(&'a Member),
+    /// Remove the old member, after moving leadership away from it.
+    Remove(&'a Member),
+    Done(&'a Member),
+}
+
+pub(super) struct Plan {
+    /// `None` if it was gone before this run.
+    pub(super) old: Option<Member>,
+    pub(super) new: NewMember,
+    /// The new member's id, once it is known.
+    pub(super) new_id: Option<u64>,
+}
+
+impl Plan {
+    /// Finds the member whose name or id is `typed`. Refuses arguments that no run of this command explains.
+    pub(super) fn new(typed: &str, new: NewMember, view: &View, unix_seconds: u64) -> Result<Self> {
+        let old = find_old(typed, &new, view)?;
+        let plan = Self { old: old.cloned(), new, new_id: None };
+        match (old, plan.find_new(view)?) {
+            (Some(old), _) if old.is_learner => bail!(
+                "{} is a learner, and has no vote to hand over: remove it with `etcdctl member remove {:x}`, and add \
+                 another with `etcdctl member add --learner`",
+                label(old),
+                old.id
+            ),
+            (Some(old), Some(new)) if !new.is_learner => ensure!(
+                view.has_even_voters() || was_just_added(new, unix_seconds),
+                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove {:x}`",
+                label(new),
+                old.id
+            ),
+            (Some(_), _) => {}
+            (None, Some(new)) if !new.is_learner || typed == plan.new.name => {}
+            (None, _) => ensure!(
+                view.has_even_voters(),
+                "no member has the name or ID '{}'; the members are {}",
+                redact(typed),
+                labels(view.members.iter())
+            ),
+        }
+        Ok(plan)
+    }
+
+    pub(super) fn next<'a>(&mut self, view: &'a View) -> Result<Step<'a>> {
+        if let Some(id) = self.new_id.take_if(|id| view.member(*id).is_none()) {
+            bail!("somebody has removed the new member {id:x}");
+        }
+        let Some(new) = self.find_new(view)? else { return Ok(self.make_room(view)?.unwrap_or(Step::Add)) };
+        self.new_id = Some(new.id);
+        if new.is_learner {
+            return Ok(Step::Await(new));
+        }
+        let Some(old) = self.old_in(view) else { return Ok(Step::Done(new)) };
+        ensure!(view.responds(new), "{} stays, because the new voter {} does not respond", label(old), label(new));
+        remove(old, view)
+    }
+
+    pub(super) fn when_ready<'a>(&self, learner: &'a Member, view: &'a View) -> Result<Step<'a>> {
+        Ok(self.make_room(view)?.unwrap_or(Step::Promote(learner)))
+    }
+
+    fn old_in<'a>(&self, view: &'a View) -> Option<&'a Member> {
+        view.member(self.old.as_ref()?.id)
+    }
+
+    /// The new member, if it has been added. Refuses a name or a peer URL that belongs to a third member.
+    fn find_new<'a>(&self, view: &'a View) -> Result<Option<&'a Member>> {
+        let NewMember { name, peer_url } = &self.new;
+        let mut found = None;
+        for member in view.members.iter().filter(|member| self.old.as_ref().is_none_or(|old| old.id != member.id)) {
+            let (known, urls) = (label(member), member.peer_ur_ls.join(","));
+            if !self.new.is_address_of(member) {
+                ensure!(member.name != *name, "the name {name} is in use by {known} at {urls}: choose another");
+                continue;
+            }
+            let is_named = member.name == *name;
+            ensure!(
+                self.new.is_url_of(member) && (is_named || member.is_learner),
+                "{peer_url} is in use by {known} at {urls}: choose another peer URL"
+            );
+            ensure!(
+                is_named || member.name.is_empty(),
+                "the learner at {urls} has started as {known}, not as {name}: restart it with --name, or correct --with"
+            );
+            found = Some(member);
+        }
+        Ok(found)
+    }
+
+    /// Checks that the cluster can take another member. Returns the old member's removal if that has to come first.
+    fn make_room<'a>(&self, view: &'a View) -> Result<Option<Step<'a>>> {
+        let old = self.old_in(view);
+        let has_address = old.is_some_and(|old| self.new.is_address_of(old));
+        if view.can_grow() && !has_address {
+            return Ok(None);
+        }
+        match old {
+            Some(old) if !view.responds(old) => {
+                // The members' --max-learners is not known here, and a removal can't be undone.
+                let others = labels(view.learners());
+                ensure!(
+                    self.new_id.is_some() || others.is_empty(),
+                    "the cluster has a learner already, {others}: promote or remove it. If --max-learners allows another, \
+                     run `etcdctl member remove {:x}`, then this command",
+                    old.id
+                );
+                remove(old, view).map(Some)
+            }
+            Some(old) if has_address => {
+                bail!("{} still runs at {}: stop it first, or choose another peer URL", label(old), self.new.peer_url)
+            }
+            Some(_) | None => bail!(
+                "another voter would put the quorum at risk, with no response from {}: start or replace that first",
+                labels(view.silent_voters())
+            ),
+        }
+    }
+}
+
+fn find_old<'a>(typed: &str, new: &NewMember, view: &'a View) -> Result<Option<&'a Member>> {
+    let id = u64::from_str_radix(typed, 16).ok();
+    let mut found: Vec<&Member> =
+        view.members.iter().filter(|member| member.name == typed || Some(member.id) == id).collect();
+    // A namesake at the new peer URL is the new member, unless it is the only one, and a voter that is down.
+    let is_alone = found.len() == 1;
+    found.retain(|member| {
+        let is_namesake = member.name == typed && typed == new.name && new.is_url_of(member);
+        !is_namesake || (is_alone && !member.is_learner && !view.responds(member))
+    });
+    ensure!(found.len() <= 1, "several members have that name: give the ID of one of {}", labels(found.into_iter()));
+    Ok(found.pop())
+}
+
+fn remove<'a>(old: &'a Member, view: &View) -> Result<Step<'a>> {
+    let staying = || view.voters().filter(|voter| voter.id != old.id);
+    ensure!(
+        staying().filter(|voter| view.responds(voter)).count() >= quorum(staying().count()),
+        "removing {} would cost the quorum, with no response from {}: start that first",
+        label(old),
+        labels(staying().filter(|voter| !view.responds(voter)))
+    );
+    Ok(Step::Remove(old))
+}
+
+/// An added member's id derives from its peer URLs and the second in which it was added.
+fn was_just_added(member: &Member, unix_seconds: u64) -> bool {
+    let seconds = unix_seconds.saturating_sub(ADDED_SECONDS_MAX)..=unix_seconds + CLOCK_SKEW_SECONDS_MAX;
+    seconds.rev().any(|second| MemberId::when_added(&member.peer_ur_ls, second).0 == member.id)
+}
+
+fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// A member's name and id, safe for one terminal line.
+pub(super) fn label(member: &Member) -> String {
+    match member.name.as_str() {
+        "" => format!("{:x} (not started)", member.id),
+        name => format!("{} ({:x})", escaped(name), member.id),
+    }
+}
+
+pub(super) fn labels<'a>(members: impl Iterator<Item = &'a Member>) -> String {
+    members.map(label).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+
+    /// The first step or the refusal, if any learner is ready. A member is `NAME@HOST`, or one letter for both. Its marks are
+    /// `!` for down, `?` for a learner and `*` for just added. Other ids count from 0x101.
+    fn check(members: &str, old: &str, with: &str) -> String {
+        let mut view = View::default();
+        for (id, text) in (0x101..).zip(members.split(' ')) {
+            let plain = text.trim_end_matches(['!', '?', '*']);
+            let (name, host) = plain.split_once('@').unwrap_or((plain, plain));
+            let peer_ur_ls = vec![format!("http://{host}:2380")];
+            let id = if text.contains('*') { MemberId::when_added(&peer_ur_ls, NOW - 5).0 } else { id };
+            let is_learner = text.contains('?');
+            view.members.push(Member { id, name: name.to_owned(), peer_ur_ls, is_learner, ..Member::default() });
+            view.responding.extend((!text.contains('!')).then_some((id, 0)));
+        }
+        let new = NewMember::parse(&format!("{}:2380", with.replace('@', "=http://"))).unwrap();
+        let step = Plan::new(old, new, &view, NOW).and_then(|mut plan| match plan.next(&view)? {
+            Step::Await(learner) => plan.when_ready(learner, &view),
+            step => Ok(step),
+        });
+        match step {
+            Ok(Step::Add) => "add".to_owned(),
+            Ok(Step::Await(new) | Step::Promote(new)) => format!("promote {:x}", new.id),
+            Ok(Step::Remove(old)) => format!("remove {:x}", old.id),
+            Ok(Step::Done(_)) => "done".to_owned(),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn a_run_goes_on_from_any_step() {
+        for (members, old, with, step) in [
+            ("a b c", "c", "d@d", "add"),
+            ("a b c d?", "103", "d@d", "promote 104"),
+            ("a b c d", "c", "d@d", "remove 103"),
+            ("a b d", "c", "d@d", "done"),
+            // The old member is down.
+            ("a b c!", "c", "d@d", "remove 103"),
+            ("a b", "c", "d@d", "add"),
+            ("a b c! d?", "c", "d@d", "remove 103"),
+            ("a b d?", "c", "d@d", "promote 103"),
+            ("a b c! e f", "c", "d@d", "add"),
+            ("a b c! e! f", "c", "d@d", "remove 103"),
+            // The name stays, or the peer URL too.
+            ("a b c", "c", "c@d", "add"),
+            ("a b c c@d", "c", "c@d", "remove 103"),
+            ("a b c!", "c", "c@c", "remove 103"),
+            ("a b c?", "c", "c@c", "promote 103"),
+            ("a b c", "c", "c@c", "done"),
+            // One voter, and two.
+            ("c", "c", "d@d", "add"),
+            ("c d", "c", "d@d", "remove 101"),
+            ("a c d*", "c", "d@d", "remove 102"),
+        ] {
+            assert_eq!(check(members, old, with), step, "{members}: {old} with {with}");
+        }
+    }
+
+    #[test]
+    fn mistakes_and_risks_are_refused() {
+        for (members, old, with, part) in [
+            ("a b c", "x", "d@d", "the members are a (101), b (102), c (103)"),
+            ("a b c d?", "x", "d@d", "no member has"),
+            ("a b! c", "c", "d@d", "no response from b (102)"),
+            ("a b! c d?", "c", "d@d", "quorum at risk"),
+            ("a b c d!", "c", "d@d", "does not respond"),
+            ("a! b! c d e", "c", "d@d", "is a voter already"),
+            ("a! b! c d* e", "c", "d@d", "would cost the quorum"),
+            ("a b c", "c", "d@b", "in use by b"),
+            ("a b c", "c", "b@d", "the name b is in use"),
+            ("a b c", "103", "c@c", "stop it first"),
+            ("a b c e?", "e", "d@d", "is a learner"),
+            ("a b c! e?", "c", "d@d", "has a learner already"),
+            ("a b c e@d?", "c", "d@d", "has started as e"),
+            ("a c@b c", "c", "d@d", "several members"),
+        ] {
+            let refusal = check(members, old, with);
+            assert!(refusal.contains(part), "{members}: {old} with {with}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! `kuorum member replace`: takes the steps that [`Plan`] chooses, and reports them.
+//!
+//! Each step starts from a new view of the cluster. So a call with an unknown outcome, a second run at the same time and a run
+//! after an interruption need no special case.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail};
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use kuorum_base::clock::{Stopwatch, unix_ms};
+use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
+use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kuorum_proto::etcdserverpb::{AlarmRequest, Member, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest};
+use serde_json::json;
+
+use super::cluster::{CallError, Cluster};
+use super::learner::{self, Lack, WaitProgress};
+use super::new_member::{NewMember, quoted};
+use super::plan::{Plan, Step, View, label, labels};
+use crate::cli::plugin::arguments::{ClusterEndpoints, ClusterFlags, OutputFormat};
+use crate::cli::plugin::output;
+use crate::cli::usage::redact;
+
+/// The pause between steps. It also lets the members apply a change: none takes over leadership before that.
+const STEP_PAUSE: Duration = Duration::from_millis(250);
+/// How long calls may fail in a row. It covers an election, and the 5 s for which members must have been connected.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Args, Debug)]
+#[command(mut_arg("timeout", |flag| {
+    flag.default_value("30m").help("The time to wait for the new member to be ready: seconds, or a duration such as 2h")
+}))]
+pub(in crate::cli) struct ReplaceArgs {
+    /// The voter to replace: its name, or its ID in hex.
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    old: String,
+    /// The new member, such as d=http://10.0.0.4:2380. It may have OLD's name, and OLD's peer URL if OLD is down.
+    #[arg(long, value_name = "NAME=PEER_URL", value_parser = NewMember::parse)]
+    with: NewMember,
+    /// The output format. JSON has one line with the new member's flags, and one with the result.
+    #[arg(long, value_name = "FORMAT", default_value = "table")]
+    output: OutputFormat,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+pub(super) fn execute(ReplaceArgs { old, with, output, cluster }: ReplaceArgs) -> Result<()> {
+    let ClusterEndpoints { endpoints, access, timeout } = cluster.resolve()?;
+    crate::cli::block_on(async {
+        let mut cluster = Cluster::open(endpoints, access).await.map_err(|error| {
+            let is_gone = error.text.contains("Connection refused");
+            anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })
+        })?;
+        let view = cluster.view().await?;
+        let plan = Plan::new(&old, with, &view, unix_ms() / 1_000)?;
+        let mut replacement = Replacement {
+            cluster,
+            plan,
+            typed: redact(&old),
+            format: output,
+            timeout,
+            started: Stopwatch::start(),
+            progress: WaitProgress::default(),
+            learner_id: None,
+            has_changed: false,
+        };
+        let outcome = tokio::select! {
+            // The signal handler must be in place before the first step.
+            biased;
+            Ok(()) = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+            outcome = replacement.run(view) => outcome,
+        };
+        outcome.map_err(|error| replacement.with_advice(&error))
+    })
+}
+
+struct Replacement {
+    cluster: Cluster,
+    plan: Plan,
+    /// OLD as the user typed it, for messages.
+    typed: String,
+    format: OutputFormat,
+    timeout: Duration,
+    started: Stopwatch,
+    progress: WaitProgress,
+    /// The new member's id while it is a learner.
+    learner_id: Option<u64>,
+    has_changed: bool,
+}
+
+impl Replacement {
+    async fn run(&mut self, first: View) -> Result<()> {
+        self.announce(&first)?;
+        let (mut first, mut failing) = (Some(first), None::<Stopwatch>);
+        loop {
+            let view = match first.take() {
+                Some(view) => Ok(view),
+                None => self.cluster.view().await,
+            };
+            let outcome = match view {
+                Ok(view) => self.step(&view).await,
+                Err(error) => Err(error.into()),
+            };
+            match outcome {
+                Ok(true) => return Ok(()),
+                Ok(false) => failing = None,
+                Err(error) if error.downcast_ref::<CallError>().is_none_or(CallError::is_final) => return Err(error),
+                Err(error) if failing.is_some_and(|since| since.elapsed() > FAILING_TIME_MAX) => return Err(error),
+                Err(_) if failing.is_some() => {}
+                Err(error) => {
+                    failing = Some(Stopwatch::start());
+                    match error.to_string().ends_with("unhealthy cluster") {
+                        true => self.say("waiting: the voters must have been connected for five seconds"),
+                        false => self.say(&format!("trying again: {error}")),
+                    }
+                }
+            }
+            tokio::time::sleep(STEP_PAUSE).await;
+        }
+    }
+
+    /// Says so if the run starts in the middle. The arguments may then be a mistake, which only the user can tell.
+    fn announce(&mut self, view: &View) -> Result<()> {
+        let (typed, members) = (self.typed.clone(), labels(view.members.iter()));
+        match (self.plan.next(view)?, self.plan.old.is_some()) {
+            (Step::Done(new), _) if new.name == typed => self.say(&format!(
+                "warning: {} runs at that peer URL, and is taken for the new member. To replace it, stop it first",
+                label(new)
+            )),
+            (_, false) => self.say(&format!(
+                "warning: '{typed}' is no member, and is taken for removed already. Check for a typo: the members are {members}"
+            )),
+            (Step::Remove(_), true) if self.plan.new_id.is_some() => {
+                self.say(&format!("{} is a voter already", self.plan.new.name));
+            }
+            (_, true) => {}
+        }
+        Ok(())
+    }
+
+    /// Takes one step. Returns whether it was the last.
+    async fn step(&mut self, view: &View) -> Result<bool> {
+        self.learner_id.take_if(|id| view.member(*id).is_none_or(|member| !member.is_learner));
+        let mut step = self.plan.next(view)?;
+        if let Step::Await(learner) = step {
+            if self.learner_id.replace(learner.id).is_none() && learner.name.is_empty() {
+                self.print_start(learner, view);
+            }
+            match learner::lack(&mut self.cluster, learner, view).await? {
+                Some(lack) => self.wait(&lack, learner, view)?,
+                None => step = self.plan.when_ready(learner, view)?,
+            }
+        }
+        match step {
+            Step::Add => self.add(view).await?,
+            Step::Await(_) => {}
+            Step::Promote(learner) => self.promote(learner, view).await?,
+            Step::Remove(old) => return self.remove(old, view).await,
+            Step::Done(new) => {
+                self.finish(new, view).await;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn add(&mut self, view: &View) -> Result<()> {
+        let request = MemberAddRequest { peer_ur_ls: vec![self.plan.new.peer_url.to_string()], is_learner: true };
+        let added =
+            self.cluster.voter.call(async |service| ClusterClient::new(service).member_add(request.clone()).await);
+        let added = match added.await {
+            // If the view has no learner, the next one shows whose it is.
+            Err(error) if error.text.contains("too many learner") && view.learners().next().is_some() => bail!(
+                "--max-learners allows no learner beside {}: promote or remove that first",
+                labels(view.learners())
+            ),
+            added => added?,
+        };
+        let learner = added.member.unwrap_or_default();
+        (self.plan.new_id, self.learner_id, self.has_changed) = (Some(learner.id), Some(learner.id), true);
+        self.say(&format!("added {} ({:x}) as a learner", self.plan.new.name, learner.id));
+        self.print_start(&learner, &View { members: added.members, ..View::default() });
+        Ok(())
+    }
+
+    fn wait(&mut self, lack: &Lack, learner: &Member, view: &View) -> Result<()> {
+        if self.started.elapsed() >= self.timeout {
+            bail!("--timeout has passed after {} s: {} {lack}", self.timeout.as_secs(), self.plan.new.name);
+        }
+        self.progress.show(&self.plan.new.name, lack, learner, view);
+        Ok(())
+    }
+
+    async fn promote(&mut self, learner: &Member, view: &View) -> Result<()> {
+        let request = MemberPromoteRequest { id: learner.id };
+        let promoted =
+            self.cluster.voter.call(async |service| ClusterClient::new(service).member_promote(request).await);
+        match promoted.await {
+            Err(error) if error.text.contains("in sync with leader") => return self.wait(&Lack::Data, learner, view),
+            promoted => promoted?,
+        };
+        (self.learner_id, self.has_changed) = (None, true);
+        self.say(&format!("promoted {}", label(learner)));
+        Ok(())
+    }
+
+    /// Returns whether the removal was the last step.
+    async fn remove(&mut self, old: &Member, view: &View) -> Result<bool> {
+        let new = self.plan.new_id.and_then(|id| view.member(id)).filter(|new| !new.is_learner);
+        // The new member is the last choice. Writes wait during a transfer until the target has the whole log.
+        let targets = view.voters().filter(|voter| voter.id != old.id && view.responds(voter));
+        let target = targets.min_by_key(|voter| Some(voter.id) == self.plan.new_id);
+        if let Some(target) = target.filter(|_| view.leader == old.id)
+            && self.cluster.move_leader(old, target.id).await?
+        {
+            self.say(&format!("moved leadership to {}", label(target)));
+            return Ok(false);
+        }
+        self.cluster.avoid(old.id).await;
+        let request = MemberRemoveRequest { id: old.id };
+        let removed = self.cluster.voter.call(async |service| ClusterClient::new(service).member_remove(request).await);
+        let members = removed.await?.members;
+        self.has_changed = true;
+        let note = match (view.responds(old), view.leader == old.id) {
+            (false, _) => ", which does not respond",
+            (true, true) => ", which is not reachable from here and transfers leadership by itself",
+            (true, false) => "",
+        };
+        self.say(&format!("removed {}{note}", label(old)));
+        // No further view is needed, and the old member may have been the only reachable one.
+        let Some(new) = new else { return Ok(false) };
+        self.finish(new, &View { members, responding: view.responding.clone(), ..View::default() }).await;
+        Ok(true)
+    }
+
+    fn print_start(&mut self, learner: &Member, view: &View) {
+        let flags = self.plan.new.flags(learner, &view.members);
+        let command = flags.iter().fold("kuorum".to_owned(), |command, flag| format!("{command} {}", quoted(flag)));
+        let name = self.plan.new.name.clone();
+        self.say(&format!(
+            "start {name} with an empty data directory. Check the client URLs, and add the other members' flags for TLS, \
+             tokens and plugins:"
+        ));
+        let id = format!("{:x}", learner.id);
+        output::json_or_line(
+            self.format,
+            &json!({ "event": "start", "id": id, "name": name, "flags": flags, "command": command }),
+            &command,
+        );
+    }
+
+    async fn finish(&mut self, new: &Member, view: &View) {
+        if view.has_even_voters() {
+            self.say("warning: the number of voters is even, which tolerates no more failures than one voter less");
+        }
+        if view.silent_voters().next().is_some() {
+            self.say(&format!("warning: no response from {}", labels(view.silent_voters())));
+        }
+        let list = self
+            .cluster
+            .voter
+            .call(async |service| MaintenanceClient::new(service).alarm(AlarmRequest::default()).await);
+        // This fails if the removed member was the only reachable one. The replacement is complete all the same.
+        for alarm in list.await.map(|listed| listed.alarms).unwrap_or_default() {
+            let (kind, id) = (alarm.alarm().as_str_name(), alarm.member_id);
+            self.say(&format!(
+                "warning: the {kind} alarm of member {id:x} is active; `etcdctl alarm disarm` clears it"
+            ));
+        }
+        let shown = |member: &Member| {
+            let id = format!("{:x}", member.id);
+            json!({ "id": id, "name": member.name, "peer_urls": member.peer_ur_ls, "client_urls": member.client_ur_ls })
+        };
+        let result = json!({
+            "event": "done",
+            "changed": self.has_changed,
+            "old": self.plan.old.as_ref().map(shown),
+            "new": shown(new),
+            "voters": view.voters().map(shown).collect::<Vec<_>>(),
+        });
+        let summary = match (&self.plan.old, self.has_changed) {
+            (Some(old), _) => format!("Replaced {} with {}", label(old), label(new)),
+            (None, true) => format!("{} votes now, and this run removed no member", label(new)),
+            (None, false) => format!("Nothing left to do: {} is a voter already", label(new)),
+        };
+        output::json_or_line(self.format, &result, &format!("{summary}. The voters are {}.", labels(view.voters())));
+    }
+
+    /// Adds how to go on, if the replacement has begun.
+    fn with_advice(&self, error: &anyhow::Error) -> anyhow::Error {
+        let text = kuorum_base::logging::escaped(&format!("{error:#}")).into_owned();
+        match self.learner_id {
+            Some(id) => anyhow!(
+                "{text}. Run the command again to go on, or remove the learner with `etcdctl member remove {id:x}`"
+            ),
+            None if self.has_changed || self.plan.new_id.is_some() => anyhow!("{text}. Run the command again to go on"),
+            None => anyhow!("{text}"),
+        }
+    }
+
+    fn say(&mut self, text: &str) {
+        self.progress.clear();
+        output::say(text);
+    }
+}

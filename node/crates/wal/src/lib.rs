@@ -11,6 +11,7 @@ mod disk;
 mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod live;
 mod log;
 mod mem_disk;
 mod payload;
@@ -26,6 +27,7 @@ mod tests;
 pub use disk::{Disk, DiskFile, FileDisk};
 pub use error::LogError;
 pub use kuorum_base::position::{Index, Term};
+pub use live::{LiveWal, WalItem};
 pub use log::{AppendStats, Log, LogOptions};
 pub use mem_disk::MemDisk;
 pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};

@@ -141,7 +141,8 @@ impl Log {
         bytes_max: u64,
         visit: &mut dyn FnMut(SkippedItem<'_>),
     ) -> Result<Recovered, LogError> {
-        recovery::recover(disk, Some(EntryLimit { applied, bytes_max, visit })).map(|resume| resume.recovered)
+        recovery::recover(disk, Some(EntryLimit { applied, bytes_max, visit, is_live: false }))
+            .map(|resume| resume.recovered)
     }
 
     /// Opens the WAL for appending. Truncates a torn tail. Refuses a corrupt WAL, and then changes nothing.
@@ -301,6 +302,11 @@ impl Log {
     pub fn is_too_long(&self) -> bool {
         let bytes = self.names.len() as u64 * self.options.segment_bytes;
         bytes > RETAINED_BYTES_MAX.min(self.disk.left_bytes())
+    }
+
+    /// Continues on another disk, to which all segments have been renamed.
+    pub fn moved_to(self, disk: Arc<dyn Disk>) -> Self {
+        Self { disk, ..self }
     }
 
     pub fn reader(&self) -> Reader {

@@ -60,6 +60,7 @@ pub(super) struct ResumeState {
     pub(super) chain: u32,
     pub(super) last_index: Index,
     pub(super) mark_sequence: u64,
+    pub(super) newest: NewestSeen,
 }
 
 /// Limits how many applied entries recovery holds in memory.
@@ -70,6 +71,8 @@ pub(super) struct EntryLimit<'a> {
     pub(super) bytes_max: u64,
     /// Receives everything that is not held.
     pub(super) visit: &'a mut dyn FnMut(SkippedItem<'_>),
+    /// Whether another process writes the WAL. Recovery then ends at an incomplete record, or before a mark past `applied`.
+    pub(super) is_live: bool,
 }
 
 /// An item that recovery has read and left out of its result.
@@ -84,29 +87,43 @@ pub enum SkippedItem<'a> {
 /// Reads the whole WAL and changes nothing.
 pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<ResumeState, LogError> {
     let (names, foreign) = list(disk)?;
+    let is_live = limit.as_ref().is_some_and(|limit| limit.is_live);
+    // All are opened first, since the writer of a live WAL removes old ones.
+    let files = names.iter().map(|name| open(disk, name)).collect::<Result<Vec<_>, _>>()?;
     let mut replay = WalReplay { limit, ..WalReplay::default() };
     let mut segments = BTreeMap::new();
     let (mut chain, mut end, mut torn_tail) = (None, 0, None);
-    for (position, name) in names.iter().enumerate() {
-        let file_name = name.to_string();
-        let file = disk.open(&file_name).map_err(|source| LogError::io("open", &file_name, 0, source))?;
-        let mut scanner = SegmentScanner::new(Arc::clone(&file), file_name, chain)?;
+    for (position, (name, file)) in names.iter().zip(files).enumerate() {
+        let mut scanner = SegmentScanner::new(Arc::clone(&file), name.to_string(), chain)?;
         let damage = replay.segment(&mut scanner, name.sequence)?;
         match (names.get(position + 1), damage) {
             (Some(next), Some(damage)) => return Err(corrupt(&scanner, damage, format!("segment {next} follows it"))),
             (Some(_), None) => {}
-            (None, damage) => torn_tail = classify_tail(&mut scanner, damage, &replay)?,
+            (None, damage) if !replay.header_is_read => {
+                let evidence = "its header was synced before it got its name".to_owned();
+                return Err(corrupt(&scanner, damage.unwrap_or("no records"), evidence));
+            }
+            (None, _) if is_live => {}
+            (None, damage) => torn_tail = classify_tail(&mut scanner, damage, &replay.newest)?,
         }
         chain = scanner.chain;
         end = scanner.offset;
         segments.insert(name.sequence, (name.clone(), file));
+        if replay.is_stopped {
+            break;
+        }
     }
     let chain = chain.expect("a segment that was accepted starts with a crc record");
-    let (mark_sequence, synced) = (replay.mark_sequence, replay.synced);
+    let (mark_sequence, synced, newest) = (replay.mark_sequence, replay.synced, replay.newest);
     let (_, (name, _)) = segments.last_key_value().ok_or(LogError::Missing)?;
     let recovered = replay.finish(name, torn_tail, foreign)?;
     let last_index = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
-    Ok(ResumeState { recovered, segments, end, synced, chain, last_index, mark_sequence })
+    Ok(ResumeState { recovered, segments, end, synced, chain, last_index, mark_sequence, newest })
+}
+
+pub(super) fn open(disk: &dyn Disk, name: &SegmentName) -> Result<Arc<dyn DiskFile>, LogError> {
+    let name = name.to_string();
+    disk.open(&name).map_err(|source| LogError::io("open", &name, 0, source))
 }
 
 /// Sorts the directory into segments and foreign files. Refuses a gap in the sequence of segments.
@@ -128,21 +145,17 @@ fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
     if segments.is_empty() { Err(LogError::Missing) } else { Ok((segments, foreign)) }
 }
 
-fn corrupt(scanner: &SegmentScanner, damage: &'static str, evidence: String) -> LogError {
+pub(super) fn corrupt(scanner: &SegmentScanner, damage: &'static str, evidence: String) -> LogError {
     LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage, evidence }
 }
 
 /// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for corruption.
-fn classify_tail(
+pub(super) fn classify_tail(
     scanner: &mut SegmentScanner,
     damage: Option<&'static str>,
-    replay: &WalReplay<'_>,
+    newest: &NewestSeen,
 ) -> Result<Option<TornTail>, LogError> {
     let used = scanner.last_used()?;
-    if !replay.header_is_read {
-        let evidence = "its header was synced before it got its name".to_owned();
-        return Err(corrupt(scanner, damage.unwrap_or("no records"), evidence));
-    }
     if used == scanner.offset {
         return Ok(None);
     }
@@ -152,7 +165,7 @@ fn classify_tail(
     let count = read(&*scanner.file, &scanner.name, &mut rest, scanner.offset)?;
     rest.truncate(count);
     let offset = scanner.offset;
-    match tail::classify(&rest, offset, scanner.chain.unwrap_or(0), &replay.newest) {
+    match tail::classify(&rest, offset, scanner.chain.unwrap_or(0), newest) {
         TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, damage })),
         TailKind::Corrupt { later } => {
             let evidence = format!("a record at offset {} was written after it", offset + later as u64);
@@ -229,6 +242,8 @@ struct WalReplay<'a> {
     last_evicted: (Index, Term),
     /// The memory of the entries read since the last eviction.
     read_bytes: u64,
+    /// True if the replay of a live WAL has reached a mark past the applied index.
+    is_stopped: bool,
 }
 
 impl WalReplay<'_> {
@@ -247,6 +262,13 @@ impl WalReplay<'_> {
             let expected = [RecordKind::Crc, RecordKind::Metadata].get(usize::try_from(count).unwrap_or(2));
             if expected.is_some_and(|kind| *kind != layout.kind) {
                 return Ok(Some("a segment starts with a crc and a metadata record"));
+            }
+            if let Some(EntryLimit { applied, is_live: true, .. }) = self.limit
+                && layout.kind == RecordKind::Snapshot
+                && record::decode_snapshot(scanner.data(&layout)).is_some_and(|mark| mark.index > applied)
+            {
+                self.is_stopped = true;
+                return Ok(None);
             }
             match self.record(scanner, &layout, sequence) {
                 Ok(()) => {}
@@ -383,7 +405,7 @@ impl WalReplay<'_> {
 
     /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the others.
     fn evict_applied(&mut self) {
-        let Some(EntryLimit { applied, bytes_max, ref mut visit }) = self.limit else { return };
+        let Some(EntryLimit { applied, bytes_max, ref mut visit, .. }) = self.limit else { return };
         if self.read_bytes <= bytes_max / 2 {
             return;
         }

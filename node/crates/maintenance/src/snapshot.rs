@@ -13,9 +13,11 @@
 //! Raft entries can be replayed on the new store, see [`Replay`]. A snapshot omits plugins, because etcd has no bucket for them.
 
 mod bolt;
+mod buckets;
 mod error;
 mod etcd;
 mod etcd_dir;
+mod live;
 mod replay;
 mod restore;
 mod save;
@@ -28,7 +30,8 @@ pub use bolt::HashingWriter;
 #[cfg(any(test, feature = "fuzz"))]
 pub use bolt::fuzz;
 pub use error::RestoreError;
-pub use etcd_dir::{DATABASE_FILE, EtcdDataDir};
+pub use etcd_dir::{DATABASE_FILE, EtcdDataDir, is_unsupported};
+pub use live::{LiveDatabase, LiveState};
 pub use replay::Replay;
 pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
 pub use save::{PreparedSnapshot, SnapshotError};

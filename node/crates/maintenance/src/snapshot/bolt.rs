@@ -28,6 +28,7 @@
 //! The reader trusts nothing. It checks each field of a page before use. Keys must ascend from page to page, so no
 //! file causes an endless read.
 
+mod chunk;
 mod draft;
 mod error;
 mod format;
@@ -42,6 +43,7 @@ mod records;
 mod tests;
 mod writer;
 
+pub(crate) use chunk::Direction;
 pub(crate) use error::{BoltReadError, BoltWriteError};
 pub use hash::HashingWriter;
 pub(crate) use plan::{FileLayout, RecordSize};

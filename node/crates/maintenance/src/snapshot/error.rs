@@ -30,6 +30,8 @@ pub enum RestoreError {
     Backups(String),
     /// An incremental backup is unusable.
     Increment { id: String, reason: String },
+    /// A running etcd has changed its database faster than it could be read.
+    Outpaced(&'static str),
     /// No SHA-256 ends the file.
     NoHash,
     /// The file is a bbolt database, but not etcd's.
@@ -69,6 +71,7 @@ impl RestoreError {
             | Self::UnsupportedTxn { .. }
             | Self::Backups(_)
             | Self::Increment { .. }
+            | Self::Outpaced(_)
             | Self::NoHash
             | Self::LongKey { .. }
             | Self::NewerVersion { .. }
@@ -113,6 +116,7 @@ impl fmt::Display for RestoreError {
             ),
             Self::Backups(reason) => f.write_str(reason),
             Self::Increment { id, reason } => write!(f, "increment {id}: {reason}"),
+            Self::Outpaced(reason) => f.write_str(reason),
             Self::NoHash => write!(
                 f,
                 "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check takes it \

@@ -1,4 +1,4 @@
-//! Reads the data directory of a stopped etcd, without changing it.
+//! Reads the data directory of an etcd, without changing it.
 //!
 //! ```text
 //! db        the store as of some Raft entry. etcd commits it ten times a second.
@@ -8,12 +8,13 @@
 //! ```
 
 use std::path::Path;
+use std::sync::Arc;
 
 use kuorum_state::admission::validation;
 use kuorum_state::cluster::{EtcdVersion, Member, MemberId, Members, VersionChange};
 use kuorum_state::command::Command;
 use kuorum_store::mvcc::LastApplied;
-use kuorum_wal::{EntryKind, FileDisk, Index, Log, LogEntry, Recovered, SkippedItem, SnapshotMark};
+use kuorum_wal::{EntryKind, FileDisk, Index, LiveWal, Log, LogEntry, LogError, Recovered, SkippedItem, SnapshotMark};
 
 use super::error::RestoreError;
 use super::etcd::{self, Membership};
@@ -52,7 +53,37 @@ impl MemberRecords {
 impl EtcdDataDir {
     /// Opens the database and the WAL. Keeps at most `bytes_max` of the entries that the database has already applied.
     pub fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<Self, RestoreError> {
-        let mut database = RestoreSource::database(&snap_dir.join(DATABASE_FILE))?;
+        let database = RestoreSource::database(&snap_dir.join(DATABASE_FILE))?;
+        Self::with_wal(database, snap_dir, wal_dir, |disk, index, visit| {
+            Log::read_visiting(&disk, index, bytes_max, visit)
+        })
+    }
+
+    /// Like [`EtcdDataDir::open`] for a running etcd, whose database has just been copied. Also returns the rest of its WAL.
+    pub fn open_live(
+        database: RestoreSource,
+        snap_dir: &Path,
+        wal_dir: &Path,
+        bytes_max: u64,
+    ) -> Result<(Self, LiveWal), RestoreError> {
+        let mut rest = None;
+        let dir = Self::with_wal(database, snap_dir, wal_dir, |disk, index, visit| {
+            let (live, log) = LiveWal::open(Arc::new(disk), index, bytes_max, visit)?;
+            rest = Some(live);
+            Ok(log)
+        })?;
+        if dir.log.entries.last().map_or(dir.log.snapshot.index, |last| last.index) < dir.index {
+            return Err(RestoreError::Outpaced("etcd's database is ahead of its WAL"));
+        }
+        Ok((dir, rest.expect("the WAL was read")))
+    }
+
+    fn with_wal(
+        mut database: RestoreSource,
+        snap_dir: &Path,
+        wal_dir: &Path,
+        read: impl FnOnce(FileDisk, Index, &mut dyn FnMut(SkippedItem<'_>)) -> Result<Recovered, LogError>,
+    ) -> Result<Self, RestoreError> {
         let mut index = database.index()?;
         let unreadable = |error| {
             RestoreError::NoWal(format!(
@@ -62,7 +93,7 @@ impl EtcdDataDir {
         };
         let disk = FileDisk::open_to_read(wal_dir).map_err(unreadable)?;
         let mut history = V2History::default();
-        let log = Log::read_visiting(&disk, index, bytes_max, &mut |item| history.observe(item)).map_err(|error| {
+        let log = read(disk, index, &mut |item| history.observe(item)).map_err(|error| {
             let text = format!("{}, {error}", wal_dir.display());
             if error.is_damage() || error.is_unreadable() { RestoreError::Wal(text) } else { RestoreError::NoWal(text) }
         })?;
@@ -126,7 +157,7 @@ impl EtcdDataDir {
 
     /// Whether etcd 3.6 or later wrote the database. Those versions keep the membership there.
     fn has_storage_version(&self) -> Result<bool, RestoreError> {
-        Ok(self.database.records(etcd::META)?.iter().any(|(key, _)| key == etcd::STORAGE_VERSION))
+        Ok(self.database.buckets.records(etcd::META)?.iter().any(|(key, _)| key == etcd::STORAGE_VERSION))
     }
 
     /// The database's applied index and term.
@@ -139,7 +170,7 @@ impl EtcdDataDir {
         // A killed etcd may have a write in its database that its WAL lacks.
         let term = match logged {
             Some(term) => term,
-            None => self.database.term()?.ok_or_else(|| {
+            None => self.database.buckets.term()?.ok_or_else(|| {
                 RestoreError::Wal(format!("the database ends with entry {index}, which is not in the WAL"))
             })?,
         };
@@ -149,15 +180,15 @@ impl EtcdDataDir {
     fn member_records(&self) -> Result<MemberRecords, RestoreError> {
         let unreadable = RestoreError::invalid_record;
         let mut members: Vec<Member> = Vec::new();
-        for (key, value) in self.database.records(etcd::MEMBERS)? {
+        for (key, value) in self.database.buckets.records(etcd::MEMBERS)? {
             members.push(etcd::parse_member(&value).ok_or_else(|| unreadable(etcd::MEMBERS, &key))?);
         }
         let mut removed: Vec<MemberId> = Vec::new();
-        for (key, _) in self.database.records(etcd::MEMBERS_REMOVED)? {
+        for (key, _) in self.database.buckets.records(etcd::MEMBERS_REMOVED)? {
             removed.push(etcd::parse_member_key(&key).ok_or_else(|| unreadable(etcd::MEMBERS_REMOVED, &key))?);
         }
         let mut versions = Vec::new();
-        for (key, value) in self.database.records(etcd::CLUSTER)? {
+        for (key, value) in self.database.buckets.records(etcd::CLUSTER)? {
             versions.extend(etcd::parse_version(&key, &value).ok_or_else(|| unreadable(etcd::CLUSTER, &key))?);
         }
         Ok(MemberRecords { members, removed, versions })
@@ -179,7 +210,7 @@ impl EtcdDataDir {
                     "no intact .snap file says who the members are, and the WAL does not begin with the first entry";
                 return Err(RestoreError::Wal(reason.to_owned()));
             }
-            None => self.database.membership()?,
+            None => self.database.buckets.membership()?,
             from_wal => from_wal,
         };
         // After a restore, `confState` is the old cluster's.
@@ -227,7 +258,7 @@ pub(super) fn correct_members(members: &mut Vec<Member>, removed: &mut Vec<Membe
 }
 
 /// Whether an entry is a transaction that etcd applies and this release refuses.
-fn is_unsupported(entry: &LogEntry) -> bool {
+pub fn is_unsupported(entry: &LogEntry) -> bool {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return false;
     }

@@ -11,26 +11,26 @@ use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_base::clock::{date, throttle};
 use kuorum_base::files;
 use kuorum_base::progress::Progress;
-use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::leasepb::Lease;
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_state::alarm::{self, Alarms};
+use kuorum_state::alarm;
 use kuorum_state::apply;
-use kuorum_state::auth::{self, Auth};
-use kuorum_state::cluster::{self, ClusterId, Level, MemberIdentity, Members, VERSIONS_KEY};
+use kuorum_state::auth::Auth;
+use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Members, VERSIONS_KEY};
 use kuorum_state::lease::{LeaseId, StoredLease};
 use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
 use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::mvcc::{self, ExportedVersion, InitialState, LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{Keyspace, Record, StorageError};
-use kuorum_wal::{Index, Term};
+use kuorum_wal::Index;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
-use super::bolt::{BoltBucket, BoltReadError, BoltReader};
+use super::bolt::{BoltReader, BoltRecord};
+use super::buckets::{Buckets, Compactions, key_bucket};
 use super::error::RestoreError;
-use super::etcd::{self, Membership};
+use super::etcd;
 use super::etcd_dir::EtcdDataDir;
 use super::replay::Replay;
 use crate::encryption::{DecryptionKeys, Plaintext};
@@ -43,7 +43,9 @@ const CACHE_BYTES: u64 = 4 << 20;
 
 /// The source of a restore: an open snapshot, or the database of a stopped etcd.
 pub struct RestoreSource {
-    reader: BoltReader,
+    pub(super) buckets: Buckets,
+    /// The history, if it has been read already. `buckets` has it otherwise.
+    history: Option<HistorySorter>,
     replay_fn: Option<ReplayFn>,
 }
 
@@ -100,20 +102,6 @@ impl RestoreSummary {
     }
 }
 
-/// The MVCC history of a file.
-struct SortedHistory {
-    /// Records of the keyspace `kv`.
-    versions: SortedRecords,
-    newest: Revision,
-    digest: RecordsDigest,
-}
-
-/// The compactions that the bucket `meta` names. -1 stands for none.
-struct Compactions {
-    scheduled: Revision,
-    finished: Revision,
-}
-
 impl RestoreSource {
     /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching hash, unless
     /// `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
@@ -138,38 +126,18 @@ impl RestoreSource {
     }
 
     fn new(reader: BoltReader) -> Result<Self, RestoreError> {
-        let source = Self { reader, replay_fn: None };
-        if source.bucket(etcd::META)?.is_none() || source.bucket(etcd::KEY)?.is_none() {
-            return Err(RestoreError::NotEtcd);
-        }
-        source.check_version()?;
-        if let Some(record) = source.record(etcd::META, etcd::FEATURE_LEVEL)? {
-            let unreadable = || RestoreError::invalid_record(etcd::META, etcd::FEATURE_LEVEL);
-            Level::from_record(&record).ok_or_else(unreadable)?.check_known("the snapshot")?;
-        }
-        Ok(source)
+        key_bucket(&reader)?;
+        Self::of(Buckets::File(reader), None)
+    }
+
+    pub(super) fn of(buckets: Buckets, history: Option<HistorySorter>) -> Result<Self, RestoreError> {
+        buckets.check_version()?;
+        Ok(Self { buckets, history, replay_fn: None })
     }
 
     /// The last Raft index in the snapshot. 0 if it is not recorded.
     pub(crate) fn index(&self) -> Result<Index, RestoreError> {
-        Ok(Index::new(self.number(etcd::CONSISTENT_INDEX)?.unwrap_or(0)))
-    }
-
-    /// The term of that entry. etcd records it since 3.5.
-    pub(super) fn term(&self) -> Result<Option<Term>, RestoreError> {
-        Ok(self.number(etcd::TERM)?.map(Term::new))
-    }
-
-    /// The voters and learners. etcd records them in the database since 3.5.
-    pub(super) fn membership(&self) -> Result<Option<Membership>, RestoreError> {
-        let Some(record) = self.record(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
-        let unreadable = || RestoreError::invalid_record(etcd::META, etcd::CONF_STATE);
-        etcd::parse_conf_state(&record).map(Some).ok_or_else(unreadable)
-    }
-
-    fn number(&self, name: &[u8]) -> Result<Option<u64>, RestoreError> {
-        let record = self.record(etcd::META, name)?;
-        Ok(record.as_deref().and_then(|record| record.try_into().ok()).map(u64::from_be_bytes))
+        self.buckets.index()
     }
 
     /// Sets the entries to replay once the store is built.
@@ -180,14 +148,14 @@ impl RestoreSource {
     /// Builds a store in the empty `store_dir`, with temporary sort files in `dir`. A bump raises the revision by that amount and
     /// marks all earlier revisions as compacted. The store is durable when this returns.
     pub fn restore(
-        self,
+        mut self,
         target: &RestoreTarget<'_>,
         bump: u64,
         (dir, store_dir): (&Path, &Path),
         options: MvccOptions,
     ) -> Result<RestoreSummary, RestoreError> {
-        let history = self.history(dir)?;
-        let Compactions { scheduled, finished } = self.compactions()?;
+        let history = self.history(dir)?.finish()?;
+        let Compactions { scheduled, finished } = self.buckets.compactions()?;
         let last = history.newest.max(scheduled).max(finished).max(Revision::INITIAL);
         if last > Revision::RESTORED_MAX {
             return Err(RestoreError::RevisionsExhausted { revision: last });
@@ -251,73 +219,15 @@ impl RestoreSource {
         })
     }
 
-    fn bucket(&self, name: &str) -> Result<Option<BoltBucket<'_>>, BoltReadError> {
-        self.reader.root()?.bucket(name.as_bytes())
-    }
-
-    fn record(&self, bucket: &str, key: &[u8]) -> Result<Option<Bytes>, BoltReadError> {
-        self.bucket(bucket)?.map_or(Ok(None), |bucket| bucket.get(key))
-    }
-
-    /// Refuses a file of a newer etcd. Files before 3.6 do not record their version.
-    fn check_version(&self) -> Result<(), RestoreError> {
-        let Some(version) = self.record(etcd::META, etcd::STORAGE_VERSION)? else { return Ok(()) };
-        let version = String::from_utf8_lossy(&version).trim_end_matches('\0').to_owned();
-        let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-        match (numbers.next(), numbers.next()) {
-            (Some(major), Some(minor)) if (major, minor) <= etcd::VERSION_MAX => Ok(()),
-            _ => Err(RestoreError::NewerVersion { version }),
+    fn history(&mut self, dir: &Path) -> Result<HistorySorter, RestoreError> {
+        let mut history = self.history.take().unwrap_or_else(|| HistorySorter::new(dir));
+        if let Buckets::File(reader) = &self.buckets {
+            let mut progress = Progress::new("reading the history", reader.database_bytes());
+            for found in key_bucket(reader)?.records() {
+                history.push(&found?, &mut progress)?;
+            }
         }
-    }
-
-    fn history(&self, dir: &Path) -> Result<SortedHistory, RestoreError> {
-        let mut history = ExternalSorter::new(dir);
-        let (mut newest, mut digest) = (Revision(0), RecordsDigest::default());
-        let bucket = self.bucket(etcd::KEY)?.ok_or(RestoreError::NotEtcd)?;
-        let mut progress = Progress::new("reading the history", self.reader.database_bytes());
-        for found in bucket.records() {
-            let found = found?;
-            throttle::pause_if_due();
-            progress.add((found.key.len() + found.value.len()) as u64);
-            let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: found.key.clone() };
-            let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
-            newest = newest.max(id.main);
-            if found.value.is_empty() {
-                // A restore bumped the revision to this one without writing a key.
-                continue;
-            }
-            let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
-            if kv.key.len() > KEY_BYTES_MAX {
-                return Err(RestoreError::LongKey { key: kv.key });
-            }
-            if kv.key.is_empty() || id.main.0 == 0 || (!is_deletion && kv.mod_revision != id.main.0) {
-                return Err(unreadable());
-            }
-            let version = match is_deletion {
-                true => VersionRecord::Tombstone,
-                false => VersionRecord::Value {
-                    created: Revision(kv.create_revision),
-                    version: kv.version,
-                    lease: kv.lease,
-                    value: kv.value,
-                },
-            };
-            digest.add(&found.key, &[&found.value]);
-            history.push(&record::kv_key(&kv.key, id), &[&version.encode()])?;
-        }
-        Ok(SortedHistory { versions: history.finish()?, newest, digest })
-    }
-
-    fn compactions(&self) -> Result<Compactions, RestoreError> {
-        let revision = |name: &'static [u8]| match self.record(etcd::META, name)? {
-            None => Ok(Revision(-1)),
-            Some(record) => match etcd::parse_change_key(&record) {
-                Some((id, _)) => Ok(id.main),
-                None => Err(RestoreError::invalid_record(etcd::META, name)),
-            },
-        };
-        let scheduled = revision(etcd::SCHEDULED_COMPACTION)?;
-        Ok(Compactions { scheduled, finished: revision(etcd::FINISHED_COMPACTION)? })
+        Ok(history)
     }
 
     /// The records of the keyspace `sys`, sorted.
@@ -328,56 +238,71 @@ impl RestoreSource {
         if !target.is_new_cluster {
             sys.push((Bytes::from_static(VERSIONS_KEY), target.members.versions().to_record().into()));
         }
-        let alarms = Alarms::default();
-        for alarm in self.messages::<AlarmMember>(etcd::ALARM, |key, _| key)? {
-            // An alarm raised by a quota plugin is dropped: plugins are not restored, so nothing would disarm it.
-            if (alarm.member_id, alarm.alarm()) != (alarm::NO_MEMBER, AlarmType::Nospace) {
-                alarms.activate(alarm.member_id, alarm.alarm);
-            }
-        }
-        sys.push((Bytes::from_static(alarm::RECORD_KEY), alarms.to_record().into()));
-        for Lease { id, ttl, remaining_ttl } in self.messages(etcd::LEASE, |_, value| value)? {
+        sys.push((Bytes::from_static(alarm::RECORD_KEY), self.buckets.alarms()?.to_record().into()));
+        for Lease { id, ttl, remaining_ttl } in self.buckets.leases()? {
             let granted = StoredLease { id: LeaseId(id), ttl_seconds: ttl, remaining_ttl_seconds: remaining_ttl };
             let record = granted.to_record();
             sys.push((record.name.into(), record.value.expect("a lease that was granted has a record").into()));
         }
-        let users = self.users()?.to_records();
+        let users = self.buckets.users()?.to_records();
         sys.extend(users.into_iter().map(|(key, value)| (key.into(), value.into())));
         sys.sort_unstable();
         Ok(sys)
     }
+}
 
-    fn users(&self) -> Result<auth::AuthState, RestoreError> {
-        let is_enabled = self.record(etcd::AUTH, etcd::AUTH_ENABLED)?.is_some_and(|enabled| enabled != [0][..]);
-        let unreadable = |_| RestoreError::invalid_record(etcd::AUTH, etcd::AUTH_REVISION);
-        let revision = match self.record(etcd::AUTH, etcd::AUTH_REVISION)? {
-            None => 0,
-            Some(record) => u64::from_be_bytes(record[..].try_into().map_err(unreadable)?),
-        };
-        let users = self.messages(etcd::AUTH_USERS, |_, value| value)?;
-        let roles = self.messages(etcd::AUTH_ROLES, |_, value| value)?;
-        auth::AuthState::from_etcd((is_enabled, revision), users, roles).ok_or(RestoreError::InvalidUsers)
+/// Sorts the MVCC history of a file by key. Takes the records in any order.
+pub(super) struct HistorySorter {
+    versions: ExternalSorter,
+    newest: Revision,
+    digest: RecordsDigest,
+}
+
+struct SortedHistory {
+    /// Records of the keyspace `kv`.
+    versions: SortedRecords,
+    newest: Revision,
+    digest: RecordsDigest,
+}
+
+impl HistorySorter {
+    pub(super) fn new(dir: &Path) -> Self {
+        Self { versions: ExternalSorter::new(dir), newest: Revision(0), digest: RecordsDigest::default() }
     }
 
-    /// All records of a bucket. Use it only for small buckets.
-    pub(super) fn records(&self, name: &str) -> Result<Vec<(Bytes, Bytes)>, RestoreError> {
-        let Some(bucket) = self.bucket(name)? else { return Ok(Vec::new()) };
-        bucket.records().map(|record| Ok(record.map(|record| (record.key, record.value))?)).collect()
+    /// Adds a record of the bucket `key`.
+    pub(super) fn push(&mut self, found: &BoltRecord, progress: &mut Progress) -> Result<(), RestoreError> {
+        throttle::pause_if_due();
+        progress.add((found.key.len() + found.value.len()) as u64);
+        let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: found.key.clone() };
+        let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
+        self.newest = self.newest.max(id.main);
+        if found.value.is_empty() {
+            // A restore bumped the revision to this one without writing a key.
+            return Ok(());
+        }
+        let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
+        if kv.key.len() > KEY_BYTES_MAX {
+            return Err(RestoreError::LongKey { key: kv.key });
+        }
+        if kv.key.is_empty() || id.main.0 == 0 || (!is_deletion && kv.mod_revision != id.main.0) {
+            return Err(unreadable());
+        }
+        let version = match is_deletion {
+            true => VersionRecord::Tombstone,
+            false => VersionRecord::Value {
+                created: Revision(kv.create_revision),
+                version: kv.version,
+                lease: kv.lease,
+                value: kv.value,
+            },
+        };
+        self.digest.add(&found.key, &[&found.value]);
+        Ok(self.versions.push(&record::kv_key(&kv.key, id), &[&version.encode()])?)
     }
 
-    /// Decodes the protobuf messages in a bucket. `part` picks the key or the value of each record.
-    fn messages<M: Message + Default>(
-        &self,
-        name: &'static str,
-        part: fn(Bytes, Bytes) -> Bytes,
-    ) -> Result<Vec<M>, RestoreError> {
-        let Some(bucket) = self.bucket(name)? else { return Ok(Vec::new()) };
-        let message = |found: Result<super::bolt::BoltRecord, BoltReadError>| {
-            let found = found?;
-            let key = found.key.clone();
-            M::decode(part(found.key, found.value)).map_err(|_| RestoreError::InvalidRecord { bucket: name, key })
-        };
-        bucket.records().map(message).collect()
+    fn finish(self) -> io::Result<SortedHistory> {
+        Ok(SortedHistory { versions: self.versions.finish()?, newest: self.newest, digest: self.digest })
     }
 }
 

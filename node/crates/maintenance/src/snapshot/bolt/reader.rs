@@ -74,6 +74,12 @@ impl BoltReader {
         self.header.transaction
     }
 
+    /// Whether no transaction has committed since the file was opened. All reads so far were then consistent, even beside a
+    /// writer: bbolt overwrites the pages of a tree only after the next commit.
+    pub(crate) fn is_unchanged(&self) -> Result<bool, BoltReadError> {
+        Ok(newest_header(&self.content)?.transaction == self.header.transaction)
+    }
+
     /// Verifies the trailing hash. Returns false when there is none, as in a copied database.
     ///
     /// # Errors

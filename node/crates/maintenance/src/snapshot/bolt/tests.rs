@@ -234,3 +234,29 @@ fn content_that_differs_from_the_plan_is_refused() {
     writer.bucket("b").unwrap();
     assert!(refusal(writer.finish().map(drop)).ends_with("2 of 2 buckets take 262 pages, where 4 were planned"));
 }
+
+#[test]
+fn chunks_in_either_direction_give_each_record_once() {
+    use super::Direction::{Ascending, Descending};
+    let all: Records = (0..3_000_u32).map(|number| ((2 * number).to_be_bytes().to_vec(), vec![1; 300])).collect();
+    let reader = opened(&written(&[("empty", Vec::new()), ("key", all.clone())]));
+    let read = |name, from: u32, direction| {
+        let (mut from, mut found) = (from.to_be_bytes().to_vec(), Records::new());
+        loop {
+            let chunk = bucket(&reader, name).chunk(&from, direction, 5_000).unwrap();
+            assert!(chunk.records.len() < 20);
+            found.extend(chunk.records.iter().map(|record| (record.key.to_vec(), record.value.to_vec())));
+            if chunk.is_last {
+                return found;
+            }
+            from = found.last().unwrap().0.clone();
+        }
+    };
+    for from in [0, 1, 26, 2_999, 3_000, 5_998, 7_000] {
+        let key = u32::to_be_bytes(from).to_vec();
+        let (after, before) = (all.iter().filter(|(own, _)| *own > key), all.iter().filter(|(own, _)| *own < key));
+        assert!(read("key", from, Ascending).iter().eq(after), "after {from}");
+        assert!(read("key", from, Descending).iter().eq(before.rev()), "before {from}");
+    }
+    assert!(read("empty", 5, Ascending).is_empty() && read("empty", 5, Descending).is_empty());
+}

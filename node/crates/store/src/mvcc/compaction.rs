@@ -70,6 +70,7 @@ impl Store {
     /// Compacts up to `to`, which must not be above the compacted revision. Blocks, so only the disk thread calls it.
     /// Calls `pause` between batches of records.
     pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionStats, StorageError> {
+        let _alone = self.0.rewriting.lock();
         let compacted = self.compacted();
         assert!(to <= compacted, "history is readable down to {compacted}, not to be removed up to {to}");
         let before = CompactionState::from_record(self.sys_get(COMPACTION_RECORD)?)?;
@@ -109,6 +110,7 @@ impl Store {
 
     /// Rewrites all tables without their obsolete records. Reads and writes go on meanwhile.
     pub fn defragment(&self) -> Result<(), StorageError> {
+        let _alone = self.0.rewriting.lock();
         self.0.storage.rewrite(self.in_use_bytes())?;
         // No obsolete record is left, so the next measurement gives the exact compression ratio.
         self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);

@@ -115,6 +115,8 @@ pub fn open_with(
         disk_ratio: AtomicU64::new(RATIO_ONE),
         overhead_bytes: AtomicU64::new(0),
         is_compacting: AtomicBool::new(false),
+        rewriting: parking_lot::Mutex::new(()),
+        checkpointing: parking_lot::Mutex::new(()),
         freed_bytes: AtomicU64::new(compaction.freed_bytes),
         options,
         checkpoint,
@@ -199,8 +201,9 @@ impl Store {
         self.0.checkpoint.changes.load(Ordering::Relaxed)
     }
 
-    /// Writes an index checkpoint while writes go on. Only one thread may call this at a time.
+    /// Writes an index checkpoint while writes go on.
     pub fn checkpoint_index(&self) -> Result<(), StorageError> {
+        let _alone = self.0.checkpointing.lock();
         let path = &self.0.checkpoint.path;
         let failed = |source| StorageError::Io { path: path.clone(), source };
         let temporary = path.with_extension("tmp");

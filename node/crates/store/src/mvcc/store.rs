@@ -79,6 +79,10 @@ pub(super) struct StoreInner {
     pub(super) overhead_bytes: AtomicU64,
     /// True while a compaction removes records that still count as live.
     pub(super) is_compacting: AtomicBool,
+    /// Held by a physical compaction or a defragmentation, and by an index checkpoint. Locks, since a takeover from etcd passes
+    /// this work to other threads and can't wait for it to end.
+    pub(super) rewriting: parking_lot::Mutex<()>,
+    pub(super) checkpointing: parking_lot::Mutex<()>,
     pub(super) options: MvccOptions,
     pub(super) checkpoint: IndexCheckpoint,
     /// The hashes taken at physical compactions, by revision.

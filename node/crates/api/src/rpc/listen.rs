@@ -18,8 +18,8 @@ use super::listener::Listener;
 const BACKLOG: u32 = 1024;
 /// Attempts to bind a port that is in use, and the pause between them: a second in all. An exiting process holds its ports for
 /// a moment, and its replacement may start sooner.
-const BIND_ATTEMPTS_MAX: usize = 21;
-const BIND_PAUSE: Duration = Duration::from_millis(50);
+const BIND_ATTEMPTS_MAX: usize = 101;
+const BIND_PAUSE: Duration = Duration::from_millis(10);
 
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -24,10 +24,10 @@ const COMMIT: &str = env!("KUORUM_COMMIT");
 pub mod config {
     pub use kuorum_config::{
         AuditConfig, AuditRule, AuthConfig, AutoCompaction, BackupConfig, CertificateFiles, ClusterConfig, Command,
-        CompactionConfig, Config, ConfigError, Discovery, DnsConfig, ETCD_VERSION, FeatureGates, GrpcConfig,
-        HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, Predecessor, RaftConfig,
-        RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned, TlsConfig, TokenConfig,
-        UpkeepConfig, Url, Warning, parse, socket_addresses,
+        CompactionConfig, Config, ConfigError, Discovery, DnsConfig, ETCD_VERSION, FeatureGates, FollowMode,
+        GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, Predecessor,
+        RaftConfig, RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned, TlsConfig,
+        TokenConfig, UpkeepConfig, Url, Warning, parse, socket_addresses,
     };
 
     /// The text that `--version` prints.

@@ -4,6 +4,7 @@
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
+//! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -17,6 +18,7 @@ mod current;
 mod data_dir;
 mod discovery;
 mod fence;
+mod follow;
 mod founding;
 mod handles;
 mod hashes;
@@ -73,15 +75,22 @@ pub fn run(config: Config) -> Result<()> {
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls).map_err(anyhow::Error::msg)?;
     let peer_credentials = security.peers.clone();
-    let listeners = rpc::bind(&config.listen, &security)?;
+    // A running etcd has the ports.
+    let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
-    let signals = signals::watch(audit.clone())?;
+    let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
     progress::show(Some(LineOutput::Log));
-    let (location, data) = corruption::open(config)?;
+    let (listeners, (location, data)) = match listeners {
+        Some(listeners) => {
+            let opened = corruption::open(config)?;
+            security.start_reloading().map_err(anyhow::Error::msg)?;
+            (listeners, opened)
+        }
+        None => follow::run(config, &security, &mut signals)?,
+    };
     progress::show(None);
     let config = &location.config;
-    security.start_reloading().map_err(anyhow::Error::msg)?;
     let data_dir_id = data.id;
     start_metrics(config, &data);
     let handles = SharedHandles::new(config, &data, (peer_credentials, logins), started);
@@ -241,6 +250,11 @@ fn new_runtime() -> io::Result<Runtime> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The shortest TTL that a lease is granted.
+fn ttl_seconds_min(config: &Config) -> i64 {
+    kuorum_state::lease::ttl_seconds_min(config.raft.election_ticks as u64, millis(config.raft.heartbeat_interval))
 }
 
 fn url_texts(urls: &[Url]) -> Vec<String> {

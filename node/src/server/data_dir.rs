@@ -335,7 +335,7 @@ fn check_identity(record: &[u8], wal_identity: MemberIdentity, store_dir: &Path)
 }
 
 /// Refuses another member's directory, since two processes would then share one id.
-fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> Result<()> {
+pub(super) fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> Result<()> {
     let advertised = url_texts(&config.cluster.advertise_peer_urls);
     let taken = |member: &Member| {
         member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
@@ -463,6 +463,12 @@ impl CheckpointReader {
         let thread = thread::Builder::new().name("index-read".into()).spawn(read);
         Ok(Self { path, thread: thread.context("starting a thread")? })
     }
+}
+
+/// Opens a member's first store.
+pub(super) fn open_first_store(config: &Config, member_dir: &Path) -> Result<(Store, StoreWriter, LastApplied)> {
+    let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(current::FIRST)))?;
+    open_store(config, &member_dir.join(current::FIRST), checkpoint)
 }
 
 fn open_store(

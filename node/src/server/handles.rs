@@ -16,7 +16,7 @@ use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, tap::BackupTap};
 use kuorum_state::auth::Auth;
 use kuorum_state::cluster::{Fence, HeaderFields, Level, Members};
-use kuorum_state::lease::{self, Leases};
+use kuorum_state::lease::Leases;
 use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
@@ -87,7 +87,7 @@ impl SharedHandles {
         (credentials, logins): (TlsCredentials, TokenProvider),
         started: Instant,
     ) -> anyhow::Result<Self> {
-        let state = ReplicatedState::new(config, data, logins)?;
+        let state = ReplicatedState::new(config, data, logins);
         let loaded_plugins = LoadedPlugins::default();
         // Before the registry is filled, so that the loaded plugins see its content.
         loaded_plugins.follow(&state.plugins);
@@ -120,14 +120,13 @@ impl SharedHandles {
 
 impl ReplicatedState {
     /// Wraps the opened store. Leases, alarms, plugins and auth are empty until they are recovered from it.
-    fn new(config: &Config, data: &DataDir, logins: TokenProvider) -> anyhow::Result<Self> {
-        let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
-        let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
+    fn new(config: &Config, data: &DataDir, logins: TokenProvider) -> Self {
+        let ttl_seconds_min = super::ttl_seconds_min(config);
         let leases = match config.gates.lease_checkpoint {
             true => Leases::with_checkpoints(ttl_seconds_min, LEASE_CHECKPOINT_INTERVAL_MS),
             false => Leases::new(ttl_seconds_min),
         };
-        Ok(Self {
+        Self {
             store: CurrentStore::new(data.store.clone()),
             leases,
             alarms: Alarms::default(),
@@ -135,7 +134,7 @@ impl ReplicatedState {
             plugins: PluginRegistry::default(),
             auth: Auth::default(),
             logins,
-        })
+        }
     }
 }
 

@@ -30,8 +30,13 @@ pub(super) const ETCD_FILES_DIR: &str = "before-takeover";
 const SNAP: &str = "snap";
 const WAL: &str = "wal";
 const LOCK: &str = "lock";
+/// The marker of a process that follows etcd. The store in `member` is then its copy, which has never been served.
+pub(super) const FOLLOWING: &str = "following";
 const MOVING: &str = "moving";
 const MOVING_WAL: &str = "moving-wal";
+/// What a member whose store was removed by hand may have left. It would be attributed to the new store.
+pub(super) const LEFTOVERS: [&str; 4] =
+    [restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS];
 /// The content of the file `member/snap`.
 const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/db, and etcd can't start on it.\n\
                            For a copy of the data, run `etcdctl snapshot save`.\n";
@@ -81,13 +86,14 @@ impl DirMove {
         [MOVING, MOVING_WAL].iter().any(|marker| self.from.join(marker).exists())
     }
 
-    /// Clears the destination and writes the marker. `member` must have no store.
+    /// Clears the destination and writes the marker. `member` must have no store but a follower's.
     pub(super) fn begin(&self) -> Result<()> {
         data_dir::make_dir(&self.to)?;
         let begin = || {
-            // A member whose store was removed by hand may have left these. They would be attributed to the new store.
-            let leftovers = [restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS];
-            restore::remove_stores(&self.to, &leftovers)?;
+            let following = self.from.join(FOLLOWING);
+            if !following.exists() {
+                restore::remove_stores(&self.to, &LEFTOVERS)?;
+            }
             for dir in self.destinations().iter().filter(|dir| dir.join(ETCD_FILES_DIR).exists()) {
                 // The files of a previous takeover are kept, under the first free number.
                 let mut numbered = (1..=u32::MAX).map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}")));
@@ -95,7 +101,12 @@ impl DirMove {
                 rename(&dir.join(ETCD_FILES_DIR), &free.ok_or(ErrorKind::AlreadyExists)?)?;
             }
             sync_parent(&self.to)?;
-            File::create(self.from.join(MOVING))?;
+            if following.exists() {
+                File::open(&self.to)?.sync_all()?;
+                fs::rename(following, self.from.join(MOVING))?;
+            } else {
+                File::create(self.from.join(MOVING))?;
+            }
             File::open(&self.from)?.sync_all()
         };
         begin().with_context(|| self.to.display().to_string())

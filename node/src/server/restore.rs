@@ -24,14 +24,13 @@ use kuorum_maintenance::backup::{self, RestorePoint, RestoreRequest};
 use kuorum_maintenance::encryption::DecryptionKeys;
 use kuorum_maintenance::snapshot::{RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
-use kuorum_state::lease;
 use kuorum_store::mvcc::{LastApplied, MvccOptions};
 use kuorum_store::{external_sort, storage};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
 
 use super::corruption::CorruptionError;
 use super::data_dir::{self, STORE_TEMPORARY};
-use super::{backups, current, founding, join, takeover, write_synced};
+use super::{backups, current, founding, join, takeover, ttl_seconds_min, write_synced};
 
 pub(super) const MARKER: &str = "restoring";
 const ENTRIES_PER_APPEND: usize = 64;
@@ -230,39 +229,57 @@ pub(super) fn make(
     initial: InitialRaftState,
     member_dir: &Path,
 ) -> Result<RestoreSummary> {
-    let wal_dir = config.member.wal_dir();
     let context = || member_dir.display().to_string();
     let data_dir_id = rand::random::<u64>().max(1);
     write_marker(member_dir, data_dir_id).with_context(context)?;
     // Leftovers of a store that was removed by hand would be attributed to the new one.
     remove_stores(member_dir, &[]).with_context(context)?;
-    let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = initial;
-    if is_new_cluster {
+    if initial.is_new_cluster {
         founding::record(config, member_dir).with_context(context)?;
     }
-    let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
-    let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
-    let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
-    let temporary = member_dir.join(STORE_TEMPORARY);
-    let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
-    let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
-    let restored = restored.with_context(|| source.name.display().to_string())?;
+    let restored = make_store(config, source, &initial, member_dir)?;
     join::check_same_cluster_id(initial.running_cluster, restored.cluster_id)?;
-    fs::rename(&temporary, member_dir.join(current::FIRST)).with_context(context)?;
-
-    let wal_context = || wal_dir.display().to_string();
-    data_dir::make_dir(&wal_dir)?;
-    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(wal_context)?);
-    let metadata = Metadata { node_id: identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
-    let log = Log::create(disk, metadata, LogOptions::default()).with_context(wal_context)?;
-    init_wal(log, &initial).with_context(wal_context)?;
+    fs::rename(member_dir.join(STORE_TEMPORARY), member_dir.join(current::FIRST)).with_context(context)?;
+    let metadata =
+        Metadata { node_id: initial.identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
+    make_wal(&config.member.wal_dir(), metadata, LogOptions::default(), &initial)?;
     File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(context)?;
     fs::remove_file(member_dir.join(MARKER)).with_context(context)?;
     File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(context)?;
     Ok(restored)
 }
 
-fn init_wal(mut log: Log, initial: &InitialRaftState) -> Result<(), LogError> {
+/// Builds a store under its temporary name.
+pub(super) fn make_store(
+    config: &Config,
+    source: RestoreInput<'_>,
+    initial: &InitialRaftState,
+    member_dir: &Path,
+) -> Result<RestoreSummary> {
+    let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
+    let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
+    let temporary = member_dir.join(STORE_TEMPORARY);
+    let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
+    let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
+    restored.with_context(|| source.name.display().to_string())
+}
+
+/// Creates a WAL with the initial state. Durable on return.
+pub(super) fn make_wal(
+    wal_dir: &Path,
+    metadata: Metadata,
+    options: LogOptions,
+    initial: &InitialRaftState,
+) -> Result<Log> {
+    let context = || wal_dir.display().to_string();
+    data_dir::make_dir(wal_dir)?;
+    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(wal_dir).with_context(context)?);
+    let mut log = Log::create(disk, metadata, options).with_context(context)?;
+    init_wal(&mut log, initial).with_context(context)?;
+    Ok(log)
+}
+
+fn init_wal(log: &mut Log, initial: &InitialRaftState) -> Result<(), LogError> {
     let InitialRaftState { members, before, entries, hard_state, .. } = initial;
     if before.index > Index::new(0) {
         log.restart_at(&members.snapshot_mark(before.index, before.term), Some(hard_state))?;

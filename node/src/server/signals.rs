@@ -70,6 +70,16 @@ pub(super) struct Signals {
 }
 
 impl Signals {
+    /// Chooses whether a signal ends the process at once, as during a start, or waits for [`Signals::take`].
+    pub(super) fn set_deferred(&self, is_deferred: bool) {
+        self.has_started.store(is_deferred, Ordering::Release);
+    }
+
+    /// Go's name for a deferred signal, if one has come.
+    pub(super) fn take(&mut self) -> Option<&'static str> {
+        self.stops.try_recv().ok()
+    }
+
     /// Waits for a signal, and returns Go's name for it. Returns `None` if the member is removed from the cluster.
     pub(super) fn wait(mut self, removed: &Notify) -> Option<&'static str> {
         self.has_started.store(true, Ordering::Release);

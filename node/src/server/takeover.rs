@@ -3,6 +3,7 @@
 //! ```text
 //! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
 //! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in <wal-dir>/takeover)
+//! member/store               also the copy of a process that follows etcd, if the staging directory has its marker (see `follow`)
 //! kuorum/                    the same in the legacy layout (the WAL may be in <wal-dir>/kuorum)
 //! ```
 //!
@@ -49,7 +50,7 @@ pub(super) struct DataLocation {
 }
 
 impl DataLocation {
-    fn of_flags(config: &Config) -> Self {
+    pub(super) fn of_flags(config: &Config) -> Self {
         Self { config: config.clone(), _locks: Vec::new() }
     }
 }
@@ -134,11 +135,9 @@ pub(super) fn find(config: &Config) -> Result<DataLocation> {
         check_unchanged(relocated, &etcd)?;
         DirMove::new(relocated, config).finish()?;
     }
-    if exists(&legacy) || !exists(&staged) {
+    if exists(&legacy) || !exists(&staged) || has_follower_files(&staged) {
         // Nothing was ever served from the staging directory.
-        for dir in [staged.member.wal_dir(), staged.member.data_dir.clone()].iter().filter(|dir| dir.exists()) {
-            fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
-        }
+        remove_staged(&staged, &member_dir)?;
     }
     if !exists(&legacy) {
         check_no_wal_is_left(&legacy, &member_dir)?;
@@ -164,6 +163,23 @@ pub(super) fn find(config: &Config) -> Result<DataLocation> {
     Ok(DataLocation::of_flags(config))
 }
 
+/// Whether a process follows the etcd of this data directory, or did when it was killed.
+pub(super) fn has_follower_files(staged: &Config) -> bool {
+    staged.member.data_dir.join("member").join(move_in::FOLLOWING).exists()
+}
+
+/// Removes the staging directory, after the store that a follower has in `member`.
+pub(super) fn remove_staged(staged: &Config, member_dir: &Path) -> Result<()> {
+    if has_follower_files(staged) {
+        let removed = restore::remove_stores(member_dir, &[]).and_then(|()| File::open(member_dir)?.sync_all());
+        removed.with_context(|| member_dir.display().to_string())?;
+    }
+    for dir in [staged.member.wal_dir(), staged.member.data_dir.clone()].iter().filter(|dir| dir.exists()) {
+        fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
+    }
+    Ok(())
+}
+
 /// The configuration of a member whose files are in `kuorum`.
 fn legacy(config: &Config, etcd: &Predecessor) -> Config {
     let wal_dir = config.member.wal_dir.as_ref().map(|dir| dir.join(LEGACY_DIR));
@@ -171,7 +187,7 @@ fn legacy(config: &Config, etcd: &Predecessor) -> Config {
 }
 
 /// The configuration of a member whose files are in `member/takeover`.
-fn staged(config: &Config, etcd: &Predecessor) -> Config {
+pub(super) fn staged(config: &Config, etcd: &Predecessor) -> Config {
     let member_dir = config.member.data_dir.join("member");
     let wal_dir = move_in::is_separate(&etcd.wal_dir, &member_dir).then(|| etcd.wal_dir.join(STAGING));
     with_dirs(config, etcd, member_dir.join(STAGING), wal_dir)
@@ -185,7 +201,7 @@ fn with_dirs(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Op
 }
 
 /// Whether a member has a store or a WAL that is not left from an interrupted takeover.
-fn has_data(relocated: &Config) -> Result<bool> {
+pub(super) fn has_data(relocated: &Config) -> Result<bool> {
     let (member_dir, wal_dir) = (relocated.member.data_dir.join("member"), relocated.member.wal_dir());
     let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
     let has_log = data_dir::has_wal(&wal_dir).with_context(|| wal_dir.display().to_string())?;
@@ -213,6 +229,10 @@ pub(super) fn check_source(source: &Path) -> Result<()> {
     let absolute = std::path::absolute(source).with_context(|| source.display().to_string())?;
     let of_database = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/snap/db"));
     let data_dir = of_database.unwrap_or(source);
+    let is_followed = data_dir.join("member").join(STAGING).join("member").join(move_in::FOLLOWING).exists();
+    if is_followed {
+        return Ok(());
+    }
     let has_taken_over = |dir: &PathBuf| {
         let member_dir = dir.join("member");
         // An interrupted takeover does not count.
@@ -239,7 +259,7 @@ pub(super) fn check_source(source: &Path) -> Result<()> {
 }
 
 /// Locks a file or a directory. `holder` is the start of the error message if it is already locked.
-fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> Result<File> {
+pub(super) fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> Result<File> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
     match data_dir::retry_lock(data_dir::LOCK_TIMEOUT, || lock(&file)) {
         Err(TryLockError::WouldBlock) => bail!("{}: {holder} this data directory: stop it first", path.display()),
@@ -264,7 +284,8 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
     );
     let context = || database.display().to_string();
-    let (incoming, initial) = read(from).map_err(|error| match error.is_corruption() {
+    let stopped = EtcdDataDir::open(&from.snap_dir, &from.wal_dir, OLD_ENTRIES_BYTES_MAX);
+    let (incoming, initial) = stopped.and_then(initial_state).map_err(|error| match error.is_corruption() {
         true => anyhow::Error::new(CorruptionError(format!("{}: {error}", context()))),
         false => anyhow::Error::new(error).context(context()),
     })?;
@@ -274,6 +295,7 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
     let RestoreSummary { revision, compacted, keys, hash, .. } = restore::make(config, source, initial, member_dir)?;
     info!(
         "took over the data of etcd",
+        warm = false,
         path = context(),
         "local-member-id" = identity.member_id.to_string(),
         "cluster-id" = identity.cluster_id.to_string(),
@@ -286,10 +308,10 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
     Ok(())
 }
 
-fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), RestoreError> {
-    let stopped = EtcdDataDir::open(&from.snap_dir, &from.wal_dir, OLD_ENTRIES_BYTES_MAX)?;
-    let (applied, members) = stopped.applied_and_members()?;
-    let EtcdDataDir { database, log, .. } = stopped;
+/// The database, and the Raft state with which a member continues from it.
+pub(super) fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftState), RestoreError> {
+    let (applied, members) = etcd.applied_and_members()?;
+    let EtcdDataDir { database, log, .. } = etcd;
     let Recovered { metadata, hard_state, snapshot, entries, .. } = log;
     let last = entries.last().map_or(snapshot.index, |entry| entry.index);
     // A WAL that ends before the applied index is dropped: everything that this member acknowledged is in the database.
@@ -316,7 +338,7 @@ fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), Restore
     Ok((database, initial))
 }
 
-fn record_fingerprint(member_dir: &Path, database: &Path) -> Result<()> {
+pub(super) fn record_fingerprint(member_dir: &Path, database: &Path) -> Result<()> {
     let path = member_dir.join(FINGERPRINT_FILE);
     write_synced(&path, fingerprint(database)?.as_bytes()).with_context(|| path.display().to_string())
 }

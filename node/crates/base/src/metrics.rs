@@ -137,10 +137,15 @@ pub fn calibrate_clock() {
     std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
 }
 
-/// Registers the metrics and sets the constants of this process. `extensive` adds a latency histogram for each method,
-/// like etcd's `--metrics=extensive`. Call it once, before anything is counted.
+/// Registers the metrics. `extensive` adds a latency histogram for each method, like etcd's `--metrics=extensive`. Call it
+/// before anything is counted.
+pub fn register(extensive: bool) -> &'static Metrics {
+    METRICS.get_or_init(|| Metrics::new(extensive))
+}
+
+/// Registers the metrics, and sets the constants of this process.
 pub fn start(extensive: bool, identity: &ServerIdentity<'_>) {
-    METRICS.get_or_init(|| Metrics::new(extensive)).set_identity(identity);
+    register(extensive).set_identity(identity);
 }
 
 impl Metrics {

@@ -272,6 +272,13 @@ const UPGRADE: &[Flag] = &[
     works("max-feature-level", Text, "", "The highest feature level that this member accepts; by default the highest that the build knows. A cluster that is founded with 0 can be rolled back to older builds."),
 ];
 
+/// The warm takeover from a running etcd.
+#[rustfmt::skip]
+pub(super) const TAKEOVER: &[Flag] = &[
+    works("follow-etcd", Bool, "false", "Keep a copy of the etcd member that runs in --data-dir, and take its place as soon as it stops. Give that member's flags too. Has no effect once the data is Kuorum's."),
+    works("follow-only", Bool, "false", "With --follow-etcd, only follow etcd and compare the data, also across its restarts. Never take its place."),
+];
+
 /// Backups, which etcd leaves to other programs.
 #[rustfmt::skip]
 const BACKUP: &[Flag] = &[
@@ -310,7 +317,7 @@ const PLUGINS: &[Flag] = &[
 ];
 
 /// etcd's groups in the order of its usage text, then Kuorum's own.
-pub(super) const GROUPS: [FlagGroup; 17] = [
+pub(super) const GROUPS: [FlagGroup; 18] = [
     FlagGroup { title: "General", flags: GENERAL },
     FlagGroup { title: "Member", flags: MEMBER },
     FlagGroup { title: "Clustering", flags: CLUSTERING },
@@ -324,6 +331,7 @@ pub(super) const GROUPS: [FlagGroup; 17] = [
     FlagGroup { title: "Memory", flags: MEMORY },
     FlagGroup { title: "Corruption", flags: CORRUPTION },
     FlagGroup { title: "Upgrade", flags: UPGRADE },
+    FlagGroup { title: "Takeover", flags: TAKEOVER },
     FlagGroup { title: "Backup", flags: BACKUP },
     FlagGroup { title: "Restore", flags: RESTORE },
     FlagGroup { title: "Audit", flags: AUDIT },

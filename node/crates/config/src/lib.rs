@@ -125,6 +125,16 @@ pub struct MemberConfig {
     pub rebuild_if_damaged: bool,
     /// The highest feature level that this member accepts. `None` stands for the highest that the build knows.
     pub feature_level_max: Option<u32>,
+    /// What to do beside an etcd that runs in the data directory. `None` refuses to start there.
+    pub follow_etcd: Option<FollowMode>,
+}
+
+/// What a process that follows an etcd does when that etcd stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowMode {
+    TakeOver,
+    /// It waits for etcd to start again.
+    FollowOnly,
 }
 
 impl MemberConfig {
@@ -350,10 +360,19 @@ pub fn parse(
     if file.is_empty() {
         environment::fill(&mut settings, &environment)?;
     } else {
-        let flags = settings.set_flags().map(|flag| flag.name).filter(|name| *name != "config-file");
+        // The file is that of the running etcd, so it can't ask for a takeover.
+        let is_kept =
+            |variable: &str| flags::TAKEOVER.iter().any(|flag| environment::variable_name(flag.name) == variable);
+        let (kept, environment) = environment.into_iter().partition(|(variable, _)| is_kept(variable));
+        environment::fill(&mut settings, &kept)?;
+        let flags = settings.set_flags().map(|flag| flag.name);
+        let flags = flags.filter(|name| *name != "config-file" && !is_kept(&environment::variable_name(name)));
         let ignored: Vec<String> =
             flags.map(|name| format!("--{name}")).chain(environment::flag_variables(&environment)).collect();
-        settings = file::read(&file)?;
+        let given = std::mem::replace(&mut settings, file::read(&file)?);
+        for flag in flags::TAKEOVER.iter().filter(|flag| given.is_set(flag.name)) {
+            settings.put(flag, settings::FlagValue::Bool(given.bool(flag.name)));
+        }
         if !ignored.is_empty() {
             settings.warn("flags and variables are ignored with a config file", vec![("ignored", ignored.join(" "))]);
         }

@@ -677,3 +677,15 @@ fn incomplete_tls_settings_are_refused() {
         assert!(code == 1 && actual.contains(expected), "{flags:?}: {actual}");
     }
 }
+
+#[test]
+fn following_is_asked_for_beside_the_config_file_of_etcd() {
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    writeln!(file, "name: a").unwrap();
+    let path = file.path().to_str().unwrap();
+    let (config, warnings) = served(&["--config-file", path, "--follow-etcd"], &[("ETCD_FOLLOW_ONLY", "true")]);
+    assert_eq!((&*config.member.name, config.member.follow_etcd), ("a", Some(FollowMode::FollowOnly)));
+    assert!(!warnings.iter().any(|warning| warning.contains("ignored")), "{warnings:?}");
+    assert_eq!(served(&["--config-file", path], &[]).0.member.follow_etcd, None);
+    assert!(run(&["--follow-only"], &[]).is_err());
+}

@@ -17,9 +17,9 @@ use super::gates::FeatureGates;
 use super::settings::Settings;
 use super::url::{self, Scheme, Url};
 use super::{
-    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, DEFAULT_PEER_URL, Discovery, GrpcConfig,
-    HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig, RestoreConfig,
-    RestoreMoment, UpkeepConfig,
+    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, DEFAULT_PEER_URL, Discovery, FollowMode,
+    GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig,
+    RestoreConfig, RestoreMoment, UpkeepConfig,
 };
 use super::{audit, auth, bootstrap, discovery, rotation, security};
 use crate::age::Recipient;
@@ -441,6 +441,12 @@ fn member(settings: &Settings) -> Result<MemberConfig> {
         text.parse().map_err(|_| refused(format!("--max-feature-level: {text:?} is not a level, such as 0 or 1")))
     };
     let feature_level_max = Some(settings.text("max-feature-level")).filter(|text| !text.is_empty()).map(level);
+    let follow_etcd = match (settings.bool("follow-etcd"), settings.bool("follow-only")) {
+        (false, true) => return Err(refused("--follow-only needs --follow-etcd")),
+        (false, false) => None,
+        (true, false) => Some(FollowMode::TakeOver),
+        (true, true) => Some(FollowMode::FollowOnly),
+    };
     Ok(MemberConfig {
         name: name.to_owned(),
         data_dir: settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
@@ -448,6 +454,7 @@ fn member(settings: &Settings) -> Result<MemberConfig> {
         fsync: !settings.bool("unsafe-no-fsync"),
         rebuild_if_damaged: settings.bool("rebuild-if-damaged"),
         feature_level_max: feature_level_max.transpose()?,
+        follow_etcd,
     })
 }
 

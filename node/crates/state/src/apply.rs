@@ -150,6 +150,11 @@ impl Applier {
         }
     }
 
+    /// Gives the writer back. The open batch must have been committed.
+    pub fn into_writer(self) -> StoreWriter {
+        self.writer
+    }
+
     /// Whether plugins changed since the last call.
     pub fn take_plugins_changed(&mut self) -> bool {
         std::mem::take(&mut self.plugins_changed)

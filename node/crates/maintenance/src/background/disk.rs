@@ -11,8 +11,8 @@ use kuorum_state::admission::Admitter;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::apply::CompactionQueue;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_store::storage::StorageError;
 use tokio::sync::watch;
 
@@ -120,7 +120,7 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
                 "read-rows" = done.records_read,
                 took = format!("{seconds:.3}s")
             );
-            let reclaimable_bytes = bytes_to_free(parts);
+            let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
             // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
             parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
             parts.compacted.send_replace(to.0);
@@ -144,10 +144,9 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
 /// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the
 /// pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach the quota with
 /// little live data.
-fn bytes_to_free(parts: &DiskParts) -> u64 {
-    let store = parts.store.get();
+pub fn bytes_to_free(store: &Store, quota_bytes: Option<u64>) -> u64 {
     let (allocated_bytes, reclaimable_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
-    match parts.admitter.quota_bytes() {
+    match quota_bytes {
         Some(quota_bytes) if may_reach_quota(quota_bytes, allocated_bytes, reclaimable_bytes) => reclaimable_bytes,
         _ => 0,
     }

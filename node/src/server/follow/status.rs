@@ -1,0 +1,197 @@
+//! Tells the operator how following goes: in the log, in a file, and to systemd. A follower has no port to answer on.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kuorum_base::clock::{Stopwatch, date, unix_ms};
+use kuorum_base::{info, warn};
+use kuorum_store::mvcc::revision::Revision;
+use serde::Serialize;
+
+use super::BeginAgain;
+use crate::server::signals::notify_systemd;
+
+const FILE: &str = "status.json";
+const TEMPORARY: &str = "status.tmp";
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a status is logged while its state and its hashes stay the same.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a copy that has caught up may lag, and still count as ready.
+const READY_LAG_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum State {
+    Copying,
+    CatchingUp,
+    Ready,
+}
+
+/// The result of the last comparison with etcd's hash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Hashes {
+    Unchecked,
+    Agree,
+    Differ,
+    Unavailable,
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+pub(super) struct Position {
+    pub(super) applied_index: u64,
+    pub(super) revision: i64,
+    /// The entries that etcd's database has, and the copy lacks.
+    pub(super) lag_entries: u64,
+}
+
+/// The content of the file.
+#[derive(Serialize)]
+struct StatusFile<'a> {
+    state: &'static str,
+    #[serde(flatten)]
+    position: Position,
+    hashes: &'static str,
+    hash_revision: i64,
+    restarts: u64,
+    restart_reason: &'a str,
+    updated: String,
+}
+
+pub(super) struct StatusReport {
+    dir: PathBuf,
+    state: State,
+    position: Position,
+    /// The time since the copy last had no lag.
+    level: Option<Stopwatch>,
+    hashes: (Hashes, Revision),
+    /// The number of new copies, and the reason for the last one.
+    restarts: (u64, String),
+    /// The state and the hashes that were last published, and the time since they were written and logged.
+    published: Option<((State, Hashes), Stopwatch, Stopwatch)>,
+}
+
+impl State {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Copying => "copying",
+            Self::CatchingUp => "catching-up",
+            Self::Ready => "ready",
+        }
+    }
+}
+
+impl Hashes {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Unchecked => "unchecked",
+            Self::Agree => "agree",
+            Self::Differ => "differ",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+impl StatusReport {
+    pub(super) fn new(dir: &Path) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            state: State::Copying,
+            position: Position::default(),
+            level: None,
+            hashes: (Hashes::Unchecked, Revision(0)),
+            restarts: (0, String::new()),
+            published: None,
+        }
+    }
+
+    pub(super) fn state(&self) -> State {
+        self.state
+    }
+
+    pub(super) fn set_state(&mut self, state: State) {
+        self.state = state;
+    }
+
+    pub(super) fn hashes(&self) -> Hashes {
+        self.hashes.0
+    }
+
+    pub(super) fn record_position(&mut self, position: Position) {
+        self.position = position;
+        if position.lag_entries == 0 {
+            self.level = Some(Stopwatch::start());
+        }
+        let is_ready = self.level.is_some_and(|since| since.elapsed() < READY_LAG_MAX);
+        self.state = if is_ready { State::Ready } else { State::CatchingUp };
+    }
+
+    /// Records a new comparison, if there is one.
+    ///
+    /// # Errors
+    /// If the hashes differ.
+    pub(super) fn record_hashes(&mut self, found: Option<(Hashes, Revision)>) -> Result<(), BeginAgain> {
+        self.hashes = found.unwrap_or(self.hashes);
+        match found {
+            Some((Hashes::Differ, revision)) => Err(BeginAgain(format!("the hashes differ at revision {revision}"))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn begin_again(&mut self, reason: String) {
+        (self.state, self.position, self.level) = (State::Copying, Position::default(), None);
+        self.restarts = (self.restarts.0 + 1, reason);
+        // A difference stays on show until a new copy agrees.
+        if self.hashes() != Hashes::Differ {
+            self.hashes = (Hashes::Unchecked, Revision(0));
+        }
+    }
+
+    /// Writes and logs the status, if it has changed or is old.
+    pub(super) fn publish(&mut self) {
+        let current = (self.state, self.hashes());
+        let unchanged = self.published.filter(|(published, ..)| *published == current);
+        if unchanged.is_some_and(|(_, written, _)| written.elapsed() < WRITE_INTERVAL) {
+            return;
+        }
+        let (state, hashes, Position { applied_index, revision, lag_entries }) =
+            (self.state.name(), self.hashes().name(), self.position);
+        let written = self.write();
+        notify_systemd(&format!("STATUS=following etcd: {state}, lag {lag_entries} entries, hashes {hashes}"));
+        let logged = unchanged.map(|(.., logged)| logged).filter(|logged| logged.elapsed() < LOG_INTERVAL);
+        self.published = Some((current, Stopwatch::start(), logged.unwrap_or_else(Stopwatch::start)));
+        if logged.is_some() {
+            return;
+        }
+        info!(
+            "following etcd",
+            state = state,
+            "applied-index" = applied_index,
+            revision = revision,
+            "lag-entries" = lag_entries,
+            hashes = hashes,
+            "hash-revision" = self.hashes.1.0
+        );
+        if let Err(error) = written {
+            warn!("the status file can't be written", path = self.dir.join(FILE), error = error.to_string());
+        }
+    }
+
+    fn write(&self) -> std::io::Result<()> {
+        let content = StatusFile {
+            state: self.state.name(),
+            position: self.position,
+            hashes: self.hashes().name(),
+            hash_revision: self.hashes.1.0,
+            restarts: self.restarts.0,
+            restart_reason: &self.restarts.1,
+            updated: date::exact(unix_ms()),
+        };
+        fs::write(self.dir.join(TEMPORARY), serde_json::to_string_pretty(&content)? + "\n")?;
+        fs::rename(self.dir.join(TEMPORARY), self.dir.join(FILE))
+    }
+
+    /// Removes the file. Best effort: the next start removes the directory.
+    pub(super) fn remove(&self) {
+        fs::remove_file(self.dir.join(FILE)).ok();
+    }
+}

@@ -17,12 +17,13 @@ use super::error::RestoreError;
 use super::etcd::{self, Membership};
 
 pub(super) type Records = Vec<(Bytes, Bytes)>;
+pub(super) type CopiedBuckets = BTreeMap<&'static str, Records>;
 
 pub(super) enum Buckets {
     /// A file that nobody writes.
     File(BoltReader),
     /// Copies from one transaction of a running etcd. A bucket that was not copied reads as empty.
-    Copied(BTreeMap<&'static str, Records>),
+    Copied(CopiedBuckets),
 }
 
 /// The compactions that the bucket `meta` names. -1 stands for none.

@@ -9,12 +9,15 @@
 //!   the middle of a compaction has.
 //! - The other buckets come from the transaction of the last chunk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use crossbeam_channel::Sender;
+use kuorum_base::clock::throttle;
 use kuorum_base::progress::Progress;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth::{self, AuthState};
@@ -24,7 +27,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::{Index, Term};
 
 use super::bolt::{BoltReader, BoltRecord, Direction};
-use super::buckets::{self, Buckets, Records, key_bucket};
+use super::buckets::{self, Buckets, CopiedBuckets, key_bucket};
 use super::error::RestoreError;
 use super::etcd;
 use super::restore::{HistorySorter, RestoreSource};
@@ -32,6 +35,8 @@ use crate::encryption::Plaintext;
 
 /// The bytes of history that one read takes from either end. That lasts a fraction of a millisecond.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The chunks that may wait to be sorted. Half of the queue is for new records.
+const QUEUED_CHUNKS_MAX: usize = 256;
 /// How often a read is tried, and the pause in between.
 const READ_ATTEMPTS_MAX: usize = 2_000;
 const READ_PAUSE: Duration = Duration::from_millis(1);
@@ -75,18 +80,20 @@ impl LiveDatabase {
     /// Copies the database, with temporary sort files in `dir`.
     pub fn copy(&self, dir: &Path) -> Result<RestoreSource, RestoreError> {
         let file = self.open()?;
-        let (mut copy, bytes) = read(&file, |reader| Ok((HistoryCopy::begin(reader)?, reader.database_bytes())))?;
-        let (mut history, mut progress) = (HistorySorter::new(dir), Progress::new("copying the history", bytes));
-        loop {
-            let step = read(&file, |reader| copy.step(reader))?;
-            for record in &step.records {
-                history.push(record, &mut progress)?;
-            }
-            if let Some(buckets) = step.buckets {
-                return RestoreSource::of(Buckets::Copied(buckets), Some(history));
-            }
-            copy = step.next;
-        }
+        let (copy, bytes) = read(&file, |reader| Ok((HistoryCopy::begin(reader)?, reader.database_bytes())))?;
+        let (chunks, unsorted) = crossbeam_channel::bounded::<Vec<BoltRecord>>(QUEUED_CHUNKS_MAX);
+        // Sorting waits for the disk, and new records must be read before etcd compacts them.
+        let sort = move || {
+            throttle::lower_priority(throttle::NICENESS);
+            let (mut history, mut progress) = (HistorySorter::new(dir), Progress::new("copying the history", bytes));
+            unsorted.iter().flatten().try_for_each(|record| history.push(&record, &mut progress)).map(|()| history)
+        };
+        thread::scope(|scope| {
+            let sorter = thread::Builder::new().name("follow-sort".into()).spawn_scoped(scope, sort)?;
+            let buckets = copy.run(&file, chunks, &|| sorter.is_finished());
+            let history = sorter.join().expect("a panic ends the process")?;
+            RestoreSource::of(Buckets::Copied(buckets?), Some(history))
+        })
     }
 
     fn open(&self) -> Result<File, RestoreError> {
@@ -109,12 +116,12 @@ fn read<T>(file: &File, read: impl Fn(&BoltReader) -> Result<T, RestoreError>) -
             }
             Err(unreadable) => error = Some(unreadable.into()),
         }
-        std::thread::sleep(READ_PAUSE);
+        thread::sleep(READ_PAUSE);
     }
     Err(error.unwrap_or(RestoreError::Outpaced("etcd commits too often for a consistent read of its database")))
 }
 
-fn copy_buckets(reader: &BoltReader, names: &[&'static str]) -> Result<BTreeMap<&'static str, Records>, RestoreError> {
+fn copy_buckets(reader: &BoltReader, names: &[&'static str]) -> Result<CopiedBuckets, RestoreError> {
     names.iter().map(|name| Ok((*name, buckets::records(reader, name)?))).collect()
 }
 
@@ -171,7 +178,7 @@ struct CopyStep {
     records: Vec<BoltRecord>,
     next: HistoryCopy,
     /// The small buckets, if the history is complete.
-    buckets: Option<BTreeMap<&'static str, Records>>,
+    buckets: Option<CopiedBuckets>,
 }
 
 impl HistoryCopy {
@@ -186,7 +193,32 @@ impl HistoryCopy {
         })
     }
 
-    fn step(&self, reader: &BoltReader) -> Result<CopyStep, RestoreError> {
+    /// Sends the whole history. Returns the small buckets.
+    fn run(
+        mut self,
+        file: &File,
+        chunks: Sender<Vec<BoltRecord>>,
+        sorter_has_ended: &dyn Fn() -> bool,
+    ) -> Result<CopiedBuckets, RestoreError> {
+        loop {
+            let takes_older = chunks.len() < QUEUED_CHUNKS_MAX / 2;
+            let CopyStep { records, next, buckets } = read(file, |reader| self.step(reader, takes_older))?;
+            let is_idle = records.is_empty();
+            // A sorter that has ended reports why.
+            if (!is_idle && chunks.send(records).is_err()) || sorter_has_ended() {
+                return Ok(CopiedBuckets::new());
+            }
+            if let Some(buckets) = buckets {
+                return Ok(buckets);
+            }
+            if is_idle {
+                thread::sleep(READ_PAUSE);
+            }
+            self = next;
+        }
+    }
+
+    fn step(&self, reader: &BoltReader, takes_older: bool) -> Result<CopyStep, RestoreError> {
         let (state, history) = (LiveState::read(reader, &[etcd::META])?, key_bucket(reader)?);
         let (transaction, revision) = self.complete;
         // etcd commits the revision of a compaction before it deletes anything, so one transaction can't do both.
@@ -202,6 +234,9 @@ impl HistoryCopy {
         }
         next.complete = (reader.transaction(), state.revision);
         if let Some(oldest) = &self.oldest {
+            if !takes_older {
+                return Ok(CopyStep { records, next, buckets: None });
+            }
             let older = history.chunk(oldest, Direction::Descending, CHUNK_BYTES)?;
             next.oldest = older.records.last().filter(|_| !older.is_last).map(|last| last.key.clone());
             records.extend(older.records);
@@ -251,10 +286,10 @@ mod tests {
     #[test]
     fn a_compaction_during_the_copy_leaves_no_gap_and_counts_as_unfinished() {
         let (before, after) = (database(2..=20, 1), database(19..=30, 19));
-        let mut step = HistoryCopy::begin(&before).unwrap().step(&before).unwrap();
+        let mut step = HistoryCopy::begin(&before).unwrap().step(&before, true).unwrap();
         let mut records = step.records.clone();
         while step.buckets.is_none() {
-            step = step.next.step(&after).unwrap();
+            step = step.next.step(&after, true).unwrap();
             records.extend(step.records.clone());
         }
         let mut copied: Vec<i64> =
@@ -270,6 +305,6 @@ mod tests {
         let after = database(25..=30, 25);
         let copy = HistoryCopy::begin(&database(2..=20, 1)).unwrap();
         let outpaced = HistoryCopy { complete: (after.transaction() - 2, Revision(20)), ..copy };
-        assert!(matches!(outpaced.step(&after), Err(RestoreError::Outpaced(_))));
+        assert!(matches!(outpaced.step(&after, true), Err(RestoreError::Outpaced(_))));
     }
 }

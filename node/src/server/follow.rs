@@ -83,8 +83,10 @@ pub(super) fn is_needed(config: &Config) -> Result<bool> {
         || (!takeover::has_follower_files(&staged)
             && (current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?
                 || takeover::has_data(&staged)?));
-    let has_database = etcd.database.0.try_exists().with_context(|| etcd.database.0.display().to_string())?;
-    if has_database && !has_own_data {
+    let database = &etcd.database.0;
+    // A takeover leaves a file in the place of `snap`.
+    let was_taken_over = etcd.dirs.snap_dir.is_file();
+    if !has_own_data && !was_taken_over && database.try_exists().with_context(|| database.display().to_string())? {
         if config.restore.is_some() || config.cluster.force_new {
             bail!("--follow-etcd continues etcd's cluster: leave out --restore-from and --force-new-cluster");
         }
@@ -94,7 +96,7 @@ pub(super) fn is_needed(config: &Config) -> Result<bool> {
         bail!("{}: --follow-only finds no etcd to follow here: give the --data-dir of one", data_dir.display());
     }
     // A member that is being rebuilt has no store.
-    if !has_own_data && !etcd.dirs.snap_dir.is_file() && config.restore.is_none() {
+    if !has_own_data && !was_taken_over && config.restore.is_none() {
         bail!(
             "{}: --follow-etcd finds no data here: give etcd's --data-dir, or leave the flag out to start an empty member",
             data_dir.display()
@@ -177,6 +179,7 @@ impl Follower<'_> {
 
     /// Copies etcd's database, and converts it.
     fn copy(&mut self) -> Result<Replica> {
+        self.etcd.check_ports(&self.config.listen)?;
         self.prepare_files()?;
         notify_systemd("READY=1");
         let (config, etcd, member_dir) = (self.config, self.etcd.clone(), self.member_dir.clone());
@@ -245,7 +248,7 @@ impl Follower<'_> {
         loop {
             if let Some(lock) = self.lock_if_stopped()? {
                 let stopped = Stopwatch::start();
-                self.status.record_hashes(upkeep.take_hashes())?;
+                self.status.record_hashes(upkeep.take_hashes(), 0)?;
                 replica.finish(&self.etcd.database)?;
                 if let Some(listeners) = self.bind() {
                     return Ok((listeners, lock, stopped));
@@ -261,7 +264,8 @@ impl Follower<'_> {
                 polled = Stopwatch::start();
                 self.status.record_position(replica.position());
                 upkeep.allow_hashes(self.status.state() == State::Ready);
-                self.status.record_hashes(upkeep.take_hashes())?;
+                // A compaction in etcd can disturb one comparison.
+                self.status.record_hashes(upkeep.take_hashes(), 1)?;
             }
             if is_behind { self.report() } else { self.pause() }
         }
@@ -372,10 +376,10 @@ fn convert(
     member_dir: &Path,
     found_wal: &dyn Fn(LiveWal),
 ) -> Result<InitialRaftState> {
-    throttle::lower_priority(throttle::NICENESS);
     let EtcdFiles { dirs, database } = etcd;
     let read = || {
         let copy = database.copy(member_dir)?;
+        throttle::lower_priority(throttle::NICENESS);
         let (dir, wal) = EtcdDataDir::open_live(copy, &dirs.snap_dir, &dirs.wal_dir, replica::OLD_ENTRIES_BYTES_MAX)?;
         found_wal(wal);
         takeover::initial_state(dir)

@@ -1,14 +1,20 @@
-//! The files of the etcd that is followed, and the locks that show whether it runs.
+//! The files and ports of the etcd that is followed, and the locks that show whether it runs.
 //!
 //! etcd locks its database, but lets go of it during a defragmentation. It locks the newest WAL segments for as long as it runs,
 //! with a kind of lock that can be tested without taking it. So the database's lock is tried only once those are gone.
 
 use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
+use std::net::{TcpStream, UdpSocket};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_config::{Config, Predecessor};
+use kuorum_base::warn;
+use kuorum_config::{Config, ListenConfig, Predecessor, socket_addresses};
 use kuorum_maintenance::snapshot::{DATABASE_FILE, LiveDatabase};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct EtcdFiles {
@@ -38,6 +44,24 @@ impl EtcdFiles {
                 path.display()
             ),
         }
+    }
+
+    /// Checks that the flags name the addresses on which this etcd listens. A mistake would otherwise show only once it has stopped.
+    pub(super) fn check_ports(&self, listen: &ListenConfig) -> Result<()> {
+        let all = [&listen.peer, &listen.client, &listen.client_http, &listen.metrics];
+        for address in all.into_iter().flat_map(|urls| socket_addresses(urls)) {
+            if let Err(error) = UdpSocket::bind((address.ip(), 0)) {
+                bail!("{address}: this member could not listen there ({error}): give the listen URLs of this etcd");
+            }
+            let probe = TcpStream::connect_timeout(&address, PROBE_TIMEOUT);
+            if probe.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) && self.is_wal_locked() {
+                warn!(
+                    "etcd does not listen where this member will; check the listen URLs",
+                    address = address.to_string()
+                );
+            }
+        }
+        Ok(())
     }
 
     fn is_wal_locked(&self) -> bool {

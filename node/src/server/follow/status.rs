@@ -64,6 +64,7 @@ pub(super) struct StatusReport {
     /// The time since the copy last had no lag.
     level: Option<Stopwatch>,
     hashes: (Hashes, Revision),
+    differences: u32,
     /// The number of new copies, and the reason for the last one.
     restarts: (u64, String),
     /// The state and the hashes that were last published, and the time since they were written and logged.
@@ -99,6 +100,7 @@ impl StatusReport {
             position: Position::default(),
             level: None,
             hashes: (Hashes::Unchecked, Revision(0)),
+            differences: 0,
             restarts: (0, String::new()),
             published: None,
         }
@@ -128,18 +130,27 @@ impl StatusReport {
     /// Records a new comparison, if there is one.
     ///
     /// # Errors
-    /// If the hashes differ.
-    pub(super) fn record_hashes(&mut self, found: Option<(Hashes, Revision)>) -> Result<(), BeginAgain> {
-        self.hashes = found.unwrap_or(self.hashes);
+    /// If the hashes of this copy have differed more than `differences_max` times since they last agreed.
+    pub(super) fn record_hashes(
+        &mut self,
+        found: Option<(Hashes, Revision)>,
+        differences_max: u32,
+    ) -> Result<(), BeginAgain> {
         match found {
-            Some((Hashes::Differ, revision)) => Err(BeginAgain(format!("the hashes differ at revision {revision}"))),
-            Some(_) | None => Ok(()),
+            Some((Hashes::Agree, _)) => self.differences = 0,
+            Some((Hashes::Differ, _)) => self.differences += 1,
+            Some((Hashes::Unchecked | Hashes::Unavailable, _)) | None => {}
         }
+        self.hashes = found.unwrap_or(self.hashes);
+        if self.differences > differences_max {
+            return Err(BeginAgain(format!("the hashes differ at revision {}", self.hashes.1)));
+        }
+        Ok(())
     }
 
     pub(super) fn begin_again(&mut self, reason: String) {
         (self.state, self.position, self.level) = (State::Copying, Position::default(), None);
-        self.restarts = (self.restarts.0 + 1, reason);
+        (self.restarts, self.differences) = ((self.restarts.0 + 1, reason), 0);
         // A difference stays on show until a new copy agrees.
         if self.hashes() != Hashes::Differ {
             self.hashes = (Hashes::Unchecked, Revision(0));

@@ -29,9 +29,11 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause between two comparisons. Each makes etcd read its whole database, and that takes at most 1/N of the time.
 const HASH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const HASH_TIME_DIVISOR: u32 = 50;
-/// The same after a comparison that gave no verdict.
+/// The same after a comparison that gave no verdict, or found a difference.
 const HASH_RETRY_MIN: Duration = Duration::from_secs(1);
 const HASH_RETRY_DIVISOR: u32 = 2;
+/// The comparisons in a row that may give no verdict before that is reported.
+const UNDECIDED_MAX: u32 = 10;
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// The changes after which the index is checkpointed, as in a member.
 const INDEX_CHANGES_MAX: u64 = 500_000;
@@ -99,26 +101,30 @@ impl Upkeep {
 impl UpkeepThread {
     fn run(self) {
         throttle::lower_priority(throttle::NICENESS);
-        let (mut hashed, mut pause, mut has_differed) = (Stopwatch::start(), Duration::ZERO, false);
+        let (mut hashed, mut pause, mut undecided) = (Stopwatch::start(), Duration::ZERO, 0);
         let mut last_warning = String::new();
         while self.stopped.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
             if self.may_hash.load(Ordering::Relaxed) && hashed.elapsed() >= pause {
-                let (begun, revision) = (Stopwatch::start(), self.store.revision());
-                let found = self.compare_hashes(revision).unwrap_or_else(|error| {
-                    if !self.is_stopped() {
-                        warn!("the hashes can't be compared", error = format!("{error:#}"));
-                    }
+                // Both sides keep the hashes of their last compactions, and a later compaction does not disturb those.
+                let kept = self.store.compaction_hashes().last().map(|kept| Revision(kept.hash_revision));
+                let kept = kept.filter(|_| undecided % 2 == 1);
+                let (begun, revision) = (Stopwatch::start(), kept.unwrap_or_else(|| self.store.revision()));
+                let found = match self.compare_hashes(revision, kept) {
+                    _ if self.is_stopped() => return,
+                    Ok(None) if undecided == UNDECIDED_MAX => Err(anyhow!("etcd compacts during each comparison")),
+                    found => found,
+                };
+                let found = found.unwrap_or_else(|error| {
+                    warn!("the hashes can't be compared", error = format!("{error:#}"));
                     Some(Hashes::Unavailable)
                 });
-                // A compaction in etcd can disturb one comparison.
-                let verdict = found.filter(|found| *found != Hashes::Differ || has_differed);
-                has_differed = found.map_or(has_differed, |found| found == Hashes::Differ);
-                pause = match verdict {
+                undecided = if found.is_none() { undecided + 1 } else { 0 };
+                pause = match found {
+                    None | Some(Hashes::Differ) => HASH_RETRY_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed()),
                     Some(_) => HASH_INTERVAL_MIN.max(HASH_TIME_DIVISOR * begun.elapsed()),
-                    None => HASH_RETRY_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed()),
                 };
                 hashed = Stopwatch::start();
-                if verdict.is_some_and(|verdict| self.hashes.send((verdict, revision)).is_err()) || self.is_stopped() {
+                if found.is_some_and(|found| self.hashes.send((found, revision)).is_err()) {
                     return;
                 }
             }
@@ -148,9 +154,9 @@ impl UpkeepThread {
     }
 
     /// Returns `None` if a compaction keeps the hashes from being comparable.
-    fn compare_hashes(&self, revision: Revision) -> Result<Option<Hashes>> {
+    fn compare_hashes(&self, revision: Revision, kept: Option<Revision>) -> Result<Option<Hashes>> {
         // For a compacted revision etcd may answer with the hash of that compaction. 0 is the current revision, of each side.
-        let at = if revision == self.store.compacted() { Revision(0) } else { revision };
+        let at = kept.unwrap_or(if revision == self.store.compacted() { Revision(0) } else { revision });
         let (own, etcd) = thread::scope(|scope| {
             let own =
                 thread::Builder::new().name("follow-hash".into()).spawn_scoped(scope, || self.store.hash(at.0))?;
@@ -169,9 +175,15 @@ impl UpkeepThread {
         // etcd 3.4 and 3.5 report 0 or -1 before the first compaction.
         Ok(match (own.compact_revision.max(0) == compacted.max(0), own.hash == hash) {
             (true, true) => Some(Hashes::Agree),
-            (true, false) if at == revision => Some(Hashes::Differ),
+            (true, false) if at == revision || self.stays_at(revision) => Some(Hashes::Differ),
             _ => None,
         })
+    }
+
+    /// Whether etcd has no later revision. The copy would get it within the wait.
+    fn stays_at(&self, revision: Revision) -> bool {
+        thread::sleep(HASH_RETRY_MIN);
+        self.may_hash.load(Ordering::Relaxed) && self.store.revision() == revision
     }
 
     /// Asks etcd's peer endpoint, which needs no user.

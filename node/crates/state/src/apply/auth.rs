@@ -50,7 +50,13 @@ impl Applier {
         if !users.is_enabled() {
             return Ok(());
         }
-        let author = Author { user: header.username.clone(), revision: header.auth_revision };
+        let mut author = Author { user: header.username.clone(), revision: header.auth_revision };
+        // Only etcd puts the request id here. After a takeover, other members have its outcome, so its rules count: a later auth
+        // revision is valid, and root revokes leases at any.
+        let is_root_revoke = || matches!(command, Command::LeaseRevoke(_)) && users.check_root(&author).is_ok();
+        if header.id != 0 && (author.revision > users.revision() || is_root_revoke()) {
+            author.revision = users.revision();
+        }
         let check = PermissionCheck::new(users, &author, &self.leases);
         match command {
             Command::Put(put) => check.put(put),
@@ -104,7 +110,7 @@ mod tests {
     use kuorum_proto::authpb::{Permission, UserAddOptions, permission};
     use kuorum_proto::etcdserverpb::{
         AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        AuthUserRevokeRoleRequest, InternalAuthenticateRequest, PutRequest,
+        AuthUserRevokeRoleRequest, InternalAuthenticateRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     };
     use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
@@ -213,6 +219,23 @@ mod tests {
         assert!(member.apply(put("b"), &Author::cluster()).is_ok());
         member.commit();
         assert_eq!(member.apply(put("a"), &member.author("ann")), Err(AuthError::Denied.into()));
+    }
+
+    #[test]
+    fn an_entry_of_etcd_is_authorized_by_its_rules() {
+        let mut member = TestMember::with_ann();
+        let revision = member.auth.view().revision();
+        member.apply(Command::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 60 }), &Author::cluster()).unwrap();
+        let leased = Command::Put(PutRequest { key: "a".into(), lease: 5, ..PutRequest::default() });
+        member.apply(leased, &Author::cluster()).unwrap();
+        let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: 5 });
+        let allows = |command: &Command, id, user: &str, auth_revision| {
+            let header = RequestHeader { id, username: user.to_owned(), auth_revision, ..RequestHeader::default() };
+            member.applier.authorize(command, &header).is_ok()
+        };
+        assert!(allows(&revoke, 7, "root", revision - 1) && allows(&put("a"), 7, "ann", revision + 1));
+        assert!(!allows(&revoke, 0, "root", revision - 1) && !allows(&revoke, 7, "ann", revision - 1));
+        assert!(!allows(&put("a"), 7, "root", revision - 1) && !allows(&put("b"), 7, "ann", revision + 1));
     }
 
     #[test]

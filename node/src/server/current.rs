@@ -21,6 +21,10 @@ const FILE: &str = "current";
 const TEMPORARY: &str = "current.tmp";
 /// The name of a member's first store.
 pub(super) const FIRST: &str = "store";
+/// Two markers that are named like index checkpoints of no store, because builds of every level remove those at a start. The
+/// first is left by a restore. The second (see `founding`) is kept by builds that have feature levels.
+pub(super) const NEVER_STARTED: &str = "index-0";
+pub(super) const FOUNDER: &str = "index-00";
 
 #[derive(Serialize, Deserialize)]
 struct CurrentFile {
@@ -135,7 +139,7 @@ fn remove_others(member_dir: &Path, current: &str) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
         // A checkpoint that was being written when its store was removed outlives that store.
-        if store_of_checkpoint(&name).is_some_and(|store| store != current) {
+        if name != FOUNDER && store_of_checkpoint(&name).is_some_and(|store| store != current) {
             fs::remove_file(entry.path())?;
         }
     }

@@ -38,7 +38,7 @@ use kuorum_wal::{
     Disk, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark,
 };
 
-use super::current::{self, StoreInUse};
+use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
 use super::{
     backups, corruption, discovery, fence, founding, join, move_in, rebuild, recovery, restore, takeover, url_texts,
 };
@@ -48,14 +48,12 @@ const SELF_SIGNED_DIR: &str = "fixtures";
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
-const MEMBER_ENTRIES: [&str; 8] =
-    ["lock", fence::TEMPORARY, founding::FILE, "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
+const MEMBER_ENTRIES: [&str; 7] =
+    ["lock", fence::TEMPORARY, "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
 /// The directory of compiled plugins.
 pub(super) const PLUGINS: &str = "plugins";
 
-/// The file that a restore leaves. It is named like the index checkpoint of no store, so that every build removes it at a start.
-pub(super) const NEVER_STARTED: &str = "index-0";
-/// The content of `lock` by which builds from before feature levels say the same.
+/// The content of `lock` after a restore by a build from before feature levels. Each start empties the file.
 const NEVER_STARTED_LOCK: &[u8] = b"restored\n";
 /// The name of a store until it is complete. A leftover one is discarded.
 pub(super) const STORE_TEMPORARY: &str = "store.new";
@@ -210,7 +208,7 @@ fn check_is_not_overlaid(member_dir: &Path) -> Result<()> {
         return Ok(());
     }
     let is_made_at_start = |name: &str| {
-        name == backups::DIR || (current::is_known(name) && ![current::FIRST, NEVER_STARTED].contains(&name))
+        name == backups::DIR || (current::is_known(name) && ![current::FIRST, NEVER_STARTED, FOUNDER].contains(&name))
     };
     for entry in fs::read_dir(member_dir).with_context(|| member_dir.display().to_string())? {
         let entry = entry.with_context(|| member_dir.display().to_string())?;

@@ -1,12 +1,12 @@
 //! Raises a new cluster to the highest feature level, without an operator.
 //!
 //! ```text
-//! member/founder    the highest level of the build that made this member as one of a new cluster
+//! member/index-00    the highest level of the build that made this member as one of a new cluster
 //! ```
 //!
 //! Every cluster begins at level 0, since some founders may run an older build. Once all members say that they are founders,
 //! any of them takes the two steps of `kuorum upgrade finalize`. A member that joins, is rebuilt or takes over from etcd has no
-//! such file.
+//! such file. An older build removes it, so an upgrade from that build is never finalized unasked.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -20,21 +20,21 @@ use kuorum_base::{fatal, info};
 use kuorum_config::Config;
 use kuorum_state::cluster::Level;
 
+use super::current::FOUNDER;
 use super::{fence, new_runtime, write_synced};
 
-pub(super) const FILE: &str = "founder";
 /// The pause between two attempts, while a founder is missing.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Records that this member founds a cluster. Call it before the cluster's first entries are written.
 pub(super) fn record(config: &Config, member_dir: &Path) -> io::Result<()> {
-    write_synced(&member_dir.join(FILE), &fence::level_max(config).to_record())?;
+    write_synced(&member_dir.join(FOUNDER), &fence::level_max(config).to_record())?;
     fs::File::open(member_dir)?.sync_all()
 }
 
 /// The level at which this member meant to found its cluster. 0 if it is no founder.
 pub(super) fn read(config: &Config, member_dir: &Path) -> Result<Level> {
-    let path = member_dir.join(FILE);
+    let path = member_dir.join(FOUNDER);
     let level = match fs::read(&path) {
         // Without a readable level, the operator finalizes.
         Ok(record) => Level::from_record(&record).unwrap_or_default(),

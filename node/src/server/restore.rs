@@ -142,7 +142,7 @@ pub(crate) fn make_new_dir<'a>(
         fs::remove_dir_all(if existed { &member_dir } else { data_dir }).ok();
     }
     // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
-    File::create(member_dir.join(data_dir::NEVER_STARTED)).ok();
+    File::create(member_dir.join(current::NEVER_STARTED)).ok();
     fs::remove_file(member_dir.join("lock")).ok();
     // The lock is held until the cleanup is complete.
     drop(lock);
@@ -302,10 +302,7 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
         let entry = entry?;
         let is_match = |name: &str| {
             let is_temporary = name == STORE_TEMPORARY || name.starts_with(external_sort::FILE_PREFIX);
-            current::is_known(name)
-                || is_temporary
-                || [backups::DIR, founding::FILE].contains(&name)
-                || others.contains(&name)
+            current::is_known(name) || is_temporary || name == backups::DIR || others.contains(&name)
         };
         if entry.file_name().to_str().is_some_and(is_match) {
             match entry.file_type()?.is_dir() {

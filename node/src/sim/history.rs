@@ -6,11 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kuorum_proto::etcdserverpb::{Compare, PutRequest, ReadSetEntry, RequestOp, TxnRequest, compare, request_op};
-use kuorum_proto::kuorum::v1::quota_command;
+use kuorum_proto::etcdserverpb::{
+    Compare, InternalRaftRequest, PutRequest, ReadSetEntry, RequestOp, TxnRequest, compare, request_op,
+};
+use kuorum_proto::kuorum::v1::{LevelCommand, quota_command};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::cluster::Level;
 use kuorum_state::command::{self, Command};
 use kuorum_wal::{Index, LogEntry};
+use prost::Message as _;
 
 use crate::sim::policies::{KeySizes, PolicyModel};
 
@@ -68,6 +72,8 @@ pub(super) struct History {
     committed: BTreeMap<u64, CommittedCommand>,
     leases: BTreeMap<i64, ModelLease>,
     policies: PolicyModel,
+    /// The feature level from each entry on that raised it.
+    levels: BTreeMap<Index, Level>,
     revision: i64,
     compacted: i64,
     /// Whether the current request has changed a key.
@@ -84,6 +90,7 @@ impl History {
             committed: BTreeMap::new(),
             leases: BTreeMap::new(),
             policies: PolicyModel::default(),
+            levels: BTreeMap::new(),
             revision: 1,
             compacted: -1,
             changed: false,
@@ -123,6 +130,10 @@ impl History {
 
     pub(super) fn policy_epoch(&self) -> u64 {
         self.policies.epoch
+    }
+
+    pub(super) fn level_after(&self, index: Index) -> Level {
+        self.levels.range(..=index).next_back().map_or(Level(0), |(_, level)| *level)
     }
 
     /// The keys alive at a revision, in order, from `key` up to `end`; one key when `end` is empty.
@@ -172,6 +183,14 @@ impl History {
         let outcome = match Command::decode(entry.kind, entry.data.clone()) {
             Ok((header, command)) => {
                 has_empty_reply = matches!(command, Command::LeaseCheckpoint(_) | Command::Quota(_));
+                let is_own = matches!(command, Command::Plugin(_) | Command::Mark(_) | Command::Quota(_));
+                let has_request = |request: InternalRaftRequest| request.cluster_version_set.is_some();
+                if is_own
+                    && self.level_after(index) == Level(0)
+                    && InternalRaftRequest::decode(entry.data.clone()).is_ok_and(has_request)
+                {
+                    return Err(format!("entry {index} is encoded for level 1, and a build of level 0 would skip it"));
+                }
                 let is_checked = matches!(command, Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_));
                 let is_stale = |read: &ReadSetEntry| self.modified(&read.key) != read.mod_revision;
                 if is_checked && (header.policy_epoch != self.policies.epoch || header.read_set.iter().any(is_stale)) {
@@ -254,16 +273,27 @@ impl History {
                 Some(quota_command::Change::Decide(decision)) if self.policies.decide(decision).is_ok() => 0,
                 _ => return Ok(CommandOutcome::Refused),
             },
+            Command::Level(command) => return Ok(self.raise_level(&command)),
             Command::LeaseCheckpoint(_)
             | Command::Alarm(_)
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Auth(_)
-            | Command::Level(_)
             | Command::Mark(_) => 0,
         };
         self.revision += i64::from(self.changed);
         Ok(CommandOutcome::Done { revision: self.revision, detail })
+    }
+
+    fn raise_level(&mut self, command: &LevelCommand) -> CommandOutcome {
+        let (index, level) = (self.last_index(), Level(command.level));
+        if level > self.level_after(index) {
+            if !self.policies.has_only_members(&command.confirmed) {
+                return CommandOutcome::Refused;
+            }
+            self.levels.insert(index, level);
+        }
+        CommandOutcome::Done { revision: self.revision, detail: 0 }
     }
 
     /// Records that a lease was granted or renewed, and so must live for at least its TTL from now.

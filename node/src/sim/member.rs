@@ -9,7 +9,9 @@ use kuorum_raft::consensus::driver::DriverOptions;
 use kuorum_raft::consensus::promise::Promise;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
-use kuorum_state::cluster::{BOOTSTRAP_TERM, ClusterId, Member as Listed, MemberId, MemberIdentity, Members};
+use kuorum_state::cluster::{
+    BOOTSTRAP_TERM, ClusterId, Fence, Level, Member as Listed, MemberId, MemberIdentity, Members,
+};
 use kuorum_state::lease::{self, Leases};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{LastApplied, Store};
@@ -31,6 +33,8 @@ pub(super) struct SimMember {
     pub(super) id: u64,
     disk: MemDisk,
     directory: StoreSlot,
+    /// The fence on its disk, and the highest feature level of its build.
+    pub(super) fence: Fence,
     /// The number of starts so far.
     pub(super) boots: u64,
     pub(super) process: Option<Process>,
@@ -79,7 +83,23 @@ impl SimMember {
         let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         founded.expect("a store in memory never fails");
         let (applied, promised) = (applied.index, DurableClaims::default());
-        Self { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
+        Self {
+            id,
+            disk,
+            directory,
+            fence: Fence::in_memory(Level::MAX),
+            boots: 0,
+            process: None,
+            applied,
+            promised,
+            is_gone: false,
+        }
+    }
+
+    /// Selects the build for the next start, unless that build refuses the fence.
+    pub(super) fn use_build(&mut self, level_max: Level) {
+        let marked = self.fence.marked();
+        self.fence = Fence::new(marked, if marked > level_max { Level::MAX } else { level_max }, |_| Ok(()));
     }
 
     /// Starts a process from the disk's content.
@@ -112,8 +132,9 @@ impl SimMember {
         }
         let mut driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
         driver.set_retained_bytes_max(plan.lacked_bytes);
-        let directory = self.directory.clone();
-        let core = RecoveredParts { id: self.id, log, store, directory, leases, alarms, registry, members, applied };
+        let (directory, fence) = (self.directory.clone(), self.fence.clone());
+        let core =
+            RecoveredParts { id: self.id, log, store, directory, leases, alarms, registry, members, fence, applied };
         self.process = Some(Process::new(core, writer, driver, plan, now_ms));
         Ok(())
     }

@@ -17,6 +17,9 @@ const STORM_MS: u64 = 20_000;
 const OPERATOR: ((u64, u64), u64) = ((100_000, 2_000_000), 500);
 const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 
+/// Every seed that is a multiple of this mixes builds.
+pub(super) const MIXED_EVERY: u64 = 3;
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(super) struct RunParams {
@@ -36,6 +39,8 @@ pub(super) struct RunParams {
     pub(super) pre_vote: bool,
     /// Whether members are added and removed.
     pub(super) changes_members: bool,
+    /// Whether members run builds of different feature levels, and the level is raised. Otherwise it stays 0.
+    pub(super) mixes_builds: bool,
     /// Shortest and longest pause of the operator between two steps, in microseconds.
     pub(super) operator_us: (u64, u64),
     /// How many operator steps in a thousand concern the plugin.
@@ -54,7 +59,7 @@ pub(super) struct RunParams {
 }
 
 impl RunParams {
-    pub(super) fn draw(random: &mut Random) -> Self {
+    pub(super) fn draw(seed: u64, random: &mut Random) -> Self {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
         Self {
             members: random.pick(&[1, 3, 3, 3, 5, 4]),
@@ -69,6 +74,7 @@ impl RunParams {
             fault_ms: random.pick(&[1_000, 2_500, 6_000]),
             pre_vote: random.permille(700),
             changes_members: random.permille(500),
+            mixes_builds: seed.is_multiple_of(MIXED_EVERY),
             operator_us,
             plugins_permille,
             snapshot_entries: random.pick(&[20, 60, 200]),

@@ -46,6 +46,10 @@ pub(super) struct Refused;
 impl PolicyModel {
     // ---- members
 
+    pub(super) fn has_only_members(&self, ids: &[u64]) -> bool {
+        self.members.keys().all(|id| ids.contains(id))
+    }
+
     pub(super) fn change_members(&mut self, change: &MemberChange) -> Result<(), Refused> {
         let id = change.id().0;
         let known = self.members.get(&id).copied();

@@ -28,7 +28,7 @@ use kuorum_state::admission::{Admitted, Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::{self, Applier, CompactionQueue};
-use kuorum_state::cluster::{self, HeaderFields, MemberId, Members};
+use kuorum_state::cluster::{self, Fence, HeaderFields, MemberId, Members};
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::policy::timeline::MarkScheduler;
@@ -63,6 +63,7 @@ pub(super) struct RecoveredParts {
     pub(super) alarms: Alarms,
     pub(super) registry: PluginRegistry,
     pub(super) members: Members,
+    pub(super) fence: Fence,
     pub(super) applied: LastApplied,
 }
 
@@ -145,7 +146,7 @@ impl Process {
         plan: &RunParams,
         now_ms: u64,
     ) -> Self {
-        let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, applied } = core;
+        let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, fence, applied } = core;
         let current = CurrentStore::new(store.clone());
         let arrivals = SimInbound::default();
         let shared = Arc::new(SharedStatus::new(applied.index, 0));
@@ -189,7 +190,7 @@ impl Process {
         Self {
             id,
             round,
-            peer_handler: peer_handler(id, &inbox, &shared),
+            peer_handler: peer_handler(id, &inbox, &shared).with_fence(fence),
             handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
             inbox,
             shared,
@@ -216,7 +217,7 @@ impl Process {
 
     pub(super) fn propose(&self, command: Admitted, request_id: u64) -> Receiver<ProposalResult> {
         let (sender, answer) = bounded(1);
-        let (kind, data) = command.into_entry(request_id);
+        let (kind, data) = command.at_level(self.shared.level()).into_entry(request_id);
         let payload = ProposalPayload { request_id, kind, data };
         self.offer(RaftEvent::Propose(Proposal { payload, waiter: Waiter::Thread(sender) }));
         answer

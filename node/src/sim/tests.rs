@@ -1,6 +1,7 @@
 //! Runs the simulation, and verifies that it detects injected bugs.
 
 use kuorum_base::failpoint::{self, Failpoint};
+use kuorum_state::cluster::Level;
 
 use super::*;
 
@@ -11,7 +12,7 @@ const SEEDS: u64 = 500;
 const ACTIVATIONS: u64 = 1_000;
 
 /// Each failpoint, and the number of seeds within which it must be detected.
-const FAILPOINTS: [(Failpoint, u64); 14] = [
+const FAILPOINTS: [(Failpoint, u64); 15] = [
     (Failpoint::VoteWithoutFsync, 200),
     (Failpoint::ReusedReadContext, 600),
     (Failpoint::AppliedIndexOutsideBatch, 50),
@@ -26,6 +27,7 @@ const FAILPOINTS: [(Failpoint, u64); 14] = [
     (Failpoint::ForgottenLimits, 200),
     (Failpoint::SplitConfChange, 20),
     (Failpoint::LonelyElection, 20),
+    (Failpoint::UnconfirmedLevel, 300),
 ];
 
 fn check(seed: u64) {
@@ -57,9 +59,22 @@ fn a_thousand_activations_keep_every_rule() {
     println!("{activations} changes of what is enforced in {seeds} seeds");
 }
 
+/// Guards against an operator who never gets through, which would leave the rules of levels untested.
+#[test]
+fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
+    let level = |run: u64| {
+        let mut world = World::new(run * plan::MIXED_EVERY, false);
+        assert_eq!(run_world(&mut world).violation, None, "run {run}");
+        world.level()
+    };
+    for wanted in [Level(0), Level::MAX] {
+        assert!((0..30).any(|run| level(run) == wanted), "no run ends at level {wanted}");
+    }
+}
+
 #[test]
 fn a_seed_replays_to_the_byte() {
-    for seed in [7, 8] {
+    for seed in [8, 9] {
         let (first, second) = (run(seed, true).trace, run(seed, true).trace);
         assert!(first.lines().count() > 500, "{} lines", first.lines().count());
         assert!(first == second, "seed {seed} runs in two ways");

@@ -5,6 +5,7 @@
 //! concurrently.
 
 mod convergence;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -97,6 +98,7 @@ pub(super) enum SimEvent {
     Client(usize),
     Watcher(usize),
     Operator,
+    Upgrade(Option<upgrade::Finalizing>),
     Fault(FaultEnd),
     NextFault,
 }
@@ -149,9 +151,15 @@ impl World {
         self.checker.history.policy_epoch()
     }
 
+    /// The feature level after all committed entries.
+    #[cfg(test)]
+    pub(super) fn level(&self) -> cluster::Level {
+        self.checker.history.level_after(self.checker.history.last_index())
+    }
+
     pub(super) fn new(seed: u64, traces: bool) -> Self {
         let mut random = Random::new(seed);
-        let plan = RunParams::draw(&mut random);
+        let plan = RunParams::draw(seed, &mut random);
         let ids: Vec<u64> = (1..=plan.members).collect();
         Self {
             members: ids.iter().map(|id| (*id, SimMember::new(*id, &ids, &plan))).collect(),
@@ -195,6 +203,9 @@ impl World {
         }
         self.schedule(2_000_000, SimEvent::NextFault);
         self.schedule(3_000_000, SimEvent::Operator);
+        if self.plan.mixes_builds {
+            self.schedule(3_000_000, SimEvent::Upgrade(None));
+        }
         self.run_until(self.plan.storm_ms)?;
         self.calm()?;
         // Run until the cluster has converged, and for at least `CALM_MIN_MS`.
@@ -255,6 +266,7 @@ impl World {
             SimEvent::Client(number) => self.client_turn(number),
             SimEvent::Watcher(number) => self.watcher_turn(number),
             SimEvent::Operator => self.operator_turn(),
+            SimEvent::Upgrade(finalizing) => self.upgrade_turn(finalizing),
             SimEvent::Fault(fault) => self.end_fault(fault),
             SimEvent::NextFault => self.begin_fault(),
         }
@@ -314,6 +326,7 @@ impl World {
     }
 
     pub(super) fn start(&mut self, id: u64) -> Result<(), Violation> {
+        self.choose_build(id);
         let now_ms = self.now_ms();
         let member = self.members.get_mut(&id).expect("whoever starts a member has seen it");
         member.start(&self.plan, now_ms, &mut self.random)?;
@@ -461,7 +474,7 @@ impl World {
 
     fn send(&mut self, from: u64, frame: FrameRoute, payload: &[u8]) {
         let FrameRoute { to: MemberId(to), kind, is_urgent, .. } = frame;
-        if !self.members.contains_key(&to) {
+        if !self.members.contains_key(&to) || !self.levels_allow(from, to) {
             return;
         }
         let arrivals = self.network.send((from, to), kind, self.now_us, &self.plan, &mut self.random);
@@ -488,7 +501,9 @@ impl World {
         let (to, term) = (order.to.0, order.term);
         self.note(format_args!("m{from} sends m{to} a snapshot as of {}", rows.mark.index));
         let boot = self.member(from).boots;
-        let breaks = self.network.is_cut(from, to) || self.random.permille(SNAPSHOT_LOST_PERMILLE);
+        let breaks = self.network.is_cut(from, to)
+            || self.random.permille(SNAPSHOT_LOST_PERMILLE)
+            || !self.levels_allow(from, to);
         let in_us = self.random.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
         match self.members.get(&to).map(|member| member.boots).filter(|_| !breaks) {
             Some(to_boot) => {
@@ -581,6 +596,7 @@ impl World {
         self.note(format_args!("m{id} has applied {index}, revision {revision}"));
         let applied = AppliedState { member: id, boot, index, revision, compacted };
         self.checker.applied(applied)?;
+        self.check_level(id, index)?;
         for prefix in USAGE_PREFIXES {
             let Usage { keys, bytes } = store.usage_below(prefix);
             self.checker.usage(&applied, prefix, (keys, bytes))?;

@@ -19,6 +19,7 @@ impl World {
         self.plan.twice_permille = 0;
         self.disk_stalled_until_us.clear();
         self.end_pauses();
+        self.stop_old_builds();
         for id in self.ids() {
             self.member(id).free_disk();
             if self.member(id).process.is_none() {

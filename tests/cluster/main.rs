@@ -6,6 +6,7 @@
 //! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
+//! `upgrade` raises the feature level.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -23,6 +24,7 @@ mod replacement;
 mod run_books;
 mod secured;
 mod strangers;
+mod upgrade;
 mod users;
 
 use bytes::Bytes;

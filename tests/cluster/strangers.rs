@@ -15,7 +15,7 @@ use crate::{block_on, put};
 const SAID_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
-fn says(member: &Member, words: &str) {
+pub(crate) fn says(member: &Member, words: &str) {
     let deadline = Deadline::after(SAID_WITHIN);
     while !member.log().contains(words) {
         assert!(!deadline.has_passed(), "never said {words:?}: {}", member.log_tail());
@@ -25,6 +25,7 @@ fn says(member: &Member, words: &str) {
 
 /// The kinds of frames, numbered as in `transport/frame`.
 const MESSAGE: u8 = 1;
+pub(crate) const FORWARD: u8 = 2;
 const HELLO: u8 = 6;
 const WELCOME: u8 = 7;
 const REFUSED: u8 = 8;
@@ -34,7 +35,7 @@ const HEARTBEAT: u8 = 6;
 const WIPED: u8 = 2;
 
 /// Encodes one frame as members do.
-fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let body = [&[kind], payload].concat();
     let length = u32::try_from(body.len()).unwrap();
     [&length.to_le_bytes()[..], &crc32c(&body).to_le_bytes(), &body].concat()
@@ -46,11 +47,12 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// Opens a connection to a member in the name of `from`. `url` is the address for its answers.
-fn greet(member: &Member, cluster: u64, from: u64, to: u64, url: &str) -> TcpStream {
+pub(crate) fn greet(member: &Member, cluster: u64, from: u64, to: u64, url: &str) -> TcpStream {
     let mut connection = TcpStream::connect(format!("127.0.0.1:{}", member.peer_port)).unwrap();
     let mut hello = vec![2, 0, 0];
     hello.extend([cluster, from, to, 0].iter().flat_map(|number| number.to_le_bytes()));
-    hello.extend(url.as_bytes());
+    // One comma for each feature level that the caller knows.
+    hello.extend(format!(",{url}").as_bytes());
     connection.write_all(&[b"kuorum\0\x01", &frame(HELLO, &hello)[..]].concat()).unwrap();
     let mut answer = [0; 9];
     connection.read_exact(&mut answer).unwrap();

@@ -470,3 +470,24 @@ fn a_request_that_can_not_be_sent_is_given_back() {
     end.wait_for("unsent 2 Message raft may lose this");
     end.wait_for("lost 2");
 }
+
+#[test]
+fn a_higher_level_fences_peers_on_their_open_connections_and_refuses_old_builds() {
+    let [first, second] = pair([5, 5], 7);
+    first.send(2, "before");
+    second.wait_for("1 Message before");
+    let (mut old, answer) = handshake(&first, 100, "http://127.0.0.1:1");
+    assert_eq!((answer, second.peers.0.local.fence.marked()), (FrameKind::Welcome, Level(0)));
+
+    first.members.set_level(Level(1));
+    first.send(2, "after");
+    second.wait_for("1 Message after");
+    assert_eq!(second.peers.0.local.fence.marked(), Level(1));
+    assert_eq!(handshake(&first, 101, "http://127.0.0.1:1").1, FrameKind::Refused);
+    let mut message = Vec::new();
+    frame::write(&mut message, FrameKind::Message, |out| out.extend_from_slice(b"old"));
+    // The member may have closed the connection already.
+    old.write_all(&message).ok();
+    old.read_to_end(&mut Vec::new()).ok();
+    assert!(!first.has_seen("64 Message old"));
+}

@@ -194,7 +194,7 @@ fn no_forwarded_proposal_stops_the_cluster() {
         let level = Some(Box::new(LevelCommand { level: 99, confirmed: vec![header.member_id] }));
         let raise = Some(pb::RequestHeader { level, ..pb::RequestHeader::default() });
         let raise = pb::InternalRaftRequest { header: raise, ..pb::InternalRaftRequest::default() }.encode_to_vec();
-        for (entry, words) in [(vec![12 << 3, 0], "this version does not know"), (raise, "of feature level 99")] {
+        for (entry, words) in [(vec![12 << 3, 0], "this version does not know"), (raise, "to feature level 99")] {
             let length = u32::try_from(entry.len()).unwrap().to_le_bytes();
             let mut connection = greet(&member, header.cluster_id, 7, header.member_id, &member.peer_url());
             connection.write_all(&frame(FORWARD, &[&[0; 9][..], &length, &entry].concat())).unwrap();

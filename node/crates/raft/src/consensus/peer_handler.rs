@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use kuorum_base::fatal;
 use kuorum_base::inbox::Inbox;
+use kuorum_base::{fatal, warn};
 use kuorum_state::cluster::{Fence, Level, MemberId};
 use kuorum_state::command::{DecodeError, envelope};
 use kuorum_wal::EntryKind;
@@ -65,9 +65,9 @@ impl RaftPeerHandler {
             return Ok(());
         }
         match envelope::check(&proposal.data) {
-            Err(error @ DecodeError::Unknown) => Err(format!("a forwarded proposal with {error}")),
+            Err(error @ DecodeError::Unknown) => Err(error.to_string()),
             Ok(Some(level)) if level > self.fence.marked() => {
-                Err(format!("a forwarded proposal of feature level {level}, which this member has not confirmed"))
+                Err(format!("a change to feature level {level}, which this member has not confirmed"))
             }
             // Apply refuses the other faults, on every member alike.
             Ok(_) | Err(DecodeError::Malformed(_) | DecodeError::EtcdOnly) => Ok(()),
@@ -87,8 +87,12 @@ impl transport::PeerHandler for RaftPeerHandler {
                 RaftEvent::Message(Box::new(message))
             }
             FrameKind::Forward => {
-                let entries = wire::decode_forward(payload).map_err(named("commands"))?;
-                entries.iter().try_for_each(|proposal| self.check_forwarded(proposal))?;
+                let mut entries = wire::decode_forward(payload).map_err(named("commands"))?;
+                // The connection stays: a member that has just joined may lead, and get a level that it was never asked for.
+                let log = |reason: String| {
+                    warn!("dropped a forwarded proposal", "remote-peer-id" = from.to_string(), reason = reason);
+                };
+                entries.retain(|proposal| self.check_forwarded(proposal).map_err(log).is_ok());
                 RaftEvent::Forwarded { from, entries }
             }
             FrameKind::Placed => {

@@ -124,13 +124,16 @@ impl SegmentScanner {
     /// Returns the offset after the last nonzero byte, or the scanner's own offset if only zeros follow.
     pub(super) fn last_used(&mut self) -> Result<u64, LogError> {
         let (mut at, mut used) = (self.offset, self.offset);
-        let mut chunk = vec![0; WINDOW_BYTES];
+        let (mut chunk, zeros) = (vec![0; WINDOW_BYTES], vec![0; WINDOW_BYTES]);
         while at < self.size {
             let count = read(&*self.file, &self.name, &mut chunk, at)?;
             if count == 0 {
                 break;
             }
-            if let Some(last) = chunk[..count].iter().rposition(|byte| *byte != 0) {
+            // Most of a new segment is zeros, and comparing slices is far quicker than testing each byte.
+            if chunk[..count] != zeros[..count]
+                && let Some(last) = chunk[..count].iter().rposition(|byte| *byte != 0)
+            {
                 used = at + last as u64 + 1;
             }
             at += count as u64;

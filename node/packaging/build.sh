@@ -39,14 +39,14 @@ read_version() {
 
   commit=$(reported 'Git SHA')
   local suffix=unknown
-  if [[ $commit =~ ^([0-9a-f]{7})[0-9a-f]*(-[a-z]+)?$ ]]; then
-    suffix=g${BASH_REMATCH[1]}${BASH_REMATCH[2]/-/.}
+  if [[ $commit =~ ^([0-9a-f]{7})[0-9a-f]*$ ]]; then
+    suffix=g${BASH_REMATCH[1]}
   else
     commit=unknown
     echo "make package: warning: $binary names no commit, so the packages name none" >&2
   fi
   if [ -z "${SOURCE_DATE_EPOCH:-}" ]; then
-    SOURCE_DATE_EPOCH=$(commit_time "${commit%-*}" || commit_time HEAD || stat --format=%Y "$root/Cargo.toml")
+    SOURCE_DATE_EPOCH=$(commit_time "$commit" || commit_time HEAD || stat --format=%Y "$root/Cargo.toml")
   fi
   export SOURCE_DATE_EPOCH
   version=$release+$(date --date="@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S).$suffix

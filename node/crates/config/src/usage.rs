@@ -19,7 +19,7 @@ pub(super) const SHORT: &str = "Usage:
     List the commands, among them version, completions and man.
 
   kuorum --config-file PATH
-    Take the configuration from a YAML file; all other flags and variables are then ignored.
+    Take the configuration from a YAML file; other flags and variables are then ignored, except the --follow ones.
 
   kuorum plugin ...
     Manage the plugins of a running cluster; `kuorum plugin --help` says how.
@@ -36,8 +36,8 @@ pub(super) const SHORT: &str = "Usage:
   kuorum upgrade ...
     Show the members' builds, and finalize a rolling upgrade; `kuorum upgrade --help` says how.
 
-  kuorum member rebuild [flags]
-    Rebuild a member with corrupt data from the other members; `kuorum member --help` says how.
+  kuorum member ...
+    Replace a member of a running cluster, or rebuild one with corrupt data; `kuorum member --help` says how.
 ";
 
 /// The output of `--help`: every flag of the table, by group.

@@ -3,7 +3,7 @@
 //! `agreement` has a healthy cluster, and `loss` one that has lost members. `catch_up` has snapshot transfers,
 //! and `membership` membership changes. `faults` breaks members and links under load. `greedy` has clients that
 //! could harm others, and `leases` lease holders. `secured` has mTLS, and `strangers` connections that the peer URL must refuse.
-//! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place.
+//! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place, and `follow` while it runs.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `upgrade` raises the feature level.
@@ -15,6 +15,7 @@ mod catch_up;
 mod damage;
 mod discovery;
 mod faults;
+mod follow;
 mod greedy;
 mod leases;
 mod loss;

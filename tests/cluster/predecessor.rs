@@ -66,7 +66,7 @@ impl Writer {
 }
 
 /// The files below a directory, by their path from there, with their content.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let name = PathBuf::from(entry.unwrap().file_name());

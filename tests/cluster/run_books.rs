@@ -38,14 +38,8 @@ impl Site {
         self.member.data_dir().join(below)
     }
 
-    /// Runs commands in the data directory. `$WAL` is the --wal-dir.
     fn sh(&self, commands: &str) {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-ec", commands])
-            .current_dir(self.member.data_dir())
-            .envs(self.wal_dir.iter().map(|dir| ("WAL", dir)));
-        assert!(shell.status().unwrap().success(), "{commands}");
+        sh(self.member.data_dir(), self.wal_dir.as_deref(), commands);
     }
 
     /// Starts a server, compares the value of the key, writes the next one, and kills the server.
@@ -112,6 +106,23 @@ impl Site {
         let page_bytes = u32::from_le_bytes(database[24..28].try_into().unwrap()) as usize;
         let number = |page: usize| u64::from_le_bytes(database[page + 64..page + 72].try_into().unwrap());
         fs::write(self.path("kuorum/member/predecessor"), number(0).max(number(page_bytes)).to_string()).unwrap();
+    }
+}
+
+/// Runs commands in the data directory. `$WAL` is the --wal-dir.
+fn sh(data_dir: &Path, wal_dir: Option<&Path>, commands: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", commands]).current_dir(data_dir).envs(wal_dir.map(|dir| ("WAL", dir)));
+    assert!(shell.status().unwrap().success(), "{commands}");
+}
+
+/// Runs the manual's commands that bring back etcd's files after a takeover.
+pub(crate) fn go_back_to_etcd(data_dir: &Path, wal_dir: Option<&Path>) {
+    sh(data_dir, wal_dir, "mv member member.kuorum; mv member.kuorum/before-takeover member");
+    if wal_dir.is_some() {
+        let commands =
+            r#"mkdir member.kuorum/wal; mv "$WAL"/*.wal member.kuorum/wal; mv "$WAL"/before-takeover/*.wal "$WAL""#;
+        sh(data_dir, wal_dir, commands);
     }
 }
 
@@ -208,11 +219,7 @@ fn the_way_back_leads_to_the_data_that_etcd_had() {
             site.refuses(Subject::etcd(), "member/snap");
             site.kuorum_serves("2", "3").await;
             assert!(!site.member.log().contains("it is left alone"), "each file is known");
-            // The commands of the manual.
-            site.sh("mv member member.kuorum; mv member.kuorum/before-takeover member");
-            if site.wal_dir.is_some() {
-                site.sh(r#"mkdir member.kuorum/wal; mv "$WAL"/*.wal member.kuorum/wal; mv "$WAL"/before-takeover/*.wal "$WAL""#);
-            }
+            go_back_to_etcd(site.member.data_dir(), site.wal_dir.as_deref());
             site.serves(Subject::etcd(), "1", "4").await;
             site.kuorum_serves("4", "5").await;
         }

@@ -37,7 +37,7 @@ ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: package package-test deployment-test lint-scripts
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
-	upgrade-test fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
+	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
 # which defeats DNS rebinding. ETCD_CORS and ETCD_HOST_WHITELIST choose otherwise.
@@ -161,6 +161,14 @@ $(TARGET)/releases/%/kuorum:
 	mv $(@D)/source/target/trial/kuorum $@
 	rm -r $(@D)/source $(@D)/source.tar
 
+# Three etcd members with TLS and users become Kuorum under load. Fails if writes pause for over a second. Needs disk space of
+# fifteen times the store's size. Never part of `make test`, which runs the same test on 1 MB without that limit.
+TAKEOVER_MB ?= 2000
+
+takeover-test: oracle build
+	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
+		$(CARGO_TEST) --test cluster -- --nocapture follow::three_members
+
 # Compares Kuorum with a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
 # Never part of `make test`. One row: make bench BENCH='--row "put, 100"'
 BENCH ?=
@@ -204,6 +212,10 @@ KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst .,
 
 kubernetes: compile $(KUBERNETES)/etcd.json
 	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes.py $(KUBERNETES)
+
+# Kubernetes starts on three etcd members, which Kuorum follows and takes over.
+kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd
+	KUORUM_BIN=$(TARGET)/release/kuorum tests/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
 
 $(KUBERNETES)/etcd.json: $(KUBERNETES)/kubeadm $(ORACLE)/etcd
 	tests/clients/kubernetes.py $(KUBERNETES) --etcd $(ORACLE)/etcd

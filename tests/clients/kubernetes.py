@@ -6,6 +6,8 @@ Clients write and watch objects meanwhile. At the end every object has to be the
 
 The first argument is the directory with the programs of Kubernetes. With `--etcd PROGRAM`, etcd takes the place of Kuorum.
 The file etcd.json in that directory then says how it did, and runs of Kuorum are compared with it.
+
+With `--take-over PROGRAM`, Kubernetes starts on that etcd. Kuorum follows each member and takes its place, and nothing else changes.
 """
 
 import argparse
@@ -97,6 +99,24 @@ class Node:
         (place / "ca.key").write_bytes((authorities[0].pki / "etcd/ca.key").read_bytes())
 
 
+class Follower(Process):
+    """Kuorum beside an etcd member, with the flags of that member."""
+
+    def __init__(self, node, etcd):
+        super().__init__([os.environ["KUORUM_BIN"], "--follow-etcd", *etcd.command[1:]], node.directory / "kuorum.log")
+        self.status = node.directory / "data/member/takeover/status.json"
+        node.processes.append(self)
+
+    def agrees(self):
+        status = json.loads(self.status.read_text()) if self.status.exists() else {}
+        return (status.get("state"), status.get("hashes")) == ("ready", "agree")
+
+    def takeover(self):
+        """The log line of the takeover, once there is one."""
+        lines = self.log.read_text(errors="replace").split("\n")[:-1]
+        return next((json.loads(line) for line in lines if "took over the data of etcd" in line), None)
+
+
 class Members(Cluster):
     """Members that ask everybody for a certificate."""
 
@@ -152,6 +172,16 @@ class Members(Cluster):
             member.running.wait()
             member.start()
             wait_for("a member has restarted", self.is_complete, 60)
+
+    def switch_to(self, followers):
+        """Stops one etcd after the other, the leader last."""
+        leader = self.leader()
+        for number in sorted(range(len(followers)), key=lambda number: number == leader):
+            self.members[number].running.terminate()
+            self.members[number] = followers[number]
+            if not wait_for(f"Kuorum has taken over n{number}", followers[number].takeover, 60)["warm"]:
+                sys.exit(f"FAILED: the takeover of n{number} is cold")
+        wait_for("the members have a leader", self.is_complete, 60)
 
     def stored(self, number):
         """The marks of all objects in the store of one member, by key."""
@@ -252,12 +282,7 @@ class Check:
             # It reads them only when it starts.
             self.members.restart()
 
-    def run(self):
-        self.log_start = len(pathlib.Path(self.server.log).read_text(errors="replace"))
-        for worker in (*self.watchers, *self.writers):
-            worker.start()
-        with self.part("nothing changes"):
-            pass
+    def rotate_and_kill(self):
         with self.part("certificates are renewed"):
             self.renew()
         with self.part("their authority is replaced"):
@@ -272,6 +297,21 @@ class Check:
         with self.part("it starts again"):
             killed.start()
             wait_for("the killed member is back", self.members.is_complete, 60)
+
+    def take_over(self):
+        with self.part("Kuorum follows etcd"):
+            followers = [Follower(node, etcd) for node, etcd in zip(self.nodes, self.members.members)]
+            wait_for("the followers agree with etcd", lambda: all(map(Follower.agrees, followers)), 120)
+        with self.part("Kuorum takes over"):
+            self.members.switch_to(followers)
+
+    def run(self, changes):
+        self.log_start = len(pathlib.Path(self.server.log).read_text(errors="replace"))
+        for worker in (*self.watchers, *self.writers):
+            worker.start()
+        with self.part("nothing changes"):
+            pass
+        changes()
         for writer in self.writers:
             writer.end()
         # The API server may have closed this connection, which nobody has used meanwhile.
@@ -347,18 +387,24 @@ def report(parts, beside):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=pathlib.Path)
-    parser.add_argument("--etcd", type=pathlib.Path)
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--etcd", type=pathlib.Path)
+    modes.add_argument("--take-over", type=pathlib.Path)
     options = parser.parse_args()
     record = options.programs / "etcd.json"
-    beside = None if options.etcd or not record.exists() else json.loads(record.read_text())
+    etcd = options.etcd or options.take_over
+    beside = None if etcd or not record.exists() else json.loads(record.read_text())
     directory = pathlib.Path(tempfile.mkdtemp(prefix="kuorum-kubernetes-"))
     print(f"logs and data: {directory}")
-    check = Check(options.programs, directory, options.etcd)
-    check.run()
+    check = Check(options.programs, directory, etcd)
+    check.run(check.take_over if options.take_over else check.rotate_and_kill)
     errors = check.errors()
     report(check.parts, beside)
     if options.etcd:
         record.write_text(json.dumps({"parts": check.parts, "errors": errors}, indent=1))
+    elif options.take_over:
+        for kind, count in errors.most_common():
+            print(f"{count:5} errors of the API server: {kind}")
     elif beside and (others := errors.keys() - beside["errors"].keys()):
         sys.exit("\n".join(["FAILED: the API server logs errors that it does not log with etcd:", *sorted(others)]))
     for node in check.nodes:

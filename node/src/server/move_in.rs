@@ -34,7 +34,7 @@ const LOCK: &str = "lock";
 pub(super) const FOLLOWING: &str = "following";
 const MOVING: &str = "moving";
 const MOVING_WAL: &str = "moving-wal";
-/// What a member whose store was removed by hand may have left. It would be attributed to the new store.
+/// Files that a member whose store was removed by hand may have left. They would be attributed to the new store.
 pub(super) const LEFTOVERS: [&str; 4] =
     [restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS];
 /// The content of the file `member/snap`.

@@ -125,11 +125,11 @@ pub struct MemberConfig {
     pub rebuild_if_damaged: bool,
     /// The highest feature level that this member accepts. `None` stands for the highest that the build knows.
     pub feature_level_max: Option<u32>,
-    /// What to do beside an etcd that runs in the data directory. `None` refuses to start there.
+    /// Follow an etcd that runs in the data directory. `None` refuses to start there.
     pub follow_etcd: Option<FollowMode>,
 }
 
-/// What a process that follows an etcd does when that etcd stops.
+/// The action of a process that follows an etcd, when that etcd stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowMode {
     TakeOver,

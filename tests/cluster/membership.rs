@@ -272,6 +272,8 @@ fn one_member_goes_on_alone_when_it_is_told_to_and_can_grow_again() {
         cluster.members[second].ready().await;
         put(&mut cluster.client(second), "k", "two").await.unwrap();
         cluster.aligned().await;
+        let listed = cluster.client(second).cluster.member_list(pb::MemberListRequest { linearizable: true }).await;
+        assert_eq!(listed.unwrap().into_inner().members.len(), 2, "the log of the old cluster names two more");
         // Its store may not know the second member yet, and must not learn of it from the WAL.
         cluster.members.iter_mut().for_each(Member::kill);
         cluster.members.truncate(1);

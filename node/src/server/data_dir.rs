@@ -171,6 +171,9 @@ impl DataDir {
         }
         check_own_urls(config, wal_identity, &members)?;
         check_wal_covers_store(&recovered, applied, &store_dir)?;
+        if config.cluster.force_new {
+            drop_applied_entries(&mut log, &mut recovered, members.snapshot_mark(applied.index, applied.term))?;
+        }
         let (id, founder_level) = (recovered.metadata.data_dir, founding::read(config, &member_dir)?);
         Ok(Self {
             path,
@@ -296,6 +299,17 @@ fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApp
     let written = log.append(&recovered.entries[first..], None, true)?;
     recovered.positions.truncate(first);
     recovered.positions.extend(written.positions);
+    Ok(())
+}
+
+/// Begins the Raft log after the store's applied index. The earlier entries add members that no entry removes, so a member that
+/// joins must get a Raft snapshot in their place.
+fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: SnapshotMark) -> Result<()> {
+    log.mark_snapshot(&mark)?;
+    let count = recovered.entries.partition_point(|entry| entry.index <= mark.index);
+    recovered.entries.drain(..count);
+    recovered.positions.drain(..count);
+    recovered.snapshot = mark;
     Ok(())
 }
 

@@ -94,15 +94,16 @@ impl Plan {
                 old.id
             ),
             (Some(old), Some(new)) if !new.is_learner => ensure!(
-                view.has_even_voters() || was_just_added(new, unix_seconds),
+                view.has_even_voters() && was_just_added(new, unix_seconds),
                 "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove {:x}`",
                 label(new),
                 old.id
             ),
             (Some(_), _) => {}
-            (None, Some(new)) if !new.is_learner || typed == plan.new.name => {}
-            (None, _) => ensure!(
-                view.has_even_voters(),
+            (None, Some(new)) if !new.is_learner && typed == plan.new.name => {}
+            // After the removal the voters are one short, until the promotion.
+            (None, new) => ensure!(
+                view.has_even_voters() == new.is_none_or(|new| new.is_learner),
                 "no member has the name or ID '{}'; the members are {}",
                 redact(typed),
                 labels(view.members.iter())
@@ -191,11 +192,12 @@ fn find_old<'a>(typed: &str, new: &NewMember, view: &'a View) -> Result<Option<&
     let id = u64::from_str_radix(typed, 16).ok();
     let mut found: Vec<&Member> =
         view.members.iter().filter(|member| member.name == typed || Some(member.id) == id).collect();
-    // A namesake at the new peer URL is the new member, unless it is the only one, and a voter that is down.
+    // A namesake at the new peer URL is the new member, unless it is the only one, and a voter that is down or a
+    // learner beside all the voters.
     let is_alone = found.len() == 1;
     found.retain(|member| {
         let is_namesake = member.name == typed && typed == new.name && new.is_url_of(member);
-        !is_namesake || (is_alone && !member.is_learner && !view.responds(member))
+        !is_namesake || (is_alone && if member.is_learner { !view.has_even_voters() } else { !view.responds(member) })
     });
     ensure!(found.len() <= 1, "several members have that name: give the ID of one of {}", labels(found.into_iter()));
     Ok(found.pop())
@@ -272,7 +274,7 @@ mod tests {
         for (members, old, with, step) in [
             ("a b c", "c", "d@d", "add"),
             ("a b c d?", "103", "d@d", "promote 104"),
-            ("a b c d", "c", "d@d", "remove 103"),
+            ("a b c d*", "c", "d@d", "remove 103"),
             ("a b d", "c", "d@d", "done"),
             // The old member is down.
             ("a b c!", "c", "d@d", "remove 103"),
@@ -283,14 +285,13 @@ mod tests {
             ("a b c! e! f", "c", "d@d", "remove 103"),
             // The name stays, or the peer URL too.
             ("a b c", "c", "c@d", "add"),
-            ("a b c c@d", "c", "c@d", "remove 103"),
+            ("a b c c@d*", "c", "c@d", "remove 103"),
             ("a b c!", "c", "c@c", "remove 103"),
             ("a b c?", "c", "c@c", "promote 103"),
             ("a b c", "c", "c@c", "done"),
             // One voter, and two.
             ("c", "c", "d@d", "add"),
-            ("c d", "c", "d@d", "remove 101"),
-            ("a c d*", "c", "d@d", "remove 102"),
+            ("c d*", "c", "d@d", "remove 101"),
         ] {
             assert_eq!(check(members, old, with), step, "{members}: {old} with {with}");
         }
@@ -303,9 +304,14 @@ mod tests {
             ("a b c d?", "x", "d@d", "no member has"),
             ("a b! c", "c", "d@d", "no response from b (102)"),
             ("a b! c d?", "c", "d@d", "quorum at risk"),
-            ("a b c d!", "c", "d@d", "does not respond"),
+            ("a b c d*!", "c", "d@d", "does not respond"),
             ("a! b! c d e", "c", "d@d", "is a voter already"),
-            ("a! b! c d* e", "c", "d@d", "would cost the quorum"),
+            ("a! b! c d*", "c", "d@d", "would cost the quorum"),
+            // The --with of an earlier run, a founder in --with, and a typo before the removal.
+            ("a b d*", "a", "d@d", "is a voter already"),
+            ("a b c d", "c", "d@d", "is a voter already"),
+            ("a b c d*", "cc", "d@d", "no member has"),
+            ("a b c d?", "d", "d@d", "is a learner"),
             ("a b c", "c", "d@b", "in use by b"),
             ("a b c", "c", "b@d", "the name b is in use"),
             ("a b c", "103", "c@c", "stop it first"),

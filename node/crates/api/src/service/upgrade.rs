@@ -176,7 +176,7 @@ fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError
                 build.level_max
             ),
             None if member.is_reachable => "runs an old build: restart it with the new one".to_owned(),
-            None => "is unreachable: start it with the new build, or remove it from the cluster".to_owned(),
+            None => "is unreachable: start it with the new build and without --max-feature-level, or remove it from the cluster".to_owned(),
         };
         Some(format!("{} {advice}", label(member)))
     };
@@ -198,9 +198,14 @@ fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
     let (is_final, ready) = (level >= target.0, check_ready(&members, target));
     let can_finalize = !is_final && ready.is_ok();
     let is_begun = builds(&members).any(|build| build.marked_level > level);
+    let lags = |member: &&UpgradeMember| member.build.as_ref().is_some_and(|build| build.level < level);
+    let lagging = members.iter().filter(lags).map(label).collect::<Vec<_>>().join(", ");
     let next = match ready {
         Err(obstacles) if is_final => obstacles.to_string(),
         Err(obstacles) => format!("{obstacles}; then run `kuorum upgrade finalize`"),
+        Ok(()) if !lagging.is_empty() => {
+            format!("wait until {lagging} has applied level {level}; if that lasts, replace it")
+        }
         Ok(()) if is_final => "nothing: the cluster is at the highest feature level".to_owned(),
         Ok(()) if is_begun => "finalizing was interrupted: run `kuorum upgrade finalize` again".to_owned(),
         Ok(()) => format!("run `kuorum upgrade finalize` for level {target}; until then members can be rolled back"),
@@ -228,11 +233,12 @@ mod tests {
             (new(0, 0, max + 1), (0, Some(max), false), "member 0 accepts feature levels up to"),
             (new(0, 0, max), (0, Some(max), true), "run `kuorum upgrade finalize`"),
             (new(0, max, max), (0, Some(max), true), "finalizing was interrupted"),
-            (new(max, max, max), (max, Some(max), false), "nothing"),
+            (new(max, max, max), (max, Some(max), false), "wait until member 0 has applied"),
         ] {
             let status = summarize(vec![new(0, 0, max), other]);
             assert_eq!((status.level, status.level_max, status.can_finalize), expected, "{status:?}");
             assert!(status.next.starts_with(next), "{status:?}");
         }
+        assert!(summarize(vec![new(max, max, max)]).next.starts_with("nothing"));
     }
 }

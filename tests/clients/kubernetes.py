@@ -174,12 +174,15 @@ class Members(Cluster):
             wait_for("a member has restarted", self.is_complete, 60)
 
     def switch_to(self, followers):
-        """Stops one etcd after the other, the leader last."""
-        leader = self.leader()
-        for number in sorted(range(len(followers)), key=lambda number: number == leader):
-            self.members[number].running.terminate()
-            self.members[number] = followers[number]
-            if not wait_for(f"Kuorum has taken over n{number}", followers[number].takeover, 60)["warm"]:
+        """Switches as the manual says: kills an etcd that does not lead, and three seconds later the others."""
+        first = (self.leader() + 1) % len(followers)
+        self.members[first].running.kill()
+        time.sleep(3)
+        for member in self.members:
+            member.running.kill()
+        self.members = list(followers)
+        for number, follower in enumerate(followers):
+            if not wait_for(f"Kuorum has taken over n{number}", follower.takeover, 60)["warm"]:
                 sys.exit(f"FAILED: the takeover of n{number} is cold")
         wait_for("the members have a leader", self.is_complete, 60)
 

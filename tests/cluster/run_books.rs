@@ -118,7 +118,7 @@ fn sh(data_dir: &Path, wal_dir: Option<&Path>, commands: &str) {
 
 /// Runs the manual's commands that bring back etcd's files after a takeover.
 pub(crate) fn go_back_to_etcd(data_dir: &Path, wal_dir: Option<&Path>) {
-    sh(data_dir, wal_dir, "mv member member.kuorum; mv member.kuorum/before-takeover member");
+    sh(data_dir, wal_dir, "mv -T member member.kuorum && mv -T member.kuorum/before-takeover member");
     if wal_dir.is_some() {
         let commands =
             r#"mkdir member.kuorum/wal; mv "$WAL"/*.wal member.kuorum/wal; mv "$WAL"/before-takeover/*.wal "$WAL""#;

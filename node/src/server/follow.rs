@@ -56,6 +56,10 @@ const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How long etcd's lock is left alone after the ports were found in use. A starting etcd binds them first, and then waits for it.
 const PORTS_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the state `blocked` lasts after such a failure. It covers the next attempt, which waits a second for the ports.
+const BLOCKED_FOR: Duration = Duration::from_secs(3);
+/// How often the removal of a copy is tried while the conversion still creates files.
+const REMOVAL_ATTEMPTS_MAX: usize = 100;
 /// The disk space that is left to etcd. Its WAL grows by 64 MB at a time.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
@@ -263,6 +267,9 @@ impl Follower<'_> {
                 }
                 polled = Stopwatch::start();
                 self.status.record_position(replica.position());
+                if self.ports_refused.is_some_and(|since| since.elapsed() < BLOCKED_FOR) {
+                    self.status.set_state(State::Blocked);
+                }
                 upkeep.allow_hashes(self.status.state() == State::Ready);
                 // A compaction in etcd can disturb one comparison.
                 self.status.record_hashes(upkeep.take_hashes(), 1)?;
@@ -307,10 +314,11 @@ impl Follower<'_> {
         let bound = rpc::bind(&self.config.listen, self.security);
         if let Err(error) = &bound {
             warn!(
-                "etcd has stopped, but its ports can't be bound; it may be starting again",
+                "etcd has stopped, but its ports can't be bound: unless etcd is starting again, free the port or correct the flags",
                 error = error.to_string()
             );
             self.ports_refused = Some(Stopwatch::start());
+            self.status.set_state(State::Blocked);
         }
         bound.ok()
     }
@@ -361,9 +369,17 @@ impl Follower<'_> {
 
     fn remove_files(&self) {
         // Without the marker, the files may be the member's already.
-        if takeover::has_follower_files(&self.staged)
-            && let Err(error) = takeover::remove_staged(&self.staged, &self.member_dir)
-        {
+        if !takeover::has_follower_files(&self.staged) {
+            return;
+        }
+        for _ in 0..REMOVAL_ATTEMPTS_MAX {
+            let is_removed = restore::remove_stores(&self.member_dir, &[]).is_ok();
+            thread::sleep(LOCK_POLL);
+            if is_removed && !self.member_dir.join(data_dir::STORE_TEMPORARY).exists() {
+                break;
+            }
+        }
+        if let Err(error) = takeover::remove_staged(&self.staged, &self.member_dir) {
             warn!("the copy of etcd's data can't be removed; the next start does that", error = format!("{error:#}"));
         }
     }

@@ -373,10 +373,11 @@ fn check_unchanged(relocated: &Config, from: &Predecessor) -> Result<()> {
     } else {
         return Ok(());
     };
-    let dirs_text =
-        relocated.member.wal_dir.iter().fold(relocated.member.data_dir.display().to_string(), |dirs, wal_dir| {
-            format!("{dirs} and {}", wal_dir.display())
-        });
+    // An interrupted move may have put the store next to etcd's files.
+    let moved_store = Some(from.snap_dir.with_file_name(current::FIRST)).filter(|store| store.exists());
+    let others = relocated.member.wal_dir.iter().chain(&moved_store);
+    let dirs_text = others
+        .fold(relocated.member.data_dir.display().to_string(), |dirs, dir| format!("{dirs} and {}", dir.display()));
     bail!(
         "{}: {found}: remove {dirs_text} to take over etcd's data as it is now, or remove {} to go on without it",
         database.display(),

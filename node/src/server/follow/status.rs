@@ -25,6 +25,8 @@ pub(super) enum State {
     Copying,
     CatchingUp,
     Ready,
+    /// etcd has stopped, and another process has one of its ports.
+    Blocked,
 }
 
 /// The result of the last comparison with etcd's hash.
@@ -77,6 +79,7 @@ impl State {
             Self::Copying => "copying",
             Self::CatchingUp => "catching-up",
             Self::Ready => "ready",
+            Self::Blocked => "blocked",
         }
     }
 }

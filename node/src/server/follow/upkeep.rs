@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause between two comparisons. Each makes etcd read its whole database, and that takes at most 1/N of the time.
 const HASH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const HASH_TIME_DIVISOR: u32 = 50;
-/// The same after a comparison that gave no verdict, or found a difference.
+/// The same after a comparison that did not find them equal.
 const HASH_RETRY_MIN: Duration = Duration::from_secs(1);
 const HASH_RETRY_DIVISOR: u32 = 2;
 /// The comparisons in a row that may give no verdict before that is reported.
@@ -102,7 +102,7 @@ impl UpkeepThread {
     fn run(self) {
         throttle::lower_priority(throttle::NICENESS);
         let (mut hashed, mut pause, mut undecided) = (Stopwatch::start(), Duration::ZERO, 0);
-        let mut last_warning = String::new();
+        let (mut last_warning, mut has_failed) = (String::new(), false);
         while self.stopped.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
             if self.may_hash.load(Ordering::Relaxed) && hashed.elapsed() >= pause {
                 // Both sides keep the hashes of their last compactions, and a later compaction does not disturb those.
@@ -120,10 +120,14 @@ impl UpkeepThread {
                 });
                 undecided = if found.is_none() { undecided + 1 } else { 0 };
                 pause = match found {
-                    None | Some(Hashes::Differ) => HASH_RETRY_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed()),
-                    Some(_) => HASH_INTERVAL_MIN.max(HASH_TIME_DIVISOR * begun.elapsed()),
+                    Some(Hashes::Agree) => HASH_INTERVAL_MIN.max(HASH_TIME_DIVISOR * begun.elapsed()),
+                    // The first failure may be that of a busy moment.
+                    Some(Hashes::Unavailable) if has_failed => {
+                        HASH_INTERVAL_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed())
+                    }
+                    Some(_) | None => HASH_RETRY_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed()),
                 };
-                hashed = Stopwatch::start();
+                (hashed, has_failed) = (Stopwatch::start(), found == Some(Hashes::Unavailable));
                 if found.is_some_and(|found| self.hashes.send((found, revision)).is_err()) {
                     return;
                 }

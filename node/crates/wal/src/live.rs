@@ -195,6 +195,18 @@ mod tests {
     }
 
     #[test]
+    fn a_received_snapshot_that_is_applied_needs_no_hard_state() {
+        let (disk, log) = writer(8_192);
+        let (live, _) = reader(&disk);
+        let mut encoder = record::Encoder::default();
+        encoder.start(live.chain);
+        encoder.snapshot(&mark(50));
+        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end).unwrap();
+        let (_, recovered) = LiveWal::open(disk, Index::new(50), 1 << 20, &mut |_| {}).unwrap();
+        assert_eq!((recovered.snapshot, recovered.entries), (mark(50), Vec::new()));
+    }
+
+    #[test]
     fn a_segment_that_was_removed_unread_is_an_error() {
         let (disk, mut log) = writer(2_000);
         let (mut live, _) = reader(&disk);

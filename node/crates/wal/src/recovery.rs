@@ -113,6 +113,11 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
             break;
         }
     }
+    if let Some(EntryLimit { applied, is_live: true, .. }) = replay.limit {
+        // An idle etcd has not flushed the hard state that confirms a received snapshot. Its database shows the same.
+        let installed = replay.pending.iter().rfind(|(mark, _)| mark.index <= applied).cloned();
+        installed.into_iter().for_each(|(mark, sequence)| replay.confirm(mark, sequence));
+    }
     let chain = chain.expect("a segment that was accepted starts with a crc record");
     let (mark_sequence, synced, newest) = (replay.mark_sequence, replay.synced, replay.newest);
     let (_, (name, _)) = segments.last_key_value().ok_or(LogError::Missing)?;

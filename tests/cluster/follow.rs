@@ -477,10 +477,12 @@ fn a_follower_that_is_started_wrongly_says_so_and_harms_nothing() {
         write_some(&mut site.etcd.client(0), "before").await;
         // The name in the database counts once etcd has recorded a storage version, some seconds after its first start.
         let (mut maintenance, deadline) = (site.etcd.client(0).maintenance, Deadline::after(DONE_WITHIN));
-        while maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().storage_version.is_empty() {
+        while maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().storage_version.as_str() < "3.6" {
             assert!(!deadline.has_passed(), "etcd records no storage version");
             tokio::time::sleep(POLL).await;
         }
+        // etcd reports the version before it has committed it. A defragmentation commits.
+        maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
         let mut misnamed = follower_of(&site.etcd.members[0]);
         misnamed.name = "other".to_owned();
         misnamed.flags.push(format!("--initial-cluster=other={}", misnamed.peer_url()));

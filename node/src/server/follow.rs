@@ -226,7 +226,7 @@ impl Follower<'_> {
 
     /// Follows etcd's WAL, and takes over when etcd stops.
     fn follow(&mut self, mut replica: Replica) -> Result<(BoundListeners, DataDir)> {
-        let mut upkeep = Upkeep::new(self.config, &replica, self.security.peers.clone())?;
+        let mut upkeep = Upkeep::new(self.config, replica.store.clone(), self.etcd.database.clone())?;
         match self.follow_until_stopped(&mut replica, &mut upkeep) {
             Ok((listeners, _lock, stopped)) => Ok((listeners, self.take_over(replica, stopped)?)),
             Err(error) => {
@@ -271,7 +271,7 @@ impl Follower<'_> {
                     self.status.set_state(State::Blocked);
                 }
                 upkeep.allow_hashes(self.status.state() == State::Ready);
-                // A compaction in etcd can disturb one comparison.
+                // A difference is checked once more before the copy is given up.
                 self.status.record_hashes(upkeep.take_hashes(), 1)?;
             }
             if is_behind { self.report() } else { self.pause() }

@@ -42,7 +42,7 @@ impl PeerHashClient {
     }
 
     /// Tries each of a member's peer URLs until one answers.
-    pub(super) async fn request_from(&self, member: &Member, revision: Revision) -> Result<HashReply> {
+    async fn request_from(&self, member: &Member, revision: Revision) -> Result<HashReply> {
         let mut last = anyhow!("it has no peer URL");
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
             match request_at(&url, &self.credentials, self.cluster, revision).await {

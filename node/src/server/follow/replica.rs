@@ -46,8 +46,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const DIFFERENCES_MAX: u32 = 3;
 
 pub(super) struct Replica {
-    pub(super) identity: MemberIdentity,
-    pub(super) members: Members,
+    identity: MemberIdentity,
+    members: Members,
     pub(super) store: Store,
     applier: Applier,
     applied: LastApplied,

@@ -7,34 +7,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded};
 use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_maintenance::background::corruption::HashReply;
 use kuorum_maintenance::background::disk::bytes_to_free;
-use kuorum_net::tls::TlsCredentials;
-use kuorum_state::cluster::Member;
+use kuorum_maintenance::snapshot::LiveDatabase;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadError, Store};
 use kuorum_store::storage::StorageError;
 
-use super::replica::Replica;
 use super::status::Hashes;
-use crate::server::hashes::PeerHashClient;
-use crate::server::new_runtime;
 
 const TICK: Duration = Duration::from_millis(100);
-/// The pause between two comparisons. Each makes etcd read its whole database, and that takes at most 1/N of the time.
+/// The pause between two comparisons. Each reads the whole store and etcd's whole database, and that takes at most 1/N of the time.
 const HASH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const HASH_TIME_DIVISOR: u32 = 50;
 /// The same after a comparison that did not find them equal.
-const HASH_RETRY_MIN: Duration = Duration::from_secs(1);
+const HASH_RETRY_MIN: Duration = Duration::from_millis(100);
 const HASH_RETRY_DIVISOR: u32 = 2;
 /// The comparisons in a row that may give no verdict before that is reported.
-const UNDECIDED_MAX: u32 = 10;
-const HASH_TIMEOUT: Duration = Duration::from_secs(600);
+const UNDECIDED_MAX: u32 = 20;
 /// The changes after which the index is checkpointed, as in a member.
 const INDEX_CHANGES_MAX: u64 = 500_000;
 
@@ -50,29 +44,21 @@ struct UpkeepThread {
     store: Store,
     quota_bytes: Option<u64>,
     compaction_pause: Duration,
-    client: PeerHashClient,
-    etcd: Member,
+    database: LiveDatabase,
     stopped: Receiver<()>,
     hashes: Sender<(Hashes, Revision)>,
     may_hash: Arc<AtomicBool>,
 }
 
 impl Upkeep {
-    pub(super) fn new(config: &Config, replica: &Replica, credentials: TlsCredentials) -> Result<Self> {
+    pub(super) fn new(config: &Config, store: Store, database: LiveDatabase) -> Result<Self> {
         let ((stop, stopped), (found, hashes)) = (bounded(0), bounded(1));
-        let (identity, may_hash) = (replica.identity, Arc::new(AtomicBool::new(false)));
-        let peer_urls = crate::server::url_texts(&config.cluster.advertise_peer_urls);
+        let may_hash = Arc::new(AtomicBool::new(false));
         let upkeep = UpkeepThread {
-            store: replica.store.clone(),
+            store,
             quota_bytes: config.limits.quota_bytes,
             compaction_pause: config.compaction.pause,
-            client: PeerHashClient::new(replica.members.clone(), identity.member_id, identity.cluster_id, credentials),
-            // A member that has just joined may not have applied its own addition.
-            etcd: replica.members.get(identity.member_id).unwrap_or(Member::unstarted(
-                identity.member_id,
-                peer_urls,
-                false,
-            )),
+            database,
             stopped,
             hashes: found,
             may_hash: Arc::clone(&may_hash),
@@ -105,11 +91,8 @@ impl UpkeepThread {
         let (mut last_warning, mut has_failed) = (String::new(), false);
         while self.stopped.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
             if self.may_hash.load(Ordering::Relaxed) && hashed.elapsed() >= pause {
-                // Both sides keep the hashes of their last compactions, and a later compaction does not disturb those.
-                let kept = self.store.compaction_hashes().last().map(|kept| Revision(kept.hash_revision));
-                let kept = kept.filter(|_| undecided % 2 == 1);
-                let (begun, revision) = (Stopwatch::start(), kept.unwrap_or_else(|| self.store.revision()));
-                let found = match self.compare_hashes(revision, kept) {
+                let (begun, revision) = (Stopwatch::start(), self.store.revision());
+                let found = match self.compare_hashes(revision) {
                     _ if self.is_stopped() => return,
                     Ok(None) if undecided == UNDECIDED_MAX => Err(anyhow!("etcd compacts during each comparison")),
                     found => found,
@@ -158,52 +141,20 @@ impl UpkeepThread {
     }
 
     /// Returns `None` if a compaction keeps the hashes from being comparable.
-    fn compare_hashes(&self, revision: Revision, kept: Option<Revision>) -> Result<Option<Hashes>> {
-        // For a compacted revision etcd may answer with the hash of that compaction. 0 is the current revision, of each side.
-        let at = kept.unwrap_or(if revision == self.store.compacted() { Revision(0) } else { revision });
+    fn compare_hashes(&self, revision: Revision) -> Result<Option<Hashes>> {
+        let compacted = self.store.compacted();
+        // For the compacted revision the store has the hash of that compaction. 0 stands for the current one.
+        let at = if revision == compacted { 0 } else { revision.0 };
         let (own, etcd) = thread::scope(|scope| {
             let own =
-                thread::Builder::new().name("follow-hash".into()).spawn_scoped(scope, || self.store.hash(at.0))?;
-            let etcd = self.request_hash(at);
+                thread::Builder::new().name("follow-hash".into()).spawn_scoped(scope, || self.store.hash_once(at))?;
+            let etcd = self.database.hash(revision, compacted, &|| !self.is_stopped());
             anyhow::Ok((own.join().expect("a panic ends the process"), etcd))
         })?;
-        let (own, hash, compacted) = match (own, etcd) {
-            (Ok(own), Ok(HashReply::Hash { hash, compacted })) => (own, hash, compacted),
-            (Err(ReadError::Refused(_)), _) => return Ok(None),
-            (_, Err(error)) if format!("{error:#}").contains("compacted") => return Ok(None),
-            (Err(error), _) => return Err(error.into()),
-            (_, Err(error)) => return Err(error),
-            (_, Ok(HashReply::Damaged(text))) => return Err(anyhow!("etcd can't hash its data: {text}")),
-            (_, Ok(HashReply::Nothing)) => return Ok(None),
+        let own = match own {
+            Err(ReadError::Refused(_)) => None,
+            own => own?.filter(|own| (own.hash_revision, own.compact_revision) == (revision.0, compacted.0)),
         };
-        // etcd 3.4 and 3.5 report 0 or -1 before the first compaction.
-        Ok(match (own.compact_revision.max(0) == compacted.max(0), own.hash == hash) {
-            (true, true) => Some(Hashes::Agree),
-            (true, false) if at == revision || self.stays_at(revision) => Some(Hashes::Differ),
-            _ => None,
-        })
-    }
-
-    /// Whether etcd has no later revision. The copy would get it within the wait.
-    fn stays_at(&self, revision: Revision) -> bool {
-        thread::sleep(HASH_RETRY_MIN);
-        self.may_hash.load(Ordering::Relaxed) && self.store.revision() == revision
-    }
-
-    /// Asks etcd's peer endpoint, which needs no user.
-    fn request_hash(&self, at: Revision) -> Result<HashReply> {
-        let stopped = async {
-            while !self.is_stopped() {
-                tokio::time::sleep(TICK).await;
-            }
-        };
-        new_runtime()?.block_on(async {
-            tokio::select! {
-                reply = tokio::time::timeout(HASH_TIMEOUT, self.client.request_from(&self.etcd, at)) => {
-                    reply.context("etcd does not answer in time")?
-                }
-                () = stopped => Ok(HashReply::Nothing),
-            }
-        })
+        Ok(own.zip(etcd?).map(|(own, etcd)| if own.hash == etcd { Hashes::Agree } else { Hashes::Differ }))
     }
 }

@@ -9,6 +9,8 @@
 //!   the middle of a compaction has.
 //! - The other buckets come from the transaction of the last chunk.
 
+mod hash;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};

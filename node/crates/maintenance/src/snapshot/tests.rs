@@ -85,6 +85,18 @@ fn saved(store: &Store, dir: &Path) -> std::path::PathBuf {
     path
 }
 
+#[test]
+fn the_hash_of_a_live_database_is_that_of_its_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled(dir.path());
+    let database = super::LiveDatabase(saved(&store, dir.path()));
+    let hash = |at, compacted| database.hash(Revision(at), Revision(compacted), &|| true).unwrap();
+    for at in [70, 71, 100, store.revision().0] {
+        assert_eq!(hash(at, 70), Some(store.hash(at).unwrap().hash), "at {at}");
+    }
+    assert_eq!(hash(100, 60), None);
+}
+
 fn restored(file: &Path, dir: &Path, bump: u64) -> super::RestoreSummary {
     restore(file, dir, bump).unwrap()
 }

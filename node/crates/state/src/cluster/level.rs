@@ -48,7 +48,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(1);
+    pub const MAX: Self = Self(2);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

@@ -21,7 +21,7 @@ pub(super) struct PluginSettings {
 
 impl PluginSettings {
     pub(super) fn read(config: &PluginConfig) -> anyhow::Result<Self> {
-        let PluginConfig { trusted_keys, credentials, directories } = config;
+        let PluginConfig { trusted_keys, credentials, directories, .. } = config;
         let external = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
         Ok(Self { trusted_keys: trusted_keys::read(trusted_keys)?, external })
     }

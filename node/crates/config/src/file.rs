@@ -329,7 +329,7 @@ fn normalize_key(key: &str) -> String {
 fn is_security_flag(name: &str) -> bool {
     let groups = flags::GROUPS.iter().filter(|group| matches!(group.title, "Security" | "Auth" | "Audit"));
     let is_in_group = groups.flat_map(|group| group.flags).any(|flag| flag.name == name && !name.contains("skip-"));
-    is_in_group || matches!(name, "plugin-trusted-keys" | "backup-recipients")
+    is_in_group || matches!(name, "plugin-trusted-keys" | "initial-policies" | "backup-recipients")
 }
 
 /// The flag of a TLS section that has this name, as a key or as a flag.

@@ -311,6 +311,7 @@ const AUDIT: &[Flag] = &[
 
 #[rustfmt::skip]
 const PLUGINS: &[Flag] = &[
+    works("initial-policies", Text, "", "Policy file to apply once, when a new cluster is founded, before clients are served. Give every founder the same file. Ignored by a member that has data, joins, restores or takes over."),
     works("plugin-credentials", Text, "", "TOML file with the credentials that this member adds to plugins' requests. Only its owner may have write access. Changes apply at once."),
     works("plugin-dirs", List, "", "Directories that plugins can be granted, as NAME=PATH, comma separated."),
     works("plugin-trusted-keys", List, "", "Files with Ed25519 public keys (PEM), comma separated. If set, this member accepts only plugins signed by one of the keys."),

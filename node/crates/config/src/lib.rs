@@ -297,6 +297,8 @@ pub struct PluginConfig {
     pub credentials: Option<PathBuf>,
     /// The directories that plugins can be granted, by name.
     pub directories: BTreeMap<String, PathBuf>,
+    /// The policy file that a new cluster begins with.
+    pub initial_policies: Option<PathBuf>,
 }
 
 /// The target and the schedule of this member's backups.

@@ -90,6 +90,7 @@ fn plugins(settings: &Settings) -> Result<PluginConfig> {
         trusted_keys: list("plugin-trusted-keys").map(PathBuf::from).collect(),
         credentials: settings.path("plugin-credentials"),
         directories,
+        initial_policies: settings.path("initial-policies"),
     })
 }
 

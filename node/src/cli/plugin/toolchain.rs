@@ -24,6 +24,8 @@ const LIBRARIES: &str = "lib/rustlib/wasm32-unknown-unknown/lib";
 const NAME_HASH_BYTES: usize = 8;
 /// The version of the library's build recipe. Changing it forces a rebuild.
 const LIBRARY_BUILD: &str = "2";
+/// Cargo's directory for the sources from its default registry.
+const CRATES_IO: &str = "index.crates.io-1949cf8c6b5b557f";
 const FLAG_SEPARATOR: &str = "\x1f";
 
 /// Variables that would change cargo's compiler flags, wrapper or target.
@@ -113,6 +115,11 @@ impl RustcFlags {
         // Cargo keeps the sources that it downloads there.
         if let Some(home) = path_variable("CARGO_HOME").or_else(|| Some(path_variable("HOME")?.join(".cargo"))) {
             self.remap(&home, "cargo");
+            // The directory of a mirror has its host name.
+            let registries = fs::read_dir(home.join("registry/src")).into_iter().flatten().flatten();
+            for mirror in registries.filter(|registry| registry.file_name() != CRATES_IO && registry.path().is_dir()) {
+                self.remap(&mirror.path(), &format!("cargo/registry/src/{CRATES_IO}"));
+            }
         }
         // With the component rust-src, rustc names the local copy of the standard library in place of `/rustc/COMMIT`.
         if let (Some(sysroot), Some(version)) =

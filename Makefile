@@ -35,7 +35,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: package package-test deployment-test lint-scripts
+.PHONY: builtins builtins-test package package-test deployment-test lint-scripts
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -53,6 +53,21 @@ run:
 
 build:
 	$(CARGO) build --release --workspace --exclude kuorum-tests
+
+# Builds the plugins that the binary carries into node/builtin, unless their sources are unchanged. The next build embeds them.
+# With a binary that is built already: make builtins BUILTINS_BIN=FILE. These in any case: make builtins BUILTINS='NAME...'
+BUILTINS ?=
+BUILTINS_BIN ?=
+BUILTINS_COMMAND = CARGO_TARGET_DIR=$(TARGET)/guide node/builtin/build.py "$(or $(BUILTINS_BIN),$(KUORUM_BIN))" $(BUILTINS)
+
+builtins: wasm-present
+	$(if $(BUILTINS_BIN),,$(CARGO) build --workspace --bin kuorum)
+	$(BUILTINS_COMMAND)
+
+# Rebuilds them all and compares the bytes. `make test` leaves out those with a workspace of their own, which take minutes.
+builtins-test: wasm-present
+	$(if $(BUILTINS_BIN),,$(CARGO) build --workspace --bin kuorum)
+	$(BUILTINS_COMMAND) --check
 
 # The tarball, the .deb, the OCI image and the Helm chart. Of a binary that is built already: make package PACKAGE_BIN=FILE
 PACKAGE_BIN ?=

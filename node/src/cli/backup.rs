@@ -45,7 +45,7 @@ pub(super) enum BackupCommand {
     ///
     /// Without DIR, lists the backups that a member knows of, and the problems that any member reports.
     List {
-        /// A directory of backups, or a backup-target plugin such as backup-s3.wasm. Needs no member.
+        /// A directory of backups, or a backup-target plugin such as builtin:backup-s3. Needs no member.
         #[arg(conflicts_with_all = ["endpoints", "TlsFlags"])]
         dir: Option<PathBuf>,
         #[command(flatten)]
@@ -60,7 +60,7 @@ pub(super) enum BackupCommand {
     /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded in the
     /// backups.
     Verify {
-        /// A directory of backups, or a backup-target plugin such as backup-s3.wasm.
+        /// A directory of backups, or a backup-target plugin such as builtin:backup-s3.
         dir: PathBuf,
         /// Verify this one backup, as the child process of a member. The secret keys come from standard input.
         #[arg(long = CHILD_FLAG.trim_start_matches('-'), hide = true)]

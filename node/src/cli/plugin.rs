@@ -5,6 +5,7 @@
 pub(super) mod arguments;
 mod bench;
 mod build;
+mod builtin;
 mod cases;
 pub(super) mod connection;
 mod grants;
@@ -19,6 +20,7 @@ mod record;
 mod recording;
 mod registry;
 mod replay;
+mod sdk;
 mod show;
 mod tail;
 mod target_test;
@@ -47,6 +49,8 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
     match command {
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
+        PluginCommand::Sdk(sdk) => sdk::update(output, &sdk),
+        PluginCommand::Builtins(builtins) => builtin::show(output, builtins.name.as_deref()),
         PluginCommand::Push(push) => block_on(load::push(output, &push)),
         PluginCommand::Test(test) => test_run::test(output, &test),
         PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
@@ -57,6 +61,9 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
             on.cluster.run(async |member| load::load(member, output, &on.args, granted).await)
         }
         PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),
+        PluginCommand::Inspect(on) if on.args.name.starts_with(builtin::SCHEME) => {
+            builtin::show(output, Some(&on.args.name))
+        }
         PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
         PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
         PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),

@@ -39,6 +39,13 @@ pub(super) enum PluginCommand {
     New(NewArgs),
     /// Compile a project for wasm32-unknown-unknown, and make a component of it.
     Build(BuildArgs),
+    /// Write this binary's SDK into a project, in place of the one in its directory sdk.
+    Sdk(super::sdk::SdkArgs),
+    /// List the plugins that this binary carries, or print the documentation of one.
+    ///
+    /// Every command that takes a component's file also takes builtin:NAME.
+    #[command(alias = "builtin")]
+    Builtins(super::builtin::BuiltinsArgs),
     /// Push a component to an OCI registry, with the credentials of `docker login`.
     Push(PushArgs),
     /// Check that a component starts and answers deterministically.
@@ -107,7 +114,7 @@ pub(super) struct NewArgs {
     /// The directory of the project (default: ./NAME).
     #[arg(long, value_name = "DIR")]
     pub(super) path: Option<PathBuf>,
-    /// The directory plugin-sdk of Kuorum's source (default: searched for above the project).
+    /// Depend on this directory plugin-sdk of Kuorum's source (default: the project gets a copy of this binary's SDK).
     #[arg(long, value_name = "DIR")]
     pub(super) sdk: Option<PathBuf>,
 }
@@ -127,7 +134,7 @@ pub(super) struct BuildArgs {
 
 #[derive(Args, Debug)]
 pub(super) struct PushArgs {
-    /// The component.
+    /// The component: a file, or builtin:NAME.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
     /// The destination, as oci://REGISTRY/NAME:TAG.
@@ -137,7 +144,7 @@ pub(super) struct PushArgs {
 
 #[derive(Args, Debug)]
 pub(super) struct TestArgs {
-    /// The component.
+    /// The component: a file, or builtin:NAME.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
     /// The test cases, in JSON (default: derived from the manifest).
@@ -201,7 +208,7 @@ impl From<LimitFlags> for PluginLimits {
 /// A component that runs locally, without servers or directories.
 #[derive(Args, Debug)]
 pub(super) struct LocalPlugin {
-    /// The component.
+    /// The component: a file, or builtin:NAME.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
     #[command(flatten)]
@@ -305,7 +312,7 @@ impl ClusterFlags {
 
 #[derive(Args, Debug)]
 pub(super) struct LoadArgs {
-    /// A file, or oci://REGISTRY/NAME:TAG. Members need no access to the registry.
+    /// A file, builtin:NAME, or oci://REGISTRY/NAME:TAG. Members need no access to the registry.
     #[arg(value_parser = location)]
     pub(super) component: ComponentLocation,
     /// Refuse the component if its manifest has another name.
@@ -330,6 +337,7 @@ pub(super) struct LoadArgs {
 
 #[derive(Clone, Debug)]
 pub(super) enum ComponentLocation {
+    /// A path, or `builtin:NAME`.
     File(PathBuf),
     Registry(Reference),
 }

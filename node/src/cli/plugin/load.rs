@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use super::arguments::{ComponentLocation, ConfigFlags, LoadArgs, OutputFormat, PushArgs};
 use super::connection::MemberConnection;
 use super::output::{self, hex, member_label};
-use super::{registry, wildcard};
+use super::{builtin, registry, wildcard};
 
 /// The size of an upload message, which is what a member puts into one Raft log entry.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -115,9 +115,10 @@ impl ConfigFlags {
     }
 }
 
-/// Reads a component. Also returns its reference by digest, which is empty for a file.
-async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
+/// Reads a component. Also returns its source: `builtin:NAME`, a reference by digest, or nothing for a file.
+pub(super) async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
     match location {
+        ComponentLocation::File(path) if builtin::is_named(path) => Ok((read(path)?, location.to_string())),
         ComponentLocation::File(path) => Ok((read(path)?, String::new())),
         ComponentLocation::Registry(reference) => {
             let (component, pinned) = registry::pull(reference).await?;
@@ -140,8 +141,12 @@ pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> 
     Ok(true)
 }
 
+/// Reads the component in a file, or the one that `builtin:NAME` names.
 pub(super) fn read(path: &Path) -> Result<Bytes> {
-    let component = fs::read(path).with_context(|| format!("component {}", path.display()))?;
+    if builtin::is_named(path) {
+        return builtin::find(&path.to_string_lossy())?.component();
+    }
+    let component = fs::read(path).with_context(|| format!("component {}{}", path.display(), builtin::hint(path)))?;
     if component.is_empty() {
         bail!("component {} is empty", path.display());
     }

@@ -11,6 +11,7 @@ use kuorum_maintenance::backup::{self, Inventory, PluginTarget, RestorePoint, Re
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
+use super::builtin;
 use super::load::read;
 use super::local_host::init_logging;
 use super::test_run::{ScratchDir, source};
@@ -30,7 +31,10 @@ pub(in crate::cli) struct LocalTarget {
 
 pub(in crate::cli) fn is_component(path: &Path) -> bool {
     let mut magic = [0; MAGIC.len()];
-    path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == *MAGIC
+    builtin::is_named(path)
+        || path.is_file()
+            && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+            && magic == *MAGIC
 }
 
 /// Fails if flags for a plugin were given for `dir`, which is not a component.

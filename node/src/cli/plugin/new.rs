@@ -12,9 +12,11 @@ use serde_json::json;
 use super::arguments::{NewArgs, OutputFormat};
 use super::build::MANIFEST;
 use super::output;
+use super::sdk::{self, SDK};
 
-const SDK: &str = "kuorum-plugin-sdk";
 const SDK_DIRECTORY: &str = "plugin-sdk";
+/// The path from a project in Kuorum's workspace to the SDK.
+const SDK_OF_MEMBER: &str = "../../plugin-sdk";
 /// Names that cargo or the project itself reserves.
 const RESERVED_NAMES: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];
 /// Rust keywords that would be valid plugin names. Cargo refuses them as package names.
@@ -108,13 +110,20 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
         bail!("{name:?} can't be the name of a crate: choose another");
     }
     refuse_non_empty(path)?;
-    let sdk = sdk.as_deref().map_or_else(|| find_sdk(path), check_sdk)?;
-    for (file, text) in files(name, *kind, path, &sdk)? {
-        let file = path.join(file);
-        if let Some(directory) = file.parent() {
-            fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
+    let (sdk, dependency) = match (sdk.as_deref().map(check_sdk).transpose()?, sdk_of_workspace(&project)) {
+        (Some(named), own) if own.as_ref() != Some(&named) => {
+            let text = named.to_str().with_context(|| format!("{} is not UTF-8", named.display()))?.to_owned();
+            (named, text)
         }
-        fs::write(&file, text).with_context(|| file.display().to_string())?;
+        (_, Some(own)) => (own, SDK_OF_MEMBER.to_owned()),
+        (_, None) => {
+            sdk::write(path)?;
+            (project.join(sdk::DIRECTORY), sdk::DIRECTORY.to_owned())
+        }
+    };
+    for (file, text) in files(name, *kind, &dependency) {
+        sdk::write_file(&path.join(file), &text)?;
     }
     match output {
         OutputFormat::Json => output::json(&json!({ "name": name, "kind": kind.as_str(), "path": path, "sdk": sdk })),
@@ -146,19 +155,14 @@ fn check_sdk(directory: &Path) -> Result<PathBuf> {
     fs::canonicalize(directory).with_context(|| directory.display().to_string())
 }
 
-/// Searches the ancestors of the project and of this binary for the SDK.
-fn find_sdk(path: &Path) -> Result<PathBuf> {
-    let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
-    // If the binary's path is unknown, only the project's ancestors are searched.
-    let binary = std::env::current_exe().unwrap_or_default();
-    let ancestors = project.ancestors().skip(1).chain(binary.ancestors().skip(1));
-    let found = ancestors.map(|directory| directory.join(SDK_DIRECTORY)).find_map(|sdk| check_sdk(&sdk).ok());
-    found.with_context(|| {
-        format!("{SDK} is on no registry, and not in a directory around {}: say with --sdk where it is", path.display())
-    })
+/// The SDK of Kuorum's source, if the project is in its directory `plugins`. That makes it a member of Kuorum's workspace.
+fn sdk_of_workspace(project: &Path) -> Option<PathBuf> {
+    let plugins = project.parent().filter(|parent| parent.ends_with("plugins"))?;
+    check_sdk(&plugins.with_file_name(SDK_DIRECTORY)).ok()
 }
 
-fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> Result<[(&'static str, String); 6]> {
+/// The files of a project. `sdk` is the path by which it depends on the SDK.
+fn files(name: &str, kind: PolicyKind, sdk: &str) -> [(&'static str, String); 6] {
     let template = Template::of(kind);
     let description = template.description();
     let manifest =
@@ -171,31 +175,34 @@ fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> Result<[(&'st
          `plugin.toml` says what it is asked about and may do.\n\n```sh\ncargo test\nkuorum plugin build\nkuorum plugin \
          test {name}.wasm --config config.json\nkuorum plugin load {name}.wasm --config config.json{granted}\n```\n"
     );
-    Ok([
-        ("Cargo.toml", package(name, description, path, sdk)?),
+    let about_sdk = match sdk {
+        sdk::DIRECTORY => {
+            "\n`sdk` is a copy of Kuorum's SDK, with its [reference](sdk/REFERENCE.md). Commit it with the project. After an \
+             upgrade of Kuorum,\n`kuorum plugin sdk` replaces it with the newer one.\n"
+        }
+        _ => "",
+    };
+    [
+        ("Cargo.toml", package(name, description, sdk)),
         (MANIFEST, manifest),
         ("config.json", format!("{}\n", template.config)),
         ("src/lib.rs", template.source.to_owned()),
-        ("README.md", readme),
+        ("README.md", readme + about_sdk),
         (".gitignore", "/target\n/*.wasm\n".to_owned()),
-    ])
+    ]
 }
 
-fn package(name: &str, description: &str, path: &Path, sdk: &Path) -> Result<String> {
-    let sdk_text = sdk.to_str().with_context(|| format!("{} is not UTF-8", sdk.display()))?;
-    let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
-    // A project in this directory is a member of Kuorum's own workspace.
-    let is_member = project.parent() == sdk.parent().map(|source| source.join("plugins")).as_deref();
-    let (sdk_text, workspace) = match is_member {
-        true => ("../../plugin-sdk", ""),
-        false => (sdk_text, "\n# This project belongs to no workspace around it.\n[workspace]\n"),
+fn package(name: &str, description: &str, sdk: &str) -> String {
+    let workspace = match sdk {
+        SDK_OF_MEMBER => "",
+        _ => "\n# This project belongs to no workspace around it.\n[workspace]\n",
     };
-    Ok(format!(
+    format!(
         "[package]\nname = \"{name}\"\ndescription = {description:?}\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\
          # cdylib is the component, rlib is for tests in tests/.\n[lib]\ncrate-type = [\"cdylib\", \"rlib\"]\n\n\
-         [dependencies]\n{SDK} = {{ path = {sdk_text:?} }}\nserde = {{ version = \"1\", features = [\"derive\"] }}\n\
+         [dependencies]\n{SDK} = {{ path = {sdk:?} }}\nserde = {{ version = \"1\", features = [\"derive\"] }}\n\
          {workspace}"
-    ))
+    )
 }
 
 #[cfg(test)]
@@ -226,6 +233,21 @@ mod tests {
             let config = fs::read_to_string(path.join("config.json")).unwrap();
             serde_json::from_str::<serde_json::Value>(&config).unwrap();
             assert!(fs::read_to_string(path.join("src/lib.rs")).unwrap().contains("kuorum_plugin_sdk::export!"));
+        }
+    }
+
+    #[test]
+    fn a_project_gets_a_copy_of_the_sdk_unless_it_is_in_kuorums_workspace() {
+        let source = tempfile::tempdir().unwrap();
+        sdk::write_file(&source.path().join("plugin-sdk/Cargo.toml"), &format!("name = \"{SDK}\"")).unwrap();
+        for (path, dependency, is_alone) in
+            [("a", "sdk", true), ("b/plugins/a", "sdk", true), ("plugins/a", SDK_OF_MEMBER, false)]
+        {
+            let path = source.path().join(path);
+            create(OutputFormat::Json, &NewArgs { sdk: None, ..new("a", PolicyKind::Quota, &path) }).unwrap();
+            let package: toml::Table = fs::read_to_string(path.join("Cargo.toml")).unwrap().parse().unwrap();
+            assert_eq!(package["dependencies"][SDK]["path"].as_str(), Some(dependency));
+            assert_eq!((package.contains_key("workspace"), path.join("sdk/src/lib.rs").exists()), (is_alone, is_alone));
         }
     }
 

@@ -1,0 +1,199 @@
+#!/usr/bin/env python3
+"""Builds the plugins that the binary carries, or checks that they were built from their source.
+
+For each plugins/NAME, this directory has the component as NAME.wasm.gz. NAME.json records the digest of its sources, the
+compiler, and the component's digest. The digest of the sources is the same on every machine. The component's bytes are the
+same only with the same compiler.
+"""
+
+import argparse
+import gzip
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+SDK = ROOT / "plugin-sdk"
+TARGET = "wasm32-unknown-unknown"
+# The tables of a Cargo.toml that have no effect on the component.
+UNUSED_TABLES = {"dev-dependencies", "lints", "example", "test", "bench"}
+
+Table = dict[str, Any]
+
+
+def read_toml(path: Path) -> Table:
+    return tomllib.loads(path.read_text(encoding="utf-8"))
+
+
+def sha256(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def has_own_workspace(plugin: Path) -> bool:
+    return "workspace" in read_toml(plugin / "Cargo.toml")
+
+
+def package_of(crate: Path) -> Table:
+    """A crate's Cargo.toml, with the values that it inherits from the workspace."""
+    workspace = read_toml(ROOT / "Cargo.toml")["workspace"]
+    package = {name: table for name, table in read_toml(crate / "Cargo.toml").items() if name not in UNUSED_TABLES}
+    for name in ["package", "dependencies", "build-dependencies"]:
+        inherited = workspace["package" if name == "package" else "dependencies"]
+        for key, value in package.get(name, {}).items():
+            if isinstance(value, dict) and value.get("workspace"):
+                value["workspace"] = inherited[key]
+    return package
+
+
+def locked_versions(plugin: Path) -> list[str]:
+    """The versions of all crates that a plugin may be built from."""
+    packages = read_toml((plugin if has_own_workspace(plugin) else ROOT) / "Cargo.lock")["package"]
+    manifest = package_of(plugin)
+    tests_only = set(read_toml(plugin / "Cargo.toml").get("dev-dependencies", {})) - set(manifest.get("dependencies", {}))
+    own = [package for package in packages if package["name"] == manifest["package"]["name"]]
+    waiting = [name for package in own for name in package.get("dependencies", []) if name.split()[0] not in tests_only]
+    found = set()
+    while waiting:
+        # A dependency has a version only where its name is ambiguous.
+        words = waiting.pop().split()[:2]
+        for package in packages:
+            key = [package["name"], package["version"]]
+            if key[: len(words)] == words and " ".join(key) not in found:
+                found.add(" ".join(key))
+                waiting += package.get("dependencies", [])
+    return sorted(found)
+
+
+def source_files(plugin: Path) -> Iterator[Path]:
+    yield from (file for file in [plugin / "plugin.toml", plugin / "build.rs"] if file.exists())
+    for directory in [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]:
+        # Editors leave hidden files and backups.
+        yield from (file for file in directory.rglob("[!.]*[!~]") if file.is_file())
+
+
+def sources_digest(plugin: Path) -> str:
+    files = {file.relative_to(ROOT).as_posix(): sha256(file.read_bytes()) for file in source_files(plugin)}
+    sources = [files, package_of(plugin), package_of(SDK), locked_versions(plugin)]
+    return sha256(json.dumps(sources, sort_keys=True).encode())
+
+
+def compiler() -> str:
+    """The version and host of the compiler that `kuorum plugin build` uses. Empty if it falls back to Debian's."""
+    def ask(*arguments: str) -> str:
+        rustc = os.environ.get("RUSTC", "rustc")
+        return subprocess.run([rustc, *arguments], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+
+    if not any(Path(ask("--print", "target-libdir", "--target", TARGET)).glob("libstd-*")):
+        return ""
+    return f"{ask('--version')} on {ask('--print', 'host-tuple')}"
+
+
+def copy_with_sdk(kuorum: Path, plugin: Path, copy: Path) -> Path:
+    """Copies a plugin and puts the SDK into it. Cargo hashes the absolute path of a dependency outside of the workspace."""
+    shutil.copytree(plugin, copy, ignore=shutil.ignore_patterns("target"))
+    subprocess.run([kuorum, "plugin", "sdk", "--path", copy], stdout=subprocess.DEVNULL, check=True)
+    # The binary may be older than the source.
+    for part in ["src", "wit", "examples"]:
+        shutil.rmtree(copy / "sdk" / part)
+        shutil.copytree(SDK / part, copy / "sdk" / part, copy_function=shutil.copy)
+    package = copy / "Cargo.toml"
+    package.write_text(re.sub(r'"\.\./\.\./plugin-sdk/?"', '"sdk"', package.read_text(encoding="utf-8")), encoding="utf-8")
+    return copy
+
+
+def build(kuorum: Path, plugin: Path) -> bytes:
+    # A developer's own profile would change the bytes.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CARGO_PROFILE_")}
+    environment.pop("CARGO_INCREMENTAL", None)
+    environment["CARGO_TARGET_DIR"] = str(Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve())
+    cargo = os.environ.get("CARGO", "cargo")
+    # Fails if the lock file is out of date, since the digest would then name other versions than the build uses.
+    subprocess.run([cargo, "fetch", "--quiet", "--locked", "--target", TARGET], cwd=plugin, check=True)
+    with tempfile.TemporaryDirectory() as scratch:
+        project, out = plugin, Path(scratch) / "component.wasm"
+        if has_own_workspace(plugin):
+            project = copy_with_sdk(kuorum, plugin, Path(scratch) / plugin.name)
+        command: list[str | Path] = [kuorum, "plugin", "build", "--path", project, "--out", out]
+        subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
+        return out.read_bytes()
+
+
+def record_of(plugin: Path) -> dict[str, str]:
+    """The record of a carried plugin. Empty unless the component is there and is the recorded one."""
+    record, component = HERE / f"{plugin.name}.json", HERE / f"{plugin.name}.wasm.gz"
+    if not record.exists() or not component.exists():
+        return {}
+    recorded: dict[str, str] = json.loads(record.read_text(encoding="utf-8"))
+    return recorded if recorded.get("sha256") == sha256(gzip.decompress(component.read_bytes())) else {}
+
+
+def update(kuorum: Path, plugin: Path) -> None:
+    component = build(kuorum, plugin)
+    record = {"sources": sources_digest(plugin), "compiler": compiler(), "sha256": sha256(component)}
+    # Another zlib would compress the same bytes differently, and git would store them again.
+    if record_of(plugin).get("sha256") != record["sha256"]:
+        (HERE / f"{plugin.name}.wasm.gz").write_bytes(gzip.compress(component, mtime=0))
+    (HERE / f"{plugin.name}.json").write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    print(f"{plugin.name}: {len(component)} bytes, sha256 {record['sha256']}")
+
+
+def problem_of(kuorum: Path, plugin: Path, rebuilds: bool) -> str | None:
+    record = record_of(plugin)
+    if not record:
+        return "the binary does not carry it, or not the recorded component: run `make builtins`"
+    if record["sources"] != sources_digest(plugin):
+        return "its source, the SDK or a dependency has changed since it was built: run `make builtins`"
+    if not rebuilds or not record["compiler"] or record["compiler"] != compiler():
+        print(f"{plugin.name}: the sources are the recorded ones; not rebuilt (its compiler: {record['compiler']})")
+        return None
+    if sha256(build(kuorum, plugin)) != record["sha256"]:
+        return f"its source builds to other bytes than the binary carries: run `make builtins BUILTINS={plugin.name}`"
+    print(f"{plugin.name}: rebuilt, with the same bytes")
+    return None
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kuorum", type=lambda path: Path(path).resolve(), help="the binary that builds plugins")
+    parser.add_argument("names", nargs="*", help="build these plugins, even if their sources are unchanged")
+    parser.add_argument("--check", action="store_true", help="change nothing, and fail if a component is not its source's")
+    parser.add_argument("--quick", action="store_true", help="with --check: do not rebuild plugins with their own workspace")
+    arguments = parser.parse_args()
+    plugins = {manifest.parent.name: manifest.parent for manifest in sorted(ROOT.glob("plugins/*/plugin.toml"))}
+    if unknown := set(arguments.names) - set(plugins):
+        parser.error(f"plugins/ has no {', '.join(sorted(unknown))}")
+    chosen = [plugins[name] for name in arguments.names or plugins]
+    strays = [file for file in [*HERE.glob("*.wasm.gz"), *HERE.glob("*.json")] if file.name.split(".")[0] not in plugins]
+
+    if arguments.check:
+        problems = [f"{file.name} has no source in plugins/: run `make builtins`" for file in strays]
+        for plugin in chosen:
+            if problem := problem_of(arguments.kuorum, plugin, not (arguments.quick and has_own_workspace(plugin))):
+                problems.append(f"{plugin.name}: {problem}")
+        print(*problems, sep="\n", end="\n" if problems else "", file=sys.stderr)
+        return 1 if problems else 0
+    for file in strays:
+        file.unlink()
+    for plugin in chosen:
+        if arguments.names or record_of(plugin).get("sources") != sources_digest(plugin):
+            update(arguments.kuorum, plugin)
+        else:
+            print(f"{plugin.name}: unchanged")
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except subprocess.CalledProcessError as error:
+        sys.exit(f"{' '.join(map(str, error.cmd))} failed; what it said is above")

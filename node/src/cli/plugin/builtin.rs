@@ -1,0 +1,132 @@
+//! The plugins that this binary carries, and `builtins`, which shows them.
+//!
+//! `make builtins` compiles them into `node/builtin`, so building Kuorum needs no compiler for Wasm. They have no privileges:
+//! `load` uploads one like any file, and an upgrade of the binary changes no loaded plugin.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, anyhow};
+use bytes::Bytes;
+use clap::Args;
+use flate2::read::GzDecoder;
+use kuorum_plugin_host::{PolicyKind, describe_component};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::arguments::OutputFormat;
+use super::output::{self, hex};
+
+pub(super) const SCHEME: &str = "builtin:";
+
+static BUILTINS: &[Builtin] = include!(concat!(env!("OUT_DIR"), "/builtins.rs"));
+
+#[derive(Args, Debug)]
+pub(super) struct BuiltinsArgs {
+    /// The plugin whose documentation to print.
+    pub(super) name: Option<String>,
+}
+
+pub(super) struct Builtin {
+    name: &'static str,
+    compressed: &'static [u8],
+    readme: &'static str,
+}
+
+/// Whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
+pub(super) fn is_named(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().starts_with(SCHEME.as_bytes())
+}
+
+/// Finds a plugin by `NAME` or `builtin:NAME`.
+pub(super) fn find(name: &str) -> Result<&'static Builtin> {
+    let name = name.strip_prefix(SCHEME).unwrap_or(name);
+    BUILTINS.iter().find(|builtin| builtin.name == name).with_context(|| {
+        let known: Vec<&str> = BUILTINS.iter().map(|builtin| builtin.name).collect();
+        format!("no built-in plugin is named {name:?}; there are {}", known.join(", "))
+    })
+}
+
+/// A remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
+pub(super) fn hint(path: &Path) -> String {
+    let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
+    builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name)).unwrap_or_default()
+}
+
+/// Lists the plugins, or prints the documentation of one.
+pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
+    let described = || BUILTINS.iter().map(Builtin::describe).collect::<Result<Vec<_>>>();
+    match (name.map(find).transpose()?, output) {
+        (Some(builtin), OutputFormat::Table) => builtin.readme.lines().for_each(output::line),
+        (Some(builtin), OutputFormat::Json) => {
+            let mut value = builtin.describe()?.1;
+            value["readme"] = builtin.readme.into();
+            output::json(&value);
+        }
+        (None, OutputFormat::Table) => {
+            output::headed_table(&["COMPONENT", "KIND", "DESCRIPTION"], described()?.into_iter().map(|(row, _)| row));
+            output::line("`kuorum plugin builtins NAME` prints the documentation of one");
+        }
+        (None, OutputFormat::Json) => {
+            output::json(&json!({ "builtins": described()?.into_iter().map(|(_, value)| value).collect::<Vec<_>>() }));
+        }
+    }
+    Ok(true)
+}
+
+impl Builtin {
+    pub(super) fn component(&self) -> Result<Bytes> {
+        let mut component = Vec::new();
+        let read = GzDecoder::new(self.compressed).read_to_end(&mut component);
+        read.with_context(|| format!("{SCHEME}{} is corrupt in this binary: install Kuorum again", self.name))?;
+        Ok(component.into())
+    }
+
+    /// The plugin as a row of the table, and as JSON.
+    fn describe(&self) -> Result<(Vec<String>, Value)> {
+        let (component, source) = (self.component()?, format!("{SCHEME}{}", self.name));
+        let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{source}: {problem}"))?;
+        let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
+        let value = json!({
+            "name": manifest.name,
+            "source": source,
+            "version": manifest.version,
+            "kinds": kinds,
+            "description": manifest.description,
+            "bytes": component.len(),
+            "sha256": hex(&Sha256::digest(&component)),
+        });
+        Ok((vec![source, kinds.join(" "), manifest.description], value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::plugin::load::read;
+
+    #[test]
+    fn each_plugin_has_its_name_and_the_recorded_bytes() {
+        assert!(BUILTINS.len() >= 5);
+        for builtin in BUILTINS {
+            let record = format!("{}/builtin/{}.json", env!("CARGO_MANIFEST_DIR"), builtin.name);
+            let record: Value = serde_json::from_slice(&std::fs::read(record).unwrap()).unwrap();
+            let (_, described) = builtin.describe().unwrap();
+            assert_eq!((&described["name"], &described["sha256"]), (&json!(builtin.name), &record["sha256"]));
+            assert!(builtin.readme.contains(builtin.name));
+        }
+    }
+
+    #[test]
+    fn a_wrong_name_leads_to_the_right_one() {
+        let refusal = |path: &str| format!("{:#}", read(Path::new(path)).unwrap_err());
+        assert!(read(Path::new("builtin:backup-s3")).unwrap().starts_with(b"\0asm"));
+        for unknown in ["builtin:s3", "builtin:", "builtin:../backup-s3"] {
+            assert!(refusal(unknown).contains("; there are admission-guard, "), "{}", refusal(unknown));
+        }
+        for file in ["backup-s3", "backup-s3.wasm"] {
+            assert!(refusal(file).contains("(the built-in plugin is builtin:backup-s3)"), "{}", refusal(file));
+        }
+        assert!(refusal("./builtin:backup-s3").starts_with("component ./builtin:backup-s3: No such file"));
+    }
+}

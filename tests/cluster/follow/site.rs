@@ -90,7 +90,12 @@ impl Site {
             assert!(follower.is_running() && !follower.log().contains(TOOK_OVER), "follower {number} does not follow");
             match status {
                 Some(status) if is_wanted(&status) => return status,
-                other => assert!(!deadline.has_passed(), "follower {number} stays at {other:?}"),
+                other if deadline.has_passed() => {
+                    let log = follower.log();
+                    let reason = log.lines().rfind(|line| line.contains(BEGINS_AGAIN));
+                    panic!("follower {number} stays at {other:?}, after {reason:?}");
+                }
+                _ => {}
             }
             tokio::time::sleep(POLL).await;
         }

@@ -133,7 +133,9 @@ impl LiveWal {
             RecordKind::Crc | RecordKind::Metadata => None,
             RecordKind::State => record::decode_state(data).inspect(|state| newest.state = *state).map(WalItem::State),
             RecordKind::Snapshot => {
-                record::decode_snapshot(data).inspect(|mark| newest.mark_index = mark.index).map(WalItem::Mark)
+                let mark = record::decode_snapshot(data)?;
+                newest.mark_index = newest.mark_index.max(mark.index);
+                Some(WalItem::Mark(mark))
             }
             RecordKind::Entry => {
                 let entry = record::decode_entry(data)?;
@@ -204,6 +206,23 @@ mod tests {
         disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end).unwrap();
         let (_, recovered) = LiveWal::open(disk, Index::new(50), 1 << 20, &mut |_| {}).unwrap();
         assert_eq!((recovered.snapshot, recovered.entries), (mark(50), Vec::new()));
+    }
+
+    #[test]
+    fn etcds_own_mark_may_follow_that_of_a_newer_received_snapshot() {
+        let (disk, log) = writer(8_192);
+        let mut encoder = record::Encoder::default();
+        encoder.start(reader(&disk).0.chain);
+        encoder.snapshot(&mark(50));
+        encoder.state(&HardState { term: Term::new(1), vote: 1, commit: Index::new(50) });
+        encoder.snapshot(&mark(2));
+        encoder.entry(&entry(51));
+        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end).unwrap();
+        let stopped = Log::read_visiting(&*disk, Index::new(51), 1 << 20, &mut |_| {}).unwrap();
+        let (_, running) = LiveWal::open(disk, Index::new(51), 1 << 20, &mut |_| {}).unwrap();
+        for recovered in [stopped, running] {
+            assert_eq!((recovered.snapshot, recovered.entries), (mark(50), vec![entry(51)]));
+        }
     }
 
     #[test]

@@ -338,7 +338,9 @@ impl WalReplay<'_> {
 
     fn mark(&mut self, mark: SnapshotMark, sequence: u64) -> Result<(), RecordError> {
         if mark.index < self.newest.mark_index {
-            return Err(Invalid("the snapshot mark goes back"));
+            // etcd logs its own snapshots and received ones on different threads, so its own may come late.
+            let is_etcds = self.limit.is_some() && self.metadata.is_some_and(|metadata| metadata.data_dir == 0);
+            return if is_etcds { Ok(()) } else { Err(Invalid("the snapshot mark goes back")) };
         }
         if mark.index <= self.newest.state.commit {
             self.confirm(mark, sequence);

@@ -1,8 +1,8 @@
 //! Admission: may this write be proposed?
 //!
-//! The host calls the plugin before a put, a transaction or a lease grant that the manifest matches. It never calls it for a
-//! standalone delete, so that no plugin can lock an operator out. An admission check is on the write path. Its timeout is
-//! milliseconds, and most checks take less than a thousandth of that.
+//! The host calls the plugin before a put, a delete, a transaction or a lease grant that the manifest matches. To see every
+//! delete, the manifest must name `"plain-delete"`. An admission check is on the write path. Its timeout is milliseconds, and
+//! most checks take less than a thousandth of that.
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_admission.rs")]

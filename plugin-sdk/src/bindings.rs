@@ -16,6 +16,7 @@ pub mod host {
                 import kuorum:policy/metrics@0.1.0;
                 import kuorum:policy/kv-read@0.1.0;
                 import kuorum:policy/request-values@0.1.0;
+                import kuorum:policy/delete-impact@0.1.0;
                 import kuorum:policy/outbound-http@0.1.0;
                 import kuorum:policy/files@0.1.0;
             }

@@ -2,6 +2,7 @@
 //!
 //! On targets other than wasm32 these calls go to the fakes of the same names in [`testing`](crate::testing).
 
+pub mod delete_impact;
 pub mod files;
 pub mod kv_read;
 pub mod log;

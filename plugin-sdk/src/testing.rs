@@ -21,6 +21,7 @@
 //! assert_eq!(testing::log::lines()[0].to_string(), "info: read a limit limit=12");
 //! ```
 
+pub mod delete_impact;
 pub mod files;
 mod headers;
 pub mod kv_read;
@@ -37,6 +38,7 @@ use crate::{FieldError, Plugin};
 /// If the configuration is invalid. [`config_errors`] returns the errors.
 #[track_caller]
 pub fn plugin<T: Plugin>(json: &str) -> T {
+    delete_impact::reset();
     files::reset();
     kv_read::reset();
     log::reset();

@@ -27,7 +27,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 9] = [
+const ADDED: [&str; 10] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -36,6 +36,7 @@ const ADDED: [&str; 9] = [
     "field etcdserverpb.RequestHeader 2004 mark kuorum.v1.TimelineMark optional",
     "field etcdserverpb.RequestHeader 2005 quota kuorum.v1.QuotaCommand optional",
     "field etcdserverpb.RequestHeader 2006 level kuorum.v1.LevelCommand optional",
+    "field etcdserverpb.RequestHeader 2007 delete_bounds kuorum.v1.DeleteBound repeated",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
 ];
 
@@ -249,6 +250,7 @@ fn additions_travel_under_their_numbers() {
         plugin: None,
         quota: None,
         level: None,
+        delete_bounds: Vec::new(),
     };
     // Tags 2000 (varint) and 2001 (length-delimited) are 0x80fd and 0x8afd, low seven bits first.
     let bytes = "08011201751803807d048a7d050a01611005".to_owned() + "8a7d050a01621006";

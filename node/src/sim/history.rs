@@ -191,7 +191,8 @@ impl History {
                 {
                     return Err(format!("entry {index} is encoded for level 1, and a build of level 0 would skip it"));
                 }
-                let is_checked = matches!(command, Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_));
+                let is_checked = matches!(command, Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_))
+                    || matches!(command, Command::DeleteRange(_)) && self.level_after(index) >= Level(2);
                 let is_stale = |read: &ReadSetEntry| self.modified(&read.key) != read.mod_revision;
                 if is_checked && (header.policy_epoch != self.policies.epoch || header.read_set.iter().any(is_stale)) {
                     CommandOutcome::Refused

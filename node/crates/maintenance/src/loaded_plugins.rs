@@ -220,6 +220,11 @@ impl LoadedPlugins {
         &self.0.recorders
     }
 
+    /// Whether a revision matches plain deletes or counts deletes. `None` until its manifest is read.
+    pub fn guards_deletes(&self, identity: &[u8]) -> Option<bool> {
+        Some(self.0.state.lock().get(identity)?.scope.as_ref()?.guards_deletes())
+    }
+
     // ---- the prepare thread
 
     /// Records which requests a revision matches.

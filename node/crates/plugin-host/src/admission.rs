@@ -16,6 +16,7 @@ use wasmtime::Store;
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
 use super::engine;
+use super::host_calls::delete_impact::{DeleteBound, DeletedKeys};
 use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::manifest::InlineValue;
@@ -60,8 +61,13 @@ pub enum Op<'a> {
         lease: i64,
         prev_kv: bool,
     },
-    /// A delete in a transaction.
+    /// A delete in a transaction that also puts a key or deletes a range.
     Delete {
+        key: &'a [u8],
+        range_end: Option<&'a [u8]>,
+    },
+    /// A DeleteRange call, or a delete in a transaction that only deletes single keys.
+    PlainDelete {
         key: &'a [u8],
         range_end: Option<&'a [u8]>,
     },
@@ -70,6 +76,18 @@ pub enum Op<'a> {
         id: i64,
         ttl_s: i64,
     },
+}
+
+impl<'a> Op<'a> {
+    /// The keys of a delete of either kind. `None` for other operations.
+    pub fn deleted(&self) -> Option<DeletedKeys<'a>> {
+        match *self {
+            Self::Delete { key, range_end } | Self::PlainDelete { key, range_end } => {
+                Some(DeletedKeys { key, range_end: range_end.unwrap_or_default() })
+            }
+            Self::Put { .. } | Self::LeaseGrant { .. } => None,
+        }
+    }
 }
 
 /// A key that a plugin read for its verdict.
@@ -119,6 +137,8 @@ impl Code {
 pub struct AdmissionResult {
     pub verdict: Verdict,
     pub read_set: Vec<ReadKey>,
+    /// Empty unless the plugin has counted deletes.
+    pub delete_bounds: Vec<DeleteBound>,
     pub spent: CallCost,
 }
 
@@ -213,6 +233,11 @@ impl PreparedPlugin {
     pub fn sees_more_of_values_than(&self, bytes: usize) -> bool {
         let inline_bytes = self.0.inline_value.bytes_max().unwrap_or(0);
         self.0.reads_values || inline_bytes as usize > bytes
+    }
+
+    /// Whether the plugin can ask what deletes would remove.
+    pub fn counts_deletes(&self) -> bool {
+        self.0.counts_deletes
     }
 
     /// Frees the warm instances of an inactive plugin, which may hold much memory.
@@ -333,6 +358,9 @@ impl PreparedPlugin {
             });
             ops.push(to_wit(op, inner.inline_value));
         }
+        if inner.counts_deletes {
+            call.deletes.begin(input.ops, &inner.rules);
+        }
         let mut ctx = input.ctx;
         ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let request = wit::Request {
@@ -349,7 +377,8 @@ impl PreparedPlugin {
         let outcome = template.invoke(store, seconds, |store| guest.call_check(store, request));
         outcome.map(|(verdict, spent)| {
             let read_set = std::mem::take(&mut store.data_mut().call.reads);
-            AdmissionResult { verdict: Verdict::of_plugin(verdict), read_set, spent }
+            let delete_bounds = store.data_mut().call.deletes.take_bounds();
+            AdmissionResult { verdict: Verdict::of_plugin(verdict), read_set, delete_bounds, spent }
         })
     }
 }
@@ -374,7 +403,9 @@ pub(super) fn is_exhausted(is_used: bool, outcome: &CallResult<AdmissionResult>)
 fn is_large(ops: &[Op<'_>]) -> bool {
     let bytes = |op: &Op<'_>| match op {
         Op::Put { key, value, .. } => key.len() + value.len(),
-        Op::Delete { key, range_end } => key.len() + range_end.map_or(0, <[u8]>::len),
+        Op::Delete { key, range_end } | Op::PlainDelete { key, range_end } => {
+            key.len() + range_end.map_or(0, <[u8]>::len)
+        }
         Op::LeaseGrant { .. } => 0,
     };
     ops.len() > LARGE_OPERATIONS || ops.iter().map(bytes).sum::<usize>() > LARGE_BYTES
@@ -393,7 +424,9 @@ fn to_wit<'a>(op: &Op<'a>, inline_value: InlineValue) -> wit::Op<'a> {
                 prev_kv,
             })
         }
-        Op::Delete { key, range_end } => wit::Op::Delete(wit::DeleteOp { key, range_end }),
+        Op::Delete { key, range_end } | Op::PlainDelete { key, range_end } => {
+            wit::Op::Delete(wit::DeleteOp { key, range_end })
+        }
         Op::LeaseGrant { id, ttl_s } => wit::Op::LeaseGrant(wit::LeaseGrantOp { id, ttl_s }),
     }
 }

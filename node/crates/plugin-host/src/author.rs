@@ -11,6 +11,7 @@ use wasmparser::Parser;
 
 use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
 use super::compaction::{CompactionResult, Input};
+use super::host_calls::delete_impact::{AssumedImpacts, DeletedKeys, Impact};
 use super::instance::{CallCost, CallResult, LiveInstance};
 use super::kv::{KvError, KvPair, KvReader};
 use super::limits::SETUP;
@@ -96,16 +97,26 @@ impl TestInstance<'_> {
     }
 
     pub fn admission(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        let mut outcome = self.admission_once(input);
+        self.admission_assuming(input, &AssumedImpacts::default())
+    }
+
+    /// Checks a request whose deletes have these impacts, whatever the store holds.
+    pub fn admission_assuming(
+        &mut self,
+        input: &AdmissionInput<'_>,
+        impacts: &AssumedImpacts,
+    ) -> CallResult<AdmissionResult> {
+        let mut outcome = self.admission_once(input, impacts);
         if is_exhausted(self.is_used, &outcome) {
             self.live = self.prepared.0.template.start(SETUP)?;
-            outcome = self.admission_once(input);
+            outcome = self.admission_once(input, impacts);
         }
         self.is_used = outcome.is_ok();
         outcome
     }
 
-    fn admission_once(&mut self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
+    fn admission_once(&mut self, input: &AdmissionInput<'_>, impacts: &AssumedImpacts) -> CallResult<AdmissionResult> {
+        self.live.store.data_mut().call.deletes.assumed.clone_from(impacts);
         let guest = guest_of(&self.prepared.0.template, &mut self.live)?;
         self.prepared.check_in(&mut self.live.store, &guest, input)
     }
@@ -165,6 +176,18 @@ impl KvReader for MemoryKv {
         let pairs = pairs.filter(|pair| after.is_none_or(|after| pair.key[..] > *after)).take(limit).cloned();
         let cut = |pair: KvPair| if keys_only { KvPair { value: Bytes::new(), ..pair } } else { pair };
         Ok(pairs.map(cut).collect())
+    }
+
+    fn impact(&self, deletes: &[DeletedKeys<'_>]) -> Result<Impact, KvError> {
+        let mut impact = Impact::default();
+        if deletes.is_empty() {
+            return Ok(impact);
+        }
+        for pair in self.0.values().filter(|pair| deletes.iter().any(|deleted| deleted.contains(&pair.key))) {
+            impact.keys += 1;
+            impact.bytes += (pair.key.len() + pair.value.len()) as u64;
+        }
+        Ok(impact)
     }
 }
 

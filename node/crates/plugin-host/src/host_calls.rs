@@ -4,6 +4,7 @@
 //! that backup target plugins also wait for network and disk I/O. That time does not count against the plugin's deadline, and
 //! has its own limit.
 
+pub(super) mod delete_impact;
 pub(super) mod files;
 mod kv_read;
 mod log;

@@ -55,6 +55,8 @@ pub(super) struct Inspected {
     pub(super) manifest: Vec<u8>,
     /// The interfaces of our package that the file exports.
     pub(super) interfaces: BTreeSet<String>,
+    /// Whether the file imports `delete-impact`.
+    pub(super) counts_deletes: bool,
 }
 
 /// Counts over the whole file.
@@ -70,6 +72,7 @@ struct FileTotals {
     /// How many modules and components enclose the current position.
     depth: usize,
     interfaces: BTreeSet<String>,
+    counts_deletes: bool,
 }
 
 /// Inspects the file. The error is one sentence.
@@ -91,7 +94,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     let manifest = totals.manifest.ok_or_else(|| {
         format!("the file has no section \"{}\": build it with `kuorum plugin build`", manifest::SECTION)
     })?;
-    Ok(Inspected { format, manifest, interfaces: totals.interfaces })
+    Ok(Inspected { format, manifest, interfaces: totals.interfaces, counts_deletes: totals.counts_deletes })
 }
 
 /// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
@@ -124,6 +127,12 @@ impl FileTotals {
             // A core module names the functions of an interface one by one.
             Payload::ExportSection(exports) if self.depth == 0 => {
                 exports.into_iter().try_for_each(|export| self.add_export(export.map(|export| export.name)))
+            }
+            Payload::ComponentImportSection(imports) if self.depth == 0 => {
+                imports.into_iter().try_for_each(|import| self.add_import(import.map(|import| import.name.name)))
+            }
+            Payload::ImportSection(imports) if self.depth == 0 => {
+                imports.into_imports().try_for_each(|import| self.add_import(import.map(|import| import.module)))
             }
             Payload::TypeSection(groups) => groups.into_iter().try_for_each(check_types),
             Payload::CoreTypeSection(types) => types.into_iter().try_for_each(|ty| match ty {
@@ -170,6 +179,11 @@ impl FileTotals {
             self.interfaces.insert(interface.to_owned());
         }
         at_most("interfaces", self.interfaces.len(), INTERFACES_MAX)
+    }
+
+    fn add_import(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
+        self.counts_deletes |= name.map_err(parse_error)? == super::interface("delete-impact");
+        Ok(())
     }
 
     fn add_memory(&mut self, memory: &MemoryType) -> Result<(), String> {

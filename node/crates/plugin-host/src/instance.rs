@@ -23,6 +23,7 @@ use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine::{self, EpochTicker};
 use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
+use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
 use super::kv::KvReader;
 use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE, StoreLimiter, TotalMemory};
@@ -81,6 +82,7 @@ pub(super) struct CallState {
     pub(super) reads: Vec<ReadKey>,
     /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
+    pub(super) deletes: CountedDeletes,
     pub(super) host_calls: u32,
     pub(super) copied_bytes: usize,
     pub(super) read_bytes: usize,

@@ -1,6 +1,8 @@
-//! The trait through which `kv-read` reads the store. The node implements it.
+//! The trait through which `kv-read` and `delete-impact` read the store. The node implements it.
 
 use bytes::Bytes;
+
+use super::host_calls::delete_impact::{DeletedKeys, Impact};
 
 /// A KV pair at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,4 +37,9 @@ pub trait KvReader: Send + Sync {
         keys_only: bool,
         revision: i64,
     ) -> Result<Vec<KvPair>, KvError>;
+
+    /// Counts what these deletes would remove together, from the current keys. A key counts once.
+    fn impact(&self, _deletes: &[DeletedKeys<'_>]) -> Result<Impact, KvError> {
+        Err(KvError::Failed("it does not count keys".to_owned()))
+    }
 }

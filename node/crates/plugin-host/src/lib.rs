@@ -63,11 +63,12 @@ pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, 
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
 pub use self::external::ExternalConfig;
 pub use self::host_calls::PluginLogListener;
+pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
 pub use self::inspect::{Interfaces, read_interfaces};
 pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
 pub use self::kv::{KvError, KvPair, KvReader};
 pub use self::limits::{PluginLimits, RequestedLimits};
-pub use self::manifest::{Manifest, ManifestKey, OnFailure, OpKind, check_name};
+pub use self::manifest::{Manifest, ManifestKey, MatchRule, OnFailure, OpKind, check_name};
 pub use self::rules::MatchRules;
 
 use kuorum_base::{debug, info, metrics, warn};
@@ -275,6 +276,7 @@ impl PluginHost {
             rules,
             inline_value,
             reads_values,
+            counts_deletes: inspected.counts_deletes,
             may_take_long,
             breakers: Default::default(),
             pool,
@@ -492,6 +494,8 @@ pub struct PluginScope {
     on_failure: OnFailure,
     /// The kinds whose interfaces the file exports.
     kinds: Vec<PolicyKind>,
+    has_plain_deletes: bool,
+    counts_deletes: bool,
 }
 
 impl PluginScope {
@@ -502,7 +506,20 @@ impl PluginScope {
         let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();
         let admission = Manifest::parse(&inspected.manifest)?.admission;
         let on_failure = admission.as_ref().map_or(OnFailure::Closed, |admission| admission.on_failure);
-        Ok(Self { rules: admission.map(|admission| MatchRules::of(&admission.rules)), on_failure, kinds })
+        let mut rules = admission.iter().flat_map(|admission| &admission.rules);
+        let has_plain_deletes = rules.any(|rule| rule.selects(OpKind::PlainDelete));
+        let rules = admission.map(|admission| MatchRules::of(&admission.rules));
+        Ok(Self { rules, on_failure, kinds, has_plain_deletes, counts_deletes: inspected.counts_deletes })
+    }
+
+    /// Whether the file imports `delete-impact`.
+    pub fn counts_deletes(&self) -> bool {
+        self.counts_deletes
+    }
+
+    /// Whether the plugin matches plain deletes or counts deletes. Older builds enforce neither.
+    pub fn guards_deletes(&self) -> bool {
+        self.has_plain_deletes || self.counts_deletes
     }
 
     /// Whether the file declares this kind.
@@ -537,6 +554,8 @@ struct PreparedInner {
     inline_value: InlineValue,
     /// Whether the plugin imports `request-values`, so that values must be kept during a call.
     reads_values: bool,
+    /// Whether the plugin imports `delete-impact`, so that the ranges of deletes must be kept during a call.
+    counts_deletes: bool,
     /// See [`PreparedPlugin::may_take_long`].
     may_take_long: bool,
     /// One for each kind, in the order of [`PolicyKind::ALL`].

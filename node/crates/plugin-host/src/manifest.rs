@@ -81,7 +81,10 @@ pub struct MatchRule {
 #[serde(rename_all = "kebab-case")]
 pub enum OpKind {
     Put,
+    /// The deletes of a transaction that also puts a key or deletes a range.
     Delete,
+    /// Every delete: those of `Delete`, DeleteRange calls, and transactions that only delete single keys.
+    PlainDelete,
     LeaseGrant,
 }
 
@@ -184,6 +187,11 @@ impl Manifest {
         Ok((manifest, section.to_string()))
     }
 
+    /// The admission rules. Empty for a plugin of other kinds.
+    pub fn rules(&self) -> &[MatchRule] {
+        self.admission.as_ref().map_or(&[][..], |admission| &admission.rules)
+    }
+
     /// Prefixes whose usage is passed to quota calls.
     pub fn quota_prefixes(&self) -> &[ManifestKey] {
         self.quota.as_ref().map_or(&[][..], |quota| &quota.prefixes)
@@ -224,6 +232,11 @@ impl AdmissionManifest {
 }
 
 impl MatchRule {
+    /// Whether the rule selects operations of this kind.
+    pub fn selects(&self, kind: OpKind) -> bool {
+        self.ops.contains(&kind) || kind == OpKind::Delete && self.ops.contains(&OpKind::PlainDelete)
+    }
+
     fn check(&self) -> Result<(), String> {
         let with_keys = self.ops.iter().any(|op| *op != OpKind::LeaseGrant);
         match &self.prefix {

@@ -8,18 +8,20 @@ use super::manifest::{MatchRule, OpKind};
 pub struct MatchRules {
     puts: Prefixes,
     deletes: Prefixes,
+    plain_deletes: Prefixes,
     lease_grants: bool,
 }
 
 impl MatchRules {
     pub(super) fn of(rules: &[MatchRule]) -> Self {
         let prefixes_of = |kind: OpKind| {
-            let of_kind = rules.iter().filter(|rule| rule.ops.contains(&kind));
+            let of_kind = rules.iter().filter(|rule| rule.selects(kind));
             Prefixes::of(of_kind.filter_map(|rule| rule.prefix.as_ref()).map(|key| key.0.as_slice()))
         };
         Self {
             puts: prefixes_of(OpKind::Put),
             deletes: prefixes_of(OpKind::Delete),
+            plain_deletes: prefixes_of(OpKind::PlainDelete),
             lease_grants: rules.iter().any(|rule| rule.ops.contains(&OpKind::LeaseGrant)),
         }
     }
@@ -28,7 +30,7 @@ impl MatchRules {
     pub fn for_prefixes(prefixes: &[impl AsRef<[u8]>]) -> Self {
         let all = prefixes.is_empty().then_some(&[][..]);
         let keys = || Prefixes::of(prefixes.iter().map(AsRef::as_ref).chain(all));
-        Self { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
+        Self { puts: keys(), deletes: keys(), plain_deletes: keys(), lease_grants: prefixes.is_empty() }
     }
 
     pub fn match_op(&self, op: &Op<'_>) -> bool {
@@ -36,6 +38,8 @@ impl MatchRules {
             Op::Put { key, .. } => self.puts.cover(key),
             Op::Delete { key, range_end: None } => self.deletes.cover(key),
             Op::Delete { key, range_end: Some(end) } => self.deletes.overlap(key, end),
+            Op::PlainDelete { key, range_end: None } => self.plain_deletes.cover(key),
+            Op::PlainDelete { key, range_end: Some(end) } => self.plain_deletes.overlap(key, end),
             Op::LeaseGrant { .. } => self.lease_grants,
         }
     }
@@ -125,7 +129,8 @@ mod tests {
     #[test]
     fn rules_are_kept_apart_by_operation() {
         let text = br#"{"name":"a","version":"1","admission":{"match":[
-            {"ops":["put"],"prefix":"/p/"},{"ops":["delete"],"prefix":"/d/"},{"ops":["lease-grant"]}]}}"#;
+            {"ops":["put"],"prefix":"/p/"},{"ops":["delete"],"prefix":"/d/"},{"ops":["lease-grant"]},
+            {"ops":["plain-delete"],"prefix":"/e/"}]}}"#;
         let manifest = crate::manifest::Manifest::parse(text).unwrap();
         let rules = MatchRules::of(&manifest.admission.unwrap().rules);
         let value = Bytes::new();
@@ -135,5 +140,11 @@ mod tests {
         assert!(rules.match_op(&Op::Delete { key: b"/", range_end: Some(b"0") }));
         assert!(!rules.match_op(&Op::Delete { key: b"/p/1", range_end: None }));
         assert!(rules.match_op(&Op::LeaseGrant { id: 0, ttl_s: 5 }));
+        // Only "plain-delete" matches plain deletes, and no transaction gets around it.
+        assert!(!rules.match_op(&Op::PlainDelete { key: b"/d/1", range_end: None }));
+        assert!(!rules.match_op(&Op::PlainDelete { key: b"/d/", range_end: Some(b"/d0") }));
+        assert!(rules.match_op(&Op::PlainDelete { key: b"/e/1", range_end: None }));
+        assert!(rules.match_op(&Op::PlainDelete { key: b"\0", range_end: Some(b"\0") }));
+        assert!(rules.match_op(&Op::Delete { key: b"/e/1", range_end: None }));
     }
 }

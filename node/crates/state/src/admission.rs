@@ -12,7 +12,7 @@ pub mod validation;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
     LevelCommand, PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command, quota_command,
@@ -45,12 +45,30 @@ pub type ReadSet = Vec<ReadSetEntry>;
 #[derive(Clone, Debug)]
 pub enum WriteRequest {
     Put(PutRequest),
+    DeleteRange(DeleteRangeRequest),
     Txn(TxnRequest),
     LeaseGrant {
         grant: LeaseGrantRequest,
         /// The id that the client asked for. 0 if the server chose the id in `grant`.
         requested_id: i64,
     },
+}
+
+/// Calls `visitor` on the operations of both branches of a transaction, in order, descending into nested transactions. Sets
+/// `conditional` if any transaction has compares. Plugins and apply number a request's deletes in this order.
+pub fn visit_operations<'a>(
+    request: &'a TxnRequest,
+    conditional: &mut bool,
+    visitor: &mut impl FnMut(&'a request_op::Request),
+) {
+    *conditional |= !request.compare.is_empty();
+    for operation in request.success.iter().chain(&request.failure) {
+        match &operation.request {
+            Some(request_op::Request::RequestTxn(txn)) => visit_operations(txn, conditional, visitor),
+            Some(other) => visitor(other),
+            None => {}
+        }
+    }
 }
 
 /// A well-formed write for which there is space.
@@ -118,6 +136,7 @@ impl Admitter {
     pub fn check(&self, write: WriteRequest) -> Result<CheckedWrite, Refusal> {
         let cost_bytes = match &write {
             WriteRequest::Put(put) => space::put_cost(put),
+            WriteRequest::DeleteRange(_) => 0,
             WriteRequest::Txn(txn) => space::txn_cost(txn),
             WriteRequest::LeaseGrant { .. } => space::LEASE_COST,
         };
@@ -126,6 +145,10 @@ impl Admitter {
             WriteRequest::Put(put) => {
                 validation::check_put(&put)?;
                 Command::Put(put)
+            }
+            WriteRequest::DeleteRange(delete) => {
+                validation::check_delete(&delete)?;
+                Command::DeleteRange(delete)
             }
             WriteRequest::Txn(txn) => {
                 validation::check_txn(&txn, self.limits.txn_operations_max)?;
@@ -167,9 +190,10 @@ impl Admitter {
         self.admit(self.check(write)?, self.stamp())
     }
 
+    /// Checks and admits a delete without calling plugins.
+    #[cfg(any(test, feature = "testing"))]
     pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<Admitted, Refusal> {
-        validation::check_delete(&request)?;
-        self.admit_plain(Command::DeleteRange(request))
+        self.admit_without_plugins(WriteRequest::DeleteRange(request))
     }
 
     /// Validates a read-only transaction, which is never proposed.

@@ -11,6 +11,7 @@ pub mod auth;
 mod compactions;
 mod compare;
 mod deferred;
+mod delete_bounds;
 pub mod plugin;
 mod quota;
 pub mod tap;
@@ -37,7 +38,8 @@ use crate::admission::{space, validation};
 use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
 use crate::cluster::{
-    self, LEVEL_KEY, Level, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange,
+    self, Feature, LEVEL_KEY, Level, Member, MemberChange, MemberId, Members, Reconfiguration, VERSIONS_KEY,
+    VersionChange,
 };
 use crate::command::{Command, DecodeError};
 use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX};
@@ -317,6 +319,9 @@ impl Applier {
         if let Err(refusal) = self.check(&command, &header) {
             return Ok(Err(refusal));
         }
+        if self.exceeds_delete_bounds(&command, &header.delete_bounds)? {
+            return Ok(Err(Refusal::StaleReads));
+        }
         let result = match command {
             Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
             Command::Level(change) => self.raise_level(&change, index),
@@ -378,8 +383,8 @@ impl Applier {
     fn check_stamp(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
         let is_stamped = match command {
             Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_) => true,
-            Command::DeleteRange(_)
-            | Command::Compact(_)
+            Command::DeleteRange(_) => self.level().require(Feature::CheckedDeletes).is_ok(),
+            Command::Compact(_)
             | Command::LeaseRevoke(_)
             | Command::LeaseCheckpoint(_)
             | Command::Alarm(_)
@@ -635,7 +640,7 @@ mod tests {
     use crate::command::AdmissionStamp;
 
     /// An applier of the members 1 and 2, over a store without keys at this revision.
-    fn applier_at(revision: Revision, dir: &tempfile::TempDir) -> (Store, Applier) {
+    pub(super) fn applier_at(revision: Revision, dir: &tempfile::TempDir) -> (Store, Applier) {
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (applied, none) = (LastApplied::default(), Revision(-1));
@@ -650,7 +655,7 @@ mod tests {
         (store, Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default()))
     }
 
-    fn apply(applier: &mut Applier, data: bytes::Bytes) -> Result<ProposalResult, StorageError> {
+    pub(super) fn apply(applier: &mut Applier, data: bytes::Bytes) -> Result<ProposalResult, StorageError> {
         let entry = LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data };
         applier.apply(entry, EntryOrigin::Local)
     }
@@ -660,7 +665,7 @@ mod tests {
         apply(&mut applier_at(revision, &dir).1, command.encode(0, AdmissionStamp::default())).unwrap()
     }
 
-    fn level_entry(level: u32, confirmed: &[u64]) -> bytes::Bytes {
+    pub(super) fn level_entry(level: u32, confirmed: &[u64]) -> bytes::Bytes {
         let command = LevelCommand { level, confirmed: confirmed.to_vec() };
         Command::Level(Box::new(command)).encode(0, AdmissionStamp::default())
     }

@@ -17,7 +17,7 @@ use kuorum_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, RequestHeader, RequestOp,
     TxnRequest, request_op,
 };
-use kuorum_proto::kuorum::v1::{LevelCommand, PluginCommand, QuotaCommand, TimelineMark};
+use kuorum_proto::kuorum::v1::{DeleteBound, LevelCommand, PluginCommand, QuotaCommand, TimelineMark};
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use kuorum_wal::EntryKind;
 use prost::Message;
@@ -52,6 +52,8 @@ pub struct AdmissionStamp {
     pub epoch: u64,
     /// The keys that plugins read, with their mod revisions at that time.
     pub read_set: Vec<ReadSetEntry>,
+    /// The most that plugins let the command's deletes remove. Empty below feature level 2.
+    pub delete_bounds: Vec<DeleteBound>,
     /// The requesting user.
     pub author: Author,
     /// The cluster's feature level at the proposer. It selects the encoding, and is not logged.
@@ -127,9 +129,16 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        let AdmissionStamp { epoch: policy_epoch, read_set, author, level } = stamp;
+        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, author, level } = stamp;
         let Author { user: username, revision: auth_revision } = author;
-        let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
+        let mut header = RequestHeader {
+            username,
+            auth_revision,
+            policy_epoch,
+            read_set,
+            delete_bounds,
+            ..RequestHeader::default()
+        };
         let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };
         let has_placeholder = match self {
             Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) => level.require(Feature::PlaceholderRequest).is_ok(),

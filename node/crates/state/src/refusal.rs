@@ -105,7 +105,8 @@ pub enum Refusal {
     Stopped,
     /// The policy epoch changed between the admission check and apply. The proposer repeats the check.
     StalePolicy,
-    /// A key in the read set changed between the admission check and apply. The proposer repeats the check.
+    /// A key in the read set changed between the admission check and apply, or a deleted range outgrew its bound. The proposer
+    /// repeats the check.
     StaleReads,
     /// A plugin call may be slow, so the check moves to a thread pool. Clients never see this.
     SlowPolicy,
@@ -143,7 +144,7 @@ pub struct Denial {
     pub plugin: String,
     pub code: DenialCode,
     pub message: String,
-    /// Whether the denial depends on keys that the plugin read.
+    /// Whether the denial depends on keys that the plugin read or counted.
     pub has_read: bool,
 }
 

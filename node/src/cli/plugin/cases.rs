@@ -20,9 +20,10 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 pub(super) use self::quota::QuotaCase;
+use kuorum_maintenance::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_plugin_host::{
-    AdmissionInput, Ctx, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv, Op, OpKind, PolicyKind,
-    Space, backups,
+    AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv,
+    Op, OpKind, PolicyKind, Space, backups,
 };
 use kuorum_store::mvcc::key_range::prefix_end;
 
@@ -32,6 +33,8 @@ const QUOTA_BYTES: u64 = 2 << 30;
 const MINUTE_MS: u64 = 60_000;
 /// The length of a value that exceeds what a request hands to a plugin.
 const LONG_VALUE_BYTES: usize = 64 << 10;
+/// The impact of a suggested delete of a whole prefix.
+const LARGE_IMPACT: Impact = Impact { keys: 100_000, bytes: 100 << 20 };
 /// The default of etcd's clients.
 const LEASE_TTL_S: i64 = 60;
 
@@ -94,7 +97,11 @@ fn loopback() -> String {
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum OpCase {
     Put(PutCase),
+    /// In a transaction.
     Delete(DeleteCase),
+    /// A DeleteRange call. Next to other operations it can only be a delete in a transaction.
+    #[serde(alias = "plain-delete")]
+    PlainDelete(DeleteCase),
     LeaseGrant(LeaseGrantCase),
 }
 
@@ -119,6 +126,9 @@ struct DeleteCase {
     key: ManifestKey,
     #[serde(default)]
     range_end: Option<ManifestKey>,
+    /// The keys and bytes that the delete would remove. Without it, the stored keys are counted.
+    #[serde(default)]
+    impact: Option<Impact>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -314,15 +324,24 @@ impl AdmissionCase {
 
     pub(super) fn title(&self) -> String {
         if self.name.is_empty() {
-            return self.ops.iter().map(|op| op_text(&op.op(&op.value()))).collect::<Vec<_>>().join("; ");
+            return self.ops.iter().map(OpCase::text).collect::<Vec<_>>().join("; ");
         }
         self.name.clone()
     }
 
-    /// Calls `call` with the plugin's input, which borrows from the case.
+    pub(super) fn impacts(&self) -> AssumedImpacts {
+        let deletes = self.ops.iter().filter_map(OpCase::delete).map(|delete| delete.impact);
+        AssumedImpacts { deletes: deletes.collect(), all: None }
+    }
+
+    /// Calls `call` with the input that a member would build of this request. It borrows from the case.
     pub(super) fn with<R>(&self, call: impl FnOnce(&AdmissionInput<'_>) -> R) -> R {
         let values: Vec<Bytes> = self.ops.iter().map(OpCase::value).collect();
-        let ops: Vec<Op<'_>> = self.ops.iter().zip(&values).map(|(op, value)| op.op(value)).collect();
+        let mut ops: Vec<Op<'_>> = self.ops.iter().zip(&values).map(|(op, value)| op.op(value)).collect();
+        match (&self.ops[..], &ops[..]) {
+            ([OpCase::PlainDelete(_)], &[Op::Delete { key, range_end }]) => ops[0] = Op::PlainDelete { key, range_end },
+            _ => mark_plain_deletes(&mut ops),
+        }
         let roles: Vec<&str> = self.roles.iter().map(String::as_str).collect();
         let SpaceCase { db_bytes, in_use_bytes, quota_bytes } = self.space;
         call(&AdmissionInput {
@@ -339,19 +358,35 @@ impl AdmissionCase {
 }
 
 impl OpCase {
+    fn text(&self) -> String {
+        let text = op_text(&self.op(&self.value()));
+        match self.delete().and_then(|delete| delete.impact) {
+            Some(impact) => format!("{text}, {} keys", impact.keys),
+            None => text,
+        }
+    }
+
+    fn delete(&self) -> Option<&DeleteCase> {
+        match self {
+            Self::Delete(delete) | Self::PlainDelete(delete) => Some(delete),
+            Self::Put(_) | Self::LeaseGrant(_) => None,
+        }
+    }
+
     fn value(&self) -> Bytes {
         match self {
             Self::Put(PutCase { value_bytes: Some(bytes), .. }) => vec![b'x'; *bytes].into(),
             Self::Put(put) => Bytes::copy_from_slice(put.value.as_bytes()),
-            Self::Delete(_) | Self::LeaseGrant(_) => Bytes::new(),
+            Self::Delete(_) | Self::PlainDelete(_) | Self::LeaseGrant(_) => Bytes::new(),
         }
     }
 
     fn op<'a>(&'a self, value: &'a Bytes) -> Op<'a> {
         match self {
             Self::Put(put) => Op::Put { key: &put.key.0, value, lease: put.lease, prev_kv: put.prev_kv },
-            Self::Delete(delete) => {
-                Op::Delete { key: &delete.key.0, range_end: delete.range_end.as_ref().map(|end| &end.0[..]) }
+            Self::Delete(delete) | Self::PlainDelete(delete) => {
+                let range_end = delete.range_end.as_ref().map(|end| &end.0[..]).filter(|end| !end.is_empty());
+                Op::Delete { key: &delete.key.0, range_end }
             }
             Self::LeaseGrant(grant) => Op::LeaseGrant { id: grant.id, ttl_s: grant.ttl_s },
         }
@@ -364,6 +399,7 @@ pub(super) fn op_text(op: &Op<'_>) -> String {
         Op::Delete { key: [0], range_end: Some([0]) } => "delete all keys".to_owned(),
         Op::Delete { key, range_end: None } => format!("delete {}", key_text(key)),
         Op::Delete { key, range_end: Some(end) } => format!("delete {} up to {}", key_text(key), key_text(end)),
+        Op::PlainDelete { key, range_end } => op_text(&Op::Delete { key, range_end }),
         Op::LeaseGrant { ttl_s, .. } => format!("grant a lease of {ttl_s} s"),
     }
 }
@@ -492,13 +528,18 @@ fn suggested_ops(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
         let value_bytes = Some(bytes);
         OpCase::Put(PutCase { key: key(), value: String::new(), value_bytes, lease: 0, prev_kv: false })
     };
+    let range = |impact| {
+        // Keys are never empty. The smallest is a zero byte.
+        let key = ManifestKey(if prefix.is_empty() { vec![0] } else { prefix.to_vec() });
+        DeleteCase { key, range_end: Some(ManifestKey(prefix_end(prefix))), impact }
+    };
     match kind {
         OpKind::Put => vec![put(16), put(LONG_VALUE_BYTES)],
-        // Plugins are not called for the delete of a single key.
-        OpKind::Delete => {
-            // Keys are never empty. The smallest is a zero byte.
-            let key = ManifestKey(if prefix.is_empty() { vec![0] } else { prefix.to_vec() });
-            vec![OpCase::Delete(DeleteCase { key, range_end: Some(ManifestKey(prefix_end(prefix))) })]
+        // The delete of a single key would be plain.
+        OpKind::Delete => vec![OpCase::Delete(range(None))],
+        OpKind::PlainDelete => {
+            let single = DeleteCase { key: key(), range_end: None, impact: None };
+            vec![OpCase::PlainDelete(single), OpCase::PlainDelete(range(Some(LARGE_IMPACT)))]
         }
         OpKind::LeaseGrant => vec![OpCase::LeaseGrant(LeaseGrantCase { id: 0, ttl_s: LEASE_TTL_S })],
     }
@@ -572,6 +613,19 @@ mod tests {
         assert_eq!(keys.get(b"/limits/a", 7).unwrap().unwrap().value, "12");
         assert_eq!(keys.scan(b"/limits/", Some(b"/limits/a"), 9, false, 7).unwrap(), []);
         assert!(serde_json::from_str::<TestCases>(r#"{"admision":[]}"#).is_err());
+    }
+
+    #[test]
+    fn a_delete_is_plain_where_a_member_says_so() {
+        let is_plain = |ops: &[&str]| {
+            let case: AdmissionCase = serde_json::from_str(&format!(r#"{{"ops":[{}]}}"#, ops.join(","))).unwrap();
+            case.with(|input| input.ops.iter().any(|op| matches!(op, Op::PlainDelete { .. })))
+        };
+        let (single, put) = (r#"{"delete":{"key":"a","range_end":""}}"#, r#"{"put":{"key":"b"}}"#);
+        let (range, call) =
+            (r#"{"delete":{"key":"a","range_end":"b"}}"#, r#"{"plain_delete":{"key":"a","range_end":"b"}}"#);
+        assert!(is_plain(&[single]) && is_plain(&[single, single]) && is_plain(&[call]));
+        assert!(!is_plain(&[single, put]) && !is_plain(&[range]) && !is_plain(&[call, put]));
     }
 
     #[test]

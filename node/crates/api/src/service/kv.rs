@@ -99,9 +99,7 @@ pub(crate) async fn delete_range(
     caller: Arc<Caller>,
     request: DeleteRangeRequest,
 ) -> Result<EncodedResponse> {
-    let command = node.admitter.delete_range(request.clone())?;
-    let command = command.with_author(users::permit_delete(&node, &caller, &request).await?.author);
-    let result = node.consensus.propose(command).await;
+    let result = writes::propose(&node, &caller, WriteRequest::DeleteRange(request)).await;
     write_response(node, &caller, result).await
 }
 

@@ -12,7 +12,7 @@ use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
 use kuorum_maintenance::loaded_plugins::recorder::Recording;
 use kuorum_maintenance::loaded_plugins::tail::TailListener;
-use kuorum_plugin_host::{Manifest, RequestedLimits};
+use kuorum_plugin_host::{Manifest, PluginScope, RequestedLimits};
 use kuorum_proto::kuorum::v1::plugin_command::Change;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
@@ -24,7 +24,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::auth::AuthState;
-use kuorum_state::cluster::Member;
+use kuorum_state::cluster::{Feature, Member};
 use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
 use sha2::{Digest as _, Sha256};
@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
-use super::{Node, Result, full_disk, status, unexpected, users};
+use super::{Node, Result, full_disk, status, unexpected, upgrade, users};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -77,6 +77,11 @@ pub(crate) async fn set_mode(
     request: PluginSetModeRequest,
 ) -> Result<PluginChangeResponse> {
     let PluginSetModeRequest { name, mode, revision, expected_policy_epoch, allow_missing_members } = request;
+    if mode != i32::from(PluginMode::Off) {
+        let Plugin { candidate, current, .. } = node.plugins.get(&name).unwrap_or_default();
+        let is_named = |found: &PluginRevision| revision == 0 || found.number == revision;
+        check_level(&node, [candidate, current].into_iter().flatten().find(is_named)).await?;
+    }
     let set_mode = PluginSetMode { name: name.clone(), mode, revision, expected_policy_epoch, allow_missing_members };
     let (_, policy_epoch) = propose_logged(&node, Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
@@ -88,6 +93,7 @@ pub(crate) async fn rollback(
     request: PluginRollbackRequest,
 ) -> Result<PluginChangeResponse> {
     let PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members } = request;
+    check_level(&node, node.plugins.get(&name).and_then(|plugin| plugin.previous)).await?;
     let rollback = PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members };
     let (_, policy_epoch) = propose_logged(&node, Change::Rollback(rollback), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
@@ -209,9 +215,21 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
         manifest.allow(&load.name, &load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
         let outside = load.outside.unwrap_or_default();
         manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
-        trusted_keys.check(&component, &load.signature).map_err(Refusal::NotTrusted)
+        trusted_keys.check(&component, &load.signature).map_err(Refusal::NotTrusted)?;
+        PluginScope::of(&component).map_err(Refusal::InvalidPlugin)
     };
-    node.pools.long.run(caller.peer, check).await?
+    if node.pools.long.run(caller.peer, check).await??.guards_deletes() {
+        upgrade::require(node, Feature::CheckedDeletes).await?;
+    }
+    Ok(())
+}
+
+/// Refuses to put a revision to work that the feature level is too low for. A restore can bring one into such a cluster.
+async fn check_level(node: &Node, revision: Option<PluginRevision>) -> Result<()> {
+    match revision.and_then(|revision| node.loaded_plugins.guards_deletes(&revision.identity)) {
+        Some(true) => upgrade::require(node, Feature::CheckedDeletes).await,
+        Some(false) | None => Ok(()),
+    }
 }
 
 /// Copies of a component that may be on disk at once: in the WAL and in the store's files.

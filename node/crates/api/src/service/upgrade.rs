@@ -14,7 +14,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::admission::{Admitted, Admitter};
 use kuorum_state::auth::AuthState;
-use kuorum_state::cluster::{Fence, Level, LevelError, Member, MemberId};
+use kuorum_state::cluster::{Feature, Fence, Level, LevelError, Member, MemberId};
 use kuorum_state::refusal::Refusal;
 use tokio::time::{sleep, timeout};
 
@@ -81,6 +81,18 @@ pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
     }
     check_ready(&members, level)?;
     fence_all(node, &members, level).await.map(Some)
+}
+
+/// Refuses a feature that the cluster's level does not have. A new cluster raises its level moments after it begins to serve, so
+/// a founder waits for that.
+pub(super) async fn require(node: &Node, feature: Feature) -> Result<()> {
+    let raised = async {
+        while node.members.level().require(feature).is_err() && node.build.founder_level.require(feature).is_ok() {
+            sleep(POLL).await;
+        }
+    };
+    timeout(ANSWER_TIMEOUT, raised).await.ok();
+    Ok(node.members.level().require(feature)?)
 }
 
 /// Has these members raise their fences. Returns the command that sets the level.

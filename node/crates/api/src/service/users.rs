@@ -11,9 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::method::{Method, MethodAccess};
-use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
+use kuorum_proto::etcdserverpb::TxnRequest;
+use kuorum_state::admission::WriteRequest;
 use kuorum_state::admission::permission::PermissionCheck;
-use kuorum_state::admission::{WriteRequest, validation};
 use kuorum_state::auth::token::{SimpleTokens, TokenStatus, TokenUse};
 use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights};
 use kuorum_state::lease::LeaseId;
@@ -196,16 +196,11 @@ pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -
     permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).txn(txn)).await
 }
 
-/// Validates a delete request before checking permissions, as etcd does.
-pub(super) async fn permit_delete(node: &Node, caller: &Caller, request: &DeleteRangeRequest) -> Result<Authorization> {
-    validation::check_delete(request)?;
-    permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).delete(request)).await
-}
-
 /// Checks the permission for a write before it is proposed. Apply checks it again.
 pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<Authorization> {
     let check = |users: &AuthState, author: &Author| match write {
         WriteRequest::Put(put) => PermissionCheck::new(users, author, &node.leases).put(put),
+        WriteRequest::DeleteRange(delete) => PermissionCheck::new(users, author, &node.leases).delete(delete),
         WriteRequest::Txn(txn) => PermissionCheck::new(users, author, &node.leases).txn(txn),
         WriteRequest::LeaseGrant { .. } => users.check_authenticated(author),
     };

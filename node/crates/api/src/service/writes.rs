@@ -1,8 +1,8 @@
 //! Admission checks of writes. The member that receives a write calls the admission plugins and proposes it. If the policies
 //! change before the write is applied, the member does both again.
 //!
-//! An admitted write carries the policy epoch and the keys that plugins read, and apply checks that neither has changed. A
-//! denial is based on local state, so it is returned only after a read barrier shows that state to be current.
+//! An admitted write carries the policy epoch, the keys that plugins read, and bounds on what its deletes remove. Apply checks
+//! them. A denial is based on local state, so it is returned only after a read barrier shows that state to be current.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -12,14 +12,16 @@ use std::time::Duration;
 
 use kuorum_base::metrics;
 use kuorum_maintenance::loaded_plugins::admission::{
-    AdmissionCaller, CallSite, RetainedValues, op_of_put, ops_of_txn, retaining_puts_of_txn, retains,
+    AdmissionCaller, CallSite, Premises, RetainedValues, op_of_delete, op_of_put, ops_of_txn, retaining_puts_of_txn,
+    retains,
 };
 use kuorum_maintenance::loaded_plugins::recorder::PendingRecord;
 use kuorum_maintenance::loaded_plugins::{self, PluginTable};
 use kuorum_plugin_host::{AdmissionInput, Op, Space};
 use kuorum_proto::etcdserverpb::PutRequest;
-use kuorum_state::admission::{ReadSet, WriteRequest};
+use kuorum_state::admission::WriteRequest;
 use kuorum_state::apply::ProposalResult;
+use kuorum_state::cluster::Feature;
 use kuorum_state::command::AdmissionStamp;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
@@ -126,6 +128,10 @@ async fn propose_once(
         Err(Refusal::SlowPolicy) => admit_in_pool(node, named, write, retries).await?,
         stamp => stamp?,
     };
+    if !stamp.delete_bounds.is_empty() || matches!(write, WriteRequest::DeleteRange(_)) && !stamp.read_set.is_empty() {
+        // Below this level, apply would not validate the stamp. Such a plugin gets there with a restore, or through an old member.
+        node.members.level().require(Feature::CheckedDeletes)?;
+    }
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
     let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
@@ -229,11 +235,11 @@ fn admit_inline(
     site: CallSite,
 ) -> Result<AdmissionStamp> {
     let (has_waited, record) = (retries.has_waited, retries.record());
-    let mut stamp = node.admitter.stamp();
-    if node.loaded_plugins.has_admission() || record.is_some() {
-        stamp.read_set = AdmissionCheck { node, caller, write, site, has_waited, record, on_verdict: &|_| () }.run()?;
+    let stamp = node.admitter.stamp();
+    if !node.loaded_plugins.has_admission() && record.is_none() {
+        return Ok(stamp);
     }
-    Ok(stamp)
+    Ok(AdmissionCheck { node, caller, write, site, has_waited, record, on_verdict: &|_| () }.run()?.add_to(stamp))
 }
 
 /// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins in
@@ -261,7 +267,7 @@ async fn admit_in_pool(
             // Held to the end, even after the request has continued.
             let _guard = guard;
             let verdict = Cell::new(Some(verdict));
-            let on_verdict = |outcome: &Result<ReadSet>| {
+            let on_verdict = |outcome: &Result<Premises>| {
                 if let Some(verdict) = verdict.take() {
                     // The client may have given up.
                     verdict.send(outcome.clone()).ok();
@@ -279,8 +285,7 @@ async fn admit_in_pool(
         }
     };
     let outcome = tokio::time::timeout_at(retries.deadline, outcome).await;
-    let read_set = outcome.unwrap_or(Err(Refusal::Timeout))?;
-    Ok(AdmissionStamp { read_set, ..stamp })
+    Ok(outcome.unwrap_or(Err(Refusal::Timeout))?.add_to(stamp))
 }
 
 struct AdmissionCheck<'a> {
@@ -292,16 +297,19 @@ struct AdmissionCheck<'a> {
     /// Weak, because recorders get the record when the request drops it. They must not wait for plugins in shadow mode.
     record: Option<Weak<PendingRecord>>,
     /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
-    on_verdict: &'a dyn Fn(&Result<ReadSet>),
+    on_verdict: &'a dyn Fn(&Result<Premises>),
 }
 
 impl AdmissionCheck<'_> {
-    /// Runs the check, and returns the keys that the verdict depends on.
-    fn run(&self) -> Result<ReadSet> {
+    /// Runs the check, and returns what the verdict depends on.
+    fn run(&self) -> Result<Premises> {
         match self.write {
             WriteRequest::Put(put) => {
                 let retained = self.retained(Some(put).filter(|put| retains(put)))?;
                 self.call_plugins(&[op_of_put(put, &retained)], &retained, false)
+            }
+            WriteRequest::DeleteRange(delete) => {
+                self.call_plugins(&[op_of_delete(delete)], &RetainedValues::default(), false)
             }
             WriteRequest::Txn(txn) => {
                 let retained = self.retained(retaining_puts_of_txn(txn))?;
@@ -349,11 +357,11 @@ impl AdmissionCheck<'_> {
         RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
     }
 
-    fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<ReadSet> {
+    fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Premises> {
         let Self { node, caller, site, .. } = *self;
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.record.is_none() || ops.is_empty()) {
-            return Ok(ReadSet::new());
+            return Ok(Premises::default());
         }
         if table.as_ref().is_some_and(|table| table.has_too_many_ops(ops, CHECKED_OPERATIONS_MAX)) {
             return Err(Refusal::TooManyOperations);
@@ -387,12 +395,13 @@ impl AdmissionCheck<'_> {
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };
         let outcome =
-            table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.check(&invoker, &input, retained));
+            table.as_ref().map_or_else(|| Ok(Premises::default()), |table| table.check(&invoker, &input, retained));
         if outcome == Err(Refusal::SlowPolicy) {
             return outcome;
         }
         if let Some(record) = self.record.as_ref().and_then(Weak::upgrade) {
             record.set(&input, outcome.as_ref().err());
+            record.count_deletes(&store);
         }
         (self.on_verdict)(&outcome);
         if let Some(table) = table {

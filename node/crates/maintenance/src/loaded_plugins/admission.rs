@@ -11,11 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_base::info;
 use kuorum_plugin_host::{
-    AdmissionInput, AdmissionResult, Code, Op, PluginFailure, PolicyKind, PreparedPlugin, Verdict,
+    AdmissionInput, AdmissionResult, Code, Impact, Op, PluginFailure, PolicyKind, PreparedPlugin, Verdict,
 };
-use kuorum_proto::etcdserverpb::{PutRequest, ReadSetEntry, TxnRequest, request_op};
+use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ReadSetEntry, TxnRequest, request_op};
+use kuorum_proto::kuorum::v1::DeleteBound;
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_state::admission::ReadSet;
+use kuorum_state::admission::{ReadSet, visit_operations};
+use kuorum_state::command::AdmissionStamp;
 use kuorum_state::refusal::{Denial, DenialCode, NoVerdict, Refusal};
 
 use super::tail::Broadcaster;
@@ -53,6 +55,35 @@ pub struct AdmissionCaller<'a> {
     /// How long requests wait for a plugin that is not ready.
     pub timeout: Duration,
     pub site: CallSite,
+}
+
+/// The state that the verdicts on a request depend on. Apply validates it.
+#[derive(Clone, Default, PartialEq)]
+pub struct Premises {
+    pub read_set: ReadSet,
+    pub delete_bounds: Vec<DeleteBound>,
+}
+
+impl Premises {
+    pub fn is_empty(&self) -> bool {
+        self.read_set.is_empty() && self.delete_bounds.is_empty()
+    }
+
+    pub fn add_to(self, stamp: AdmissionStamp) -> AdmissionStamp {
+        AdmissionStamp { read_set: self.read_set, delete_bounds: self.delete_bounds, ..stamp }
+    }
+
+    fn add(&mut self, result: &mut AdmissionResult) {
+        for read in result.read_set.drain(..) {
+            if !self.read_set.iter().any(|known| known.key[..] == read.key[..]) {
+                self.read_set.push(ReadSetEntry { key: read.key.into(), mod_revision: read.mod_revision });
+            }
+        }
+        for bound in result.delete_bounds.drain(..) {
+            let Impact { keys: keys_max, bytes: bytes_max } = bound.max;
+            self.delete_bounds.push(DeleteBound { deletes: bound.deletes, keys_max, bytes_max });
+        }
+    }
 }
 
 /// The values and leases that a request's puts leave unchanged (`ignore_value`, `ignore_lease`). Plugins see them as if they
@@ -105,7 +136,7 @@ pub fn retains(put: &PutRequest) -> bool {
 /// The puts of a transaction that keep a value or a lease.
 pub fn retaining_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
     let mut puts = Vec::new();
-    visit(request, &mut false, &mut |operation| match operation {
+    visit_operations(request, &mut false, &mut |operation| match operation {
         request_op::Request::RequestPut(put) if retains(put) => puts.push(put),
         _ => {}
     });
@@ -113,35 +144,40 @@ pub fn retaining_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
 }
 
 /// The operations of a transaction that plugins check: puts and deletes of both branches, at any depth and in order.
-/// The flag says whether compares decide between the branches. The list is empty if the transaction only deletes single
-/// keys, because no plugin may prevent that.
+/// The flag says whether compares decide between the branches. If the transaction only deletes single keys, its deletes
+/// are plain.
 pub fn ops_of_txn<'a>(request: &'a TxnRequest, retained: &'a RetainedValues) -> (Vec<Op<'a>>, bool) {
     let (mut ops, mut conditional) = (Vec::new(), false);
-    visit(request, &mut conditional, &mut |operation| match operation {
+    visit_operations(request, &mut conditional, &mut |operation| match operation {
         request_op::Request::RequestPut(put) => ops.push(op_of_put(put, retained)),
         request_op::Request::RequestDeleteRange(delete) => {
-            let range_end = (!delete.range_end.is_empty()).then_some(&delete.range_end[..]);
-            ops.push(Op::Delete { key: &delete.key, range_end });
+            ops.push(Op::Delete { key: &delete.key, range_end: range_end_of(delete) });
         }
         request_op::Request::RequestRange(_) | request_op::Request::RequestTxn(_) => {}
     });
-    if ops.iter().all(|op| matches!(op, Op::Delete { range_end: None, .. })) {
-        ops.clear();
-    }
+    mark_plain_deletes(&mut ops);
     (ops, conditional)
 }
 
-/// Calls `visitor` on the operations of both branches of a transaction, in order, descending into nested transactions. Sets
-/// `conditional` if any transaction has compares.
-fn visit<'a>(request: &'a TxnRequest, conditional: &mut bool, visitor: &mut impl FnMut(&'a request_op::Request)) {
-    *conditional |= !request.compare.is_empty();
-    for operation in request.success.iter().chain(&request.failure) {
-        match &operation.request {
-            Some(request_op::Request::RequestTxn(txn)) => visit(txn, conditional, visitor),
-            Some(other) => visitor(other),
-            None => {}
+/// Turns the deletes of a transaction that only deletes single keys into plain ones.
+pub fn mark_plain_deletes(ops: &mut [Op<'_>]) {
+    if !ops.iter().all(|op| matches!(op, Op::Delete { range_end: None, .. })) {
+        return;
+    }
+    for op in ops {
+        if let Op::Delete { key, range_end } = *op {
+            *op = Op::PlainDelete { key, range_end };
         }
     }
+}
+
+/// A DeleteRange call as plugins see it.
+pub fn op_of_delete(request: &DeleteRangeRequest) -> Op<'_> {
+    Op::PlainDelete { key: &request.key, range_end: range_end_of(request) }
+}
+
+fn range_end_of(request: &DeleteRangeRequest) -> Option<&[u8]> {
+    (!request.range_end.is_empty()).then_some(&request.range_end[..])
 }
 
 impl PluginTable {
@@ -172,8 +208,8 @@ impl PluginTable {
         self.in_mode(PolicyKind::Admission, mode).filter(move |plugin| input.ops.iter().any(|op| plugin.matches(op)))
     }
 
-    /// Calls the enforced plugins that match a request. Returns the keys on which the verdicts depend: those that plugins read,
-    /// and those whose value or lease the request keeps.
+    /// Calls the enforced plugins that match a request. Returns what the verdicts depend on: the keys that plugins read or
+    /// counted, and those whose value or lease the request keeps.
     ///
     /// # Errors
     /// `Denied` if a plugin denies the request. `NoVerdict` if an enforced plugin gave no verdict. `SlowPolicy` if one must be
@@ -183,12 +219,12 @@ impl PluginTable {
         caller: &AdmissionCaller<'_>,
         input: &AdmissionInput<'_>,
         retained: &RetainedValues,
-    ) -> Result<ReadSet, Refusal> {
-        let mut read_set = retained.read_set();
+    ) -> Result<Premises, Refusal> {
+        let mut premises = Premises { read_set: retained.read_set(), delete_bounds: Vec::new() };
         for plugin in self.matching(Enforcement::Enforced, input) {
-            self.enforce(plugin, input, caller, &mut read_set)?;
+            self.enforce(plugin, input, caller, &mut premises)?;
         }
-        Ok(read_set)
+        Ok(premises)
     }
 
     fn enforce(
@@ -196,7 +232,7 @@ impl PluginTable {
         plugin: &ActivePlugin,
         input: &AdmissionInput<'_>,
         caller: &AdmissionCaller<'_>,
-        read_set: &mut ReadSet,
+        premises: &mut Premises,
     ) -> Result<(), Refusal> {
         let broadcaster = caller.broadcaster;
         let prepared = match plugin.readiness() {
@@ -222,14 +258,10 @@ impl PluginTable {
             Err(failure) => broadcaster.send_failure(plugin, input, plugin.fails_open(), &failure.to_string()),
         }
         match outcome {
-            Ok(AdmissionResult { verdict, read_set: reads, .. }) => {
-                verdict.count(&prepared.counts().enforced);
-                for read in reads {
-                    if !read_set.iter().any(|known| known.key[..] == read.key[..]) {
-                        read_set.push(ReadSetEntry { key: read.key.into(), mod_revision: read.mod_revision });
-                    }
-                }
-                match verdict {
+            Ok(mut result) => {
+                result.verdict.count(&prepared.counts().enforced);
+                premises.add(&mut result);
+                match result.verdict {
                     Verdict::Allow => Ok(()),
                     Verdict::Warn(message) => {
                         log_limited(prepared, plugin, "a plugin warns of a request that it lets pass", &message);
@@ -237,7 +269,7 @@ impl PluginTable {
                     }
                     Verdict::Deny { code, message } => {
                         let (plugin, code) = (plugin.name.clone(), denial_code(code));
-                        let has_read = !read_set.is_empty();
+                        let has_read = !premises.is_empty();
                         Err(Refusal::Denied(Box::new(Denial { plugin, code, message, has_read })))
                     }
                 }

@@ -1,12 +1,12 @@
 //! Gives plugins read access to the current store.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{KvError, KvPair, KvReader};
+use kuorum_plugin_host::{DeletedKeys, Impact, KvError, KvPair, KvReader};
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::key_range::prefix_end;
+use kuorum_store::mvcc::key_range::{KeyRange, prefix_end};
 use kuorum_store::mvcc::query::{self, RangeQuery};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CurrentStore, ReadError};
+use kuorum_store::mvcc::{CurrentStore, ReadError, Store};
 
 pub struct StoreKvReader(pub CurrentStore);
 
@@ -41,6 +41,17 @@ impl KvReader for StoreKvReader {
         };
         Ok(self.0.get().range(&query).map_err(kv_error)?.kvs.into_iter().map(kv_pair).collect())
     }
+
+    fn impact(&self, deletes: &[DeletedKeys<'_>]) -> Result<Impact, KvError> {
+        Ok(impact_in(&self.0.get(), deletes))
+    }
+}
+
+/// Counts what these deletes would remove from a store together. Takes a few lookups in the key index for each.
+pub(super) fn impact_in(store: &Store, deletes: &[DeletedKeys<'_>]) -> Impact {
+    let ranges: Vec<_> = deletes.iter().map(|deleted| KeyRange::from_wire(deleted.key, deleted.range_end)).collect();
+    let usage = store.usage_of(&ranges);
+    Impact { keys: usage.keys, bytes: usage.bytes }
 }
 
 fn kv_pair(found: KeyValue) -> KvPair {

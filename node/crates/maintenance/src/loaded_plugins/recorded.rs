@@ -1,14 +1,19 @@
 //! Converts requests to their recorded form, and recorded requests back to plugin input.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{AdmissionInput, Code, Ctx, Op, Space};
+use kuorum_plugin_host::{AdmissionInput, AssumedImpacts, Code, Ctx, DeletedKeys, Impact, Op, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
-    PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment as RecordedCtx, PluginRecordedOp,
-    PluginRecordedOutcome, PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
+    PluginRecordedDelete, PluginRecordedImpact, PluginRecordedLeaseGrant, PluginRecordedMoment as RecordedCtx,
+    PluginRecordedOp, PluginRecordedOutcome, PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
 };
 use kuorum_state::refusal::{DenialCode, Refusal};
+use kuorum_store::mvcc::Store;
 
+use super::reader::impact_in;
+
+/// The most deletes of a request whose impact is recorded. An I/O worker counts them.
+const COUNTED_DELETES_MAX: usize = 1_024;
 /// The greatest length to which a value is restored. No request is larger.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 
@@ -27,7 +32,37 @@ pub(super) fn record(input: &AdmissionInput<'_>, refusal: Option<&Refusal>) -> P
         quota_bytes,
         ops: input.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op)) }).collect(),
         outcome: Some(outcome(refusal)),
+        impact: None,
     }
+}
+
+/// Adds what the deletes of a recorded request would remove from a store.
+pub(super) fn count_deletes(request: &mut PluginRecordedRequest, store: &Store) {
+    let count = |deletes: &[DeletedKeys<'_>]| {
+        let Impact { keys, bytes } = impact_in(store, deletes);
+        Some(PluginRecordedImpact { keys, bytes })
+    };
+    let deletes: Vec<_> = ops(request).filter_map(|op| op.deleted()).collect();
+    if !(1..=COUNTED_DELETES_MAX).contains(&deletes.len()) {
+        return;
+    }
+    request.impact = count(&deletes);
+    for op in &mut request.ops {
+        if let Some(Recorded::Delete(delete) | Recorded::PlainDelete(delete)) = &mut op.op {
+            let range_end = delete.range_end.as_deref().unwrap_or_default();
+            delete.impact = count(&[DeletedKeys { key: &delete.key, range_end }]);
+        }
+    }
+}
+
+/// The impacts of a recorded request's deletes, as far as the recording has them.
+pub fn impacts(request: &PluginRecordedRequest) -> AssumedImpacts {
+    let impact = |PluginRecordedImpact { keys, bytes }| Impact { keys, bytes };
+    let deletes = request.ops.iter().filter_map(|op| match op.op.as_ref()? {
+        Recorded::Delete(delete) | Recorded::PlainDelete(delete) => Some(delete.impact.map(impact)),
+        Recorded::Put(_) | Recorded::LeaseGrant(_) => None,
+    });
+    AssumedImpacts { deletes: deletes.collect(), all: request.impact.map(impact) }
 }
 
 fn recorded_ctx(ctx: Ctx) -> RecordedCtx {
@@ -37,6 +72,11 @@ fn recorded_ctx(ctx: Ctx) -> RecordedCtx {
 }
 
 fn recorded(op: &Op<'_>) -> Recorded {
+    let delete = |key: &[u8], range_end: Option<&[u8]>| PluginRecordedDelete {
+        key: Bytes::copy_from_slice(key),
+        range_end: range_end.map(Bytes::copy_from_slice),
+        impact: None,
+    };
     match *op {
         Op::Put { key, value, lease, prev_kv } => Recorded::Put(PluginRecordedPut {
             key: Bytes::copy_from_slice(key),
@@ -45,10 +85,8 @@ fn recorded(op: &Op<'_>) -> Recorded {
             lease,
             prev_kv,
         }),
-        Op::Delete { key, range_end } => Recorded::Delete(PluginRecordedDelete {
-            key: Bytes::copy_from_slice(key),
-            range_end: range_end.map(Bytes::copy_from_slice),
-        }),
+        Op::Delete { key, range_end } => Recorded::Delete(delete(key, range_end)),
+        Op::PlainDelete { key, range_end } => Recorded::PlainDelete(delete(key, range_end)),
         Op::LeaseGrant { id, ttl_s } => Recorded::LeaseGrant(PluginRecordedLeaseGrant { id, ttl_s }),
     }
 }
@@ -118,6 +156,9 @@ pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
         Some(match op.op.as_ref()? {
             Recorded::Put(put) => Op::Put { key: &put.key, value: &put.value, lease: put.lease, prev_kv: put.prev_kv },
             Recorded::Delete(delete) => Op::Delete { key: &delete.key, range_end: delete.range_end.as_deref() },
+            Recorded::PlainDelete(delete) => {
+                Op::PlainDelete { key: &delete.key, range_end: delete.range_end.as_deref() }
+            }
             Recorded::LeaseGrant(grant) => Op::LeaseGrant { id: grant.id, ttl_s: grant.ttl_s },
         })
     })

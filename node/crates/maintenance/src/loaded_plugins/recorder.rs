@@ -19,6 +19,7 @@ use kuorum_proto::kuorum::v1::{
     PluginRecord, PluginRecordRequest, PluginRecordedQuestion, PluginRecordedRequest, PluginRecords,
 };
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::Store;
 use parking_lot::Mutex;
 use prost::Message as _;
 use serde::Serialize;
@@ -138,6 +139,13 @@ impl PendingRecord {
     /// Stores the input and the result of the latest check.
     pub fn set(&self, input: &AdmissionInput<'_>, refusal: Option<&Refusal>) {
         *self.last.lock() = Some(recorded::record(input, refusal));
+    }
+
+    /// Adds what the deletes of the latest check would remove from this store.
+    pub fn count_deletes(&self, store: &Store) {
+        if let Some(request) = &mut *self.last.lock() {
+            recorded::count_deletes(request, store);
+        }
     }
 }
 

@@ -211,8 +211,8 @@ fn line_about(plugin: &ActivePlugin, input: &AdmissionInput<'_>) -> PluginTailLi
     if let Some(op) = matching.next() {
         let (operation, key) = match op {
             Op::Put { key, .. } => ("put", *key),
-            Op::Delete { key, range_end: None } => ("delete", *key),
-            Op::Delete { key, range_end: Some(_) } => ("delete-range", *key),
+            Op::Delete { key, range_end: None } | Op::PlainDelete { key, range_end: None } => ("delete", *key),
+            Op::Delete { key, .. } | Op::PlainDelete { key, .. } => ("delete-range", *key),
             Op::LeaseGrant { .. } => ("lease-grant", &[][..]),
         };
         operation.clone_into(&mut line.operation);

@@ -25,6 +25,8 @@ pub struct Level(pub u32);
 pub enum Feature {
     /// An entry with a command of Kuorum's also has a request of etcd's, so that etcd's tools can read the WAL.
     PlaceholderRequest,
+    /// Apply validates the admission stamp of a DeleteRange, and an entry may bound what its deletes remove.
+    CheckedDeletes,
 }
 
 impl Feature {
@@ -32,6 +34,7 @@ impl Feature {
     fn describe(self) -> (Level, &'static str) {
         match self {
             Self::PlaceholderRequest => (Level(1), "a WAL for etcd's tools"),
+            Self::CheckedDeletes => (Level(2), "a plugin that checks plain deletes or counts deleted keys"),
         }
     }
 }

@@ -52,7 +52,7 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
     if has_command || level.is_some() { Ok(level) } else { Err(DecodeError::Unknown) }
 }
 
-/// Decodes a header that has more than the user and the admission stamp, which clients' writes never have.
+/// Decodes a header that has more than the user, the policy epoch and the read set. Few writes of clients have.
 fn unusual_header(bytes: Bytes) -> Result<Option<RequestHeader>, DecodeError> {
     let mut rest = &bytes[..];
     while rest.has_remaining() {

@@ -174,6 +174,11 @@ impl Store {
         self.0.published.read().index.usage(KeyRange::from_wire(prefix, &prefix_end(prefix)))
     }
 
+    /// The space that the keys in any of these ranges take. Each range is counted at the revision that is current then.
+    pub fn usage_of(&self, ranges: &[KeyRange<'_>]) -> Usage {
+        Usage::of_union(ranges, |range| self.0.published.read().index.usage(range))
+    }
+
     /// Refuses a put that would exceed a prefix limit, by this member's committed state.
     pub fn check_limits(&self, key: &[u8], value_bytes: usize) -> Result<(), Box<OverLimit>> {
         let published = self.0.published.read();

@@ -155,6 +155,15 @@ impl<'a> WriteTxn<'a> {
         self.writer.overlay.visit(&self.writer.store.0.published.read().index, keys, f);
     }
 
+    /// The space that the keys in any of these ranges take. Unless all are single keys, the overlay must be empty, see
+    /// [`StoreWriter::commit_early`].
+    pub fn usage_of(&self, ranges: &[KeyRange<'_>]) -> Usage {
+        Usage::of_union(ranges, |range| match range {
+            KeyRange::One(key) => self.pair_bytes(key).map_or_else(Usage::default, |bytes| Usage { keys: 1, bytes }),
+            KeyRange::Span(..) | KeyRange::From(_) => self.usage_in(range),
+        })
+    }
+
     pub fn has_limits(&self) -> bool {
         self.writer.has_limits()
     }

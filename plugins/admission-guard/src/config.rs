@@ -13,6 +13,7 @@ const RULES_MAX: usize = 64;
 #[derive(Default)]
 pub struct Config {
     pub(crate) range_deletes: Option<RangeDeletes>,
+    pub(crate) delete_keys_max: Option<u64>,
     pub(crate) protected: Vec<Protected>,
     pub(crate) value_bytes_max: Vec<ValueBytesMax>,
     pub(crate) rates: Option<Rates>,
@@ -40,6 +41,8 @@ pub(crate) struct Protected {
 pub(crate) enum Operation {
     Put,
     Delete,
+    /// A put that attaches a lease. The end of the lease deletes the key, and no plugin is asked about that.
+    Lease,
 }
 
 #[derive(Deserialize)]
@@ -125,6 +128,7 @@ impl fmt::Display for Operation {
         f.write_str(match self {
             Self::Put => "put",
             Self::Delete => "delete",
+            Self::Lease => "put with a lease",
         })
     }
 }

@@ -6,7 +6,10 @@ mod rates;
 use kuorum_plugin_sdk::{
     Failure, FieldError, KeyRange, Plugin,
     admission::{Admission, Code, Op, PutOp, Request, Verdict},
-    host::metrics,
+    host::{
+        delete_impact::{self, Impact},
+        metrics,
+    },
 };
 
 use config::{Config, Operation, Protected};
@@ -46,6 +49,7 @@ impl Plugin for Guard {
 impl Admission for Guard {
     fn check(&mut self, request: &Request) -> Result<Verdict, Failure> {
         let refused = request.ops.iter().find_map(|op| self.refuse_op(request, op));
+        let refused = refused.or_else(|| self.refuse_count(request));
         let Some(objection) = refused.or_else(|| self.refuse_rate(request)) else { return Ok(Verdict::Allow) };
         metrics::count("refusals", &[("reason", objection.reason)], 1);
         Ok(Verdict::deny(objection.code, objection.message))
@@ -57,7 +61,9 @@ impl Guard {
         match op {
             Op::Put(put) => {
                 let range = KeyRange { key: &put.key, range_end: None };
-                self.refuse_protected(request, Operation::Put, range).or_else(|| self.refuse_value(put))
+                let refuse = |operation| self.refuse_protected(request, operation, range);
+                let refuse_lease = || if put.lease == 0 { None } else { refuse(Operation::Lease) };
+                refuse(Operation::Put).or_else(refuse_lease).or_else(|| self.refuse_value(put))
             }
             Op::Delete(delete) => {
                 let range = KeyRange { key: &delete.key, range_end: delete.range_end.as_deref() };
@@ -72,8 +78,32 @@ impl Guard {
         if range.is_single() || rule.allowed_within.iter().any(|prefix| prefix.covers(range)) {
             return None;
         }
-        let message = format!("the range from {} on is wider than a transaction may delete", quote(range.key));
+        let message = match range {
+            KeyRange { key: [0], range_end: Some([0]) } => {
+                "a delete of all keys is refused: range_deletes forbids it".into()
+            }
+            _ => format!("the range from {} on is wider than a transaction may delete", quote(range.key)),
+        };
         Some(Objection { reason: "range-delete", code: Code::PermissionDenied, message })
+    }
+
+    fn refuse_count(&self, request: &Request) -> Option<Objection> {
+        let keys_max = self.config.delete_keys_max?;
+        let at_most = |op: &Op| match op {
+            Op::Delete(delete) if delete.range_end.is_some() => u64::MAX,
+            Op::Delete(_) => 1,
+            Op::Put(_) | Op::LeaseGrant(_) => 0,
+        };
+        // A few single keys are within the limit whatever the store holds, so apply need not count them again.
+        if request.ops.iter().map(at_most).fold(0, u64::saturating_add) <= keys_max {
+            return None;
+        }
+        let keys = delete_impact::of_all(Impact::up_to_keys(keys_max)).keys;
+        if keys <= keys_max {
+            return None;
+        }
+        let message = format!("the request would delete {keys} keys, and at most {keys_max} may be deleted at once");
+        Some(Objection { reason: "delete-size", code: Code::PermissionDenied, message })
     }
 
     fn refuse_protected(&self, request: &Request, operation: Operation, range: KeyRange) -> Option<Objection> {

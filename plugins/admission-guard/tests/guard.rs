@@ -3,6 +3,7 @@
 use admission_guard::Guard;
 use kuorum_plugin_sdk::{
     admission::{Admission, Code, DeleteOp, LeaseGrantOp, Op, PutOp, Request, Space, Verdict},
+    host::delete_impact::Impact,
     testing,
 };
 
@@ -66,6 +67,33 @@ fn a_protected_prefix_is_kept_from_all_but_the_excepted() {
     let refused = r#"a put at "/boot/a" is refused: "/boot/" is protected"#;
     check(&mut guard, &request(vec![put("/boot/a", 1)]), Err((Code::PermissionDenied, refused)));
     check(&mut guard, &Request { user: Some("root".into()), ..request(vec![put("/boot/a", 1)]) }, Ok(()));
+}
+
+#[test]
+fn a_lease_is_kept_off_a_protected_key_on_demand() {
+    let leased = request(vec![PutOp { lease: 7, ..PutOp::new("/crd/a", "v") }.into()]);
+    check(&mut guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["delete"]}]}"#), &leased, Ok(()));
+    let mut guard = guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["delete", "lease"]}]}"#);
+    let refused = r#"a put with a lease at "/crd/a" is refused: "/crd/" is protected"#;
+    check(&mut guard, &leased, Err((Code::PermissionDenied, refused)));
+    check(&mut guard, &request(vec![put("/crd/a", 1)]), Ok(()));
+}
+
+#[test]
+fn the_deletes_of_a_request_remove_at_most_so_many_keys_together() {
+    let mut guard = guard(r#"{"delete_keys_max": 3}"#);
+    check(&mut guard, &request(vec![delete("/a", None), put("/b", 1)]), Ok(()));
+    assert_eq!(testing::delete_impact::limits(), []);
+
+    let deletes = request(vec![delete("/a/", Some("/a0")), delete("/b", None)]);
+    testing::delete_impact::set(0, Impact { keys: 3, bytes: 30 });
+    check(&mut guard, &deletes, Ok(()));
+    assert_eq!(testing::delete_impact::limits(), [Impact::up_to_keys(3)]);
+    testing::delete_impact::set(1, Impact { keys: 1, bytes: 10 });
+    let refused = "the request would delete 4 keys, and at most 3 may be deleted at once";
+    check(&mut guard, &deletes, Err((Code::PermissionDenied, refused)));
+    let singles = request(["/a", "/b", "/c", "/d"].map(|key| delete(key, None)).into());
+    check(&mut guard, &singles, Err((Code::PermissionDenied, refused)));
 }
 
 #[test]

@@ -26,27 +26,27 @@ fn probe(cluster: &Cluster, name: &str, prefix: &str) -> PathBuf {
 }
 
 /// Loads a plugin and enforces it.
-fn enforce(cluster: &Cluster, file: &std::path::Path, name: &str, config: &Value, words: &[&str]) {
+pub(crate) fn enforce(cluster: &Cluster, file: &std::path::Path, name: &str, config: &Value, words: &[&str]) {
     let config = config.to_string();
     load(cluster, 0, file, &[&["--name", name, "--config-json", &config], words].concat()).json();
     // Through another member, if there is one.
     ask(cluster.members.last().unwrap(), &["activate", name]).json();
 }
 
-fn op(request: Request) -> pb::RequestOp {
+pub(crate) fn op(request: Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-fn put_op(key: &str, value: &str) -> pb::RequestOp {
+pub(crate) fn put_op(key: &str, value: &str) -> pb::RequestOp {
     let request = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
     op(Request::RequestPut(request))
 }
 
-fn delete(key: &str, range_end: &str) -> pb::DeleteRangeRequest {
+pub(crate) fn delete(key: &str, range_end: &str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.to_owned().into(), range_end: range_end.to_owned().into(), prev_kv: false }
 }
 
-fn told(status: &Status) -> (Code, &str) {
+pub(crate) fn told(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 

@@ -9,6 +9,7 @@
 //! | `signed` | signatures that members demand |
 //! | `followed` | an operator's view of plugins at work |
 //! | `admission`, `compaction`, `quota` | the decisions of plugins |
+//! | `deletes` | plugins that refuse deletes |
 //! | `backups` | the decisions of plugins about backups |
 //! | `recorded` | requests that are recorded and replayed |
 //! | `registry` | plugins from a registry of images |
@@ -30,6 +31,7 @@ mod backups;
 mod command_line;
 mod compaction;
 mod dashboard;
+mod deletes;
 mod deployed;
 mod followed;
 mod golden;

@@ -26,6 +26,7 @@ mod tail;
 mod target_test;
 pub(super) mod test_run;
 mod toolchain;
+mod unasked;
 mod wildcard;
 
 use std::ffi::OsString;

@@ -69,9 +69,13 @@ impl BenchInput {
 
     fn call(&self, instance: &mut TestInstance<'_>) -> Result<CallCost, PluginFailure> {
         match self {
-            Self::Suggested(case) => case.with(|input| instance.admission(input)).map(|checked| checked.spent),
+            Self::Suggested(case) => {
+                case.with(|input| instance.admission_assuming(input, &case.impacts())).map(|checked| checked.spent)
+            }
             Self::Recorded(request) => {
-                recorded::with_input(request, |input| instance.admission(input)).map(|checked| checked.spent)
+                let impacts = recorded::impacts(request);
+                recorded::with_input(request, |input| instance.admission_assuming(input, &impacts))
+                    .map(|checked| checked.spent)
             }
             Self::Compaction(case) => case.with(|input| instance.compaction(input)).map(|planned| planned.spent),
         }

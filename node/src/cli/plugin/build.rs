@@ -51,6 +51,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
     let (_, kinds) = describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
+    super::unasked::warn(&component, &manifest, "");
 
     let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
     let sha256 = hex(&Sha256::digest(&component));

@@ -49,11 +49,11 @@ pub(super) async fn load(
     let config = load.config.text()?;
     let signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
     let sha256 = Bytes::copy_from_slice(&Sha256::digest(&component));
-    let uploaded = upload(connection, output, component, &sha256).await?;
+    let uploaded = upload(connection, output, component.clone(), &sha256).await?;
     let request = PluginLoadRequest {
-        name: manifest.name,
+        name: manifest.name.clone(),
         sha256: sha256.clone(),
-        config,
+        config: config.clone(),
         kv_read: load.kv_read.clone(),
         limits: Some(load.limits.into()),
         signature,
@@ -63,6 +63,9 @@ pub(super) async fn load(
     };
     let last = follow(connection, output, request).await?;
     let ready = last.members.iter().all(is_ready);
+    if ready {
+        super::unasked::warn(&component, &manifest, &config);
+    }
     match output {
         OutputFormat::Json => output::json(&json!({
             "name": last.name,

@@ -36,8 +36,12 @@ const ADMISSION_MANIFEST: &str = r#"
 # Keys that the plugin may read, if an operator grants them.
 # kv_read = ["/limits/"]
 
-# The requests that the plugin judges. Each rule names operations ("put", "delete" in transactions, "lease-grant") and a
-# prefix of their keys. An empty prefix stands for all keys. Lease grants have no key, and so no prefix.
+# The requests that the plugin judges. Each rule names operations and a prefix of their keys. An empty prefix stands for
+# all keys.
+#   "put"           every put
+#   "plain-delete"  every delete, also `etcdctl del` and those of Kubernetes
+#   "delete"        only the deletes of a transaction that also puts a key or deletes a range
+#   "lease-grant"   every lease grant; it has no key, and so needs a rule without a prefix
 [[admission.match]]
 ops = ["put"]
 prefix = ""

@@ -11,7 +11,7 @@ use std::collections::btree_map::Entry;
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_maintenance::loaded_plugins::recorded;
 use kuorum_plugin_host::{
-    AdmissionInput, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
+    AdmissionInput, AssumedImpacts, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
 };
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
@@ -82,7 +82,7 @@ impl<'a> Instances<'a> {
     }
 
     /// Runs the admission check. A request that the plugin's rules do not match is allowed.
-    fn check(&mut self, input: &AdmissionInput<'_>) -> Result<CallResult<Verdict>> {
+    fn check(&mut self, input: &AdmissionInput<'_>, impacts: &AssumedImpacts) -> Result<CallResult<Verdict>> {
         if !input.ops.iter().any(|op| self.prepared.matches(op)) {
             return Ok(Ok(Verdict::Allow));
         }
@@ -94,7 +94,7 @@ impl<'a> Instances<'a> {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(start(self.prepared)?),
         };
-        Ok(instance.admission(input).map(|checked| checked.verdict).map_err(|failure| {
+        Ok(instance.admission_assuming(input, impacts).map(|checked| checked.verdict).map_err(|failure| {
             // An instance's state is undefined after a trap.
             self.by_member.remove(&member);
             failure.to_string()
@@ -115,6 +115,8 @@ struct ReplayCounts {
     refused_by_old_alone: u64,
     /// Requests whose recorded values are shorter than what a plugin can see.
     truncated: u64,
+    /// Requests with deletes that a plugin can count, and whose impact is not recorded.
+    uncounted: u64,
     /// Requests on which the new plugin failed, and which its manifest then allows (fail open).
     failed_open: u64,
 }
@@ -130,10 +132,11 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     fn request(&mut self, mut request: PluginRecordedRequest) -> Result<Option<Difference>> {
         let recorded_bytes = recorded::pad_values(&mut request);
+        let impacts = recorded::impacts(&request);
         recorded::with_input(&request, |input| {
-            let mut new = self.new.check(input)?;
+            let mut new = self.new.check(input, &impacts)?;
             let (old, new) = match &mut self.old {
-                Some(old) => (old.check(input)?, new),
+                Some(old) => (old.check(input, &impacts)?, new),
                 None => {
                     if new.is_err() && fails_open(self.new.prepared.manifest()) {
                         // A member would allow such a request.
@@ -150,6 +153,8 @@ impl Comparison<'_> {
             let counts = &mut self.counts;
             counts.compared += 1;
             let mut plugins = std::iter::once(self.new.prepared).chain(self.old.as_ref().map(|old| old.prepared));
+            counts.uncounted +=
+                u64::from(impacts.deletes.contains(&None) && plugins.clone().any(PreparedPlugin::counts_deletes));
             counts.truncated += u64::from(
                 recorded_bytes.is_some_and(|bytes| plugins.any(|plugin| plugin.sees_more_of_values_than(bytes))),
             );
@@ -207,8 +212,15 @@ impl Comparison<'_> {
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
     fn report(&self) -> bool {
-        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, failed_open } =
-            self.counts;
+        let ReplayCounts {
+            compared,
+            differ,
+            refused_by_new_alone,
+            refused_by_old_alone,
+            truncated,
+            uncounted,
+            failed_open,
+        } = self.counts;
         if failed_open > 0 {
             output::say(&format!(
                 "the new plugin had no answer to {failed_open} requests, and its manifest lets them pass then"
@@ -219,6 +231,11 @@ impl Comparison<'_> {
                 "the recording lacks values of {truncated} requests. The plugin saw zero bytes instead"
             ));
         }
+        if uncounted > 0 {
+            output::say(&format!(
+                "the recording does not say what the deletes of {uncounted} requests removed. The plugin counted only recorded keys"
+            ));
+        }
         match self.output {
             OutputFormat::Json => output::json(&json!({
                 "compared": compared,
@@ -226,6 +243,7 @@ impl Comparison<'_> {
                 "refused_by_new_alone": refused_by_new_alone,
                 "refused_by_old_alone": refused_by_old_alone,
                 "lacking_values": truncated,
+                "lacking_impacts": uncounted,
                 "passed_unjudged": failed_open,
             })),
             OutputFormat::Table if differ == 0 => output::line(&format!("{compared} requests, and no answer differs")),

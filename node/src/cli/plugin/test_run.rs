@@ -17,7 +17,7 @@ use kuorum_base::files::removal;
 use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    CallCost, Compiler, FieldProblem, Manifest, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,
+    CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,
     PrepareError, PreparedPlugin, RequestedLimits, TestInstance, Urgency, Verdict, backups, describe_component,
 };
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
@@ -33,6 +33,8 @@ use super::target_test;
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
+/// The answer to a delete that the manifest would match in another request. A member lets it pass.
+const NOT_PLAIN: &str = "not asked: its manifest needs \"plain-delete\" for this delete";
 
 /// An answer as it is shown and compared, and its cost.
 struct CaseAnswer {
@@ -71,11 +73,13 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     let host = PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_external(grants.open()?);
-    let prepared = match host.prepare(&source(&manifest, component, config, grants.granted, setup.limits.into())) {
+    let source = source(&manifest, component, config, grants.granted, setup.limits.into());
+    let prepared = match host.prepare(&source) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
+    super::unasked::warn(&source.component, &manifest, &source.config);
     let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
     let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared));
     Ok(report(output, &manifest, &kinds, &results, target_result))
@@ -165,10 +169,11 @@ impl Case<'_> {
     fn try_call(&self, instance: &mut TestInstance<'_>) -> Result<(String, CallCost), PluginFailure> {
         match self {
             Case::Admission(case) => case.with(|request| {
-                if !request.ops.iter().any(|op| instance.prepared().matches(op)) {
-                    return Ok(("not asked: no rule of its manifest matches".to_owned(), CallCost::default()));
+                if let Some(answer) = not_asked(instance.prepared(), request.ops) {
+                    return Ok((answer.to_owned(), CallCost::default()));
                 }
-                instance.admission(request).map(|checked| (verdict_text(&checked.verdict), checked.spent))
+                let checked = instance.admission_assuming(request, &case.impacts())?;
+                Ok((verdict_text(&checked.verdict), checked.spent))
             }),
             Case::Compaction(case) => {
                 let planned = case.with(|input| instance.compaction(input))?;
@@ -194,6 +199,21 @@ impl Case<'_> {
             Case::BackupSchedule(case) => (PolicyKind::BackupSchedule, case.title(), case.expect.clone()),
         }
     }
+}
+
+/// Why a member would not call the plugin for these operations. `None` if it would.
+fn not_asked(prepared: &PreparedPlugin, ops: &[Op<'_>]) -> Option<&'static str> {
+    if ops
+        .iter()
+        .any(|op| matches!(op, Op::Put { key: [], .. } | Op::Delete { key: [], .. } | Op::PlainDelete { key: [], .. }))
+    {
+        return Some("not asked: a member refuses an empty key; the first key is hex:00");
+    }
+    if ops.iter().any(|op| prepared.matches(op)) {
+        return None;
+    }
+    let is_missed = |op: &Op<'_>| matches!(*op, Op::PlainDelete { key, range_end } if prepared.matches(&Op::Delete { key, range_end }));
+    Some(if ops.iter().any(is_missed) { NOT_PLAIN } else { "not asked: no rule of its manifest matches" })
 }
 
 /// Runs all cases. The error means that an instance could not be created.
@@ -291,6 +311,7 @@ impl CaseResult {
             ));
         }
         match &self.expect {
+            Some(expected) if first.text == NOT_PLAIN && expected == "allow" => None,
             Some(expected) if !first.text.starts_with(expected) => {
                 Some(format!("\"{expected}\" was expected, and the answer is \"{}\"", first.text))
             }

@@ -1,0 +1,174 @@
+//! Warns of admission rules that a member would never ask, in a manifest or in a configuration.
+//!
+//! Only the plugin knows what its configuration means. So this goes by convention: an object with a text `prefix` is a rule, and
+//! the words "put" and "delete" in its lists name operations.
+
+use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
+use serde_json::{Map, Value};
+
+use super::output::{self, key_text};
+
+/// A large configuration may repeat one mistake in every rule.
+const WARNINGS_MAX: usize = 16;
+const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
+
+/// Prints a line for each such rule of a component. `config` is JSON, or empty.
+pub(super) fn warn(component: &[u8], manifest: &Manifest, config: &str) {
+    let counts_deletes = PluginScope::of(component).is_ok_and(|scope| scope.counts_deletes());
+    let mut warnings = of_manifest(manifest, counts_deletes);
+    if manifest.admission.is_some() {
+        // An empty configuration has no rules, and a malformed one was refused before.
+        of_config(manifest, "", &serde_json::from_str(config).unwrap_or_default(), &mut warnings);
+    }
+    for warning in warnings.iter().take(WARNINGS_MAX) {
+        output::say(&format!("warning: {warning}"));
+    }
+    if warnings.len() > WARNINGS_MAX {
+        output::say(&format!("warning: {} more rules are never asked", warnings.len() - WARNINGS_MAX));
+    }
+}
+
+fn of_manifest(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
+    let (rules, mut warnings) = (manifest.rules(), Vec::new());
+    for (index, rule) in rules.iter().enumerate() {
+        // Of two equal rules, the later one is redundant.
+        let hides = |at: usize| includes(&rules[at], rule) && (at < index || !includes(rule, &rules[at]));
+        let is_plain =
+            |other: &MatchRule| other.selects(OpKind::PlainDelete) && prefix_of(rule).starts_with(prefix_of(other));
+        if let Some(other) = (0..rules.len()).find(|at| hides(*at)) {
+            warnings.push(format!(
+                "the manifest: admission.match[{index}] has no effect, because admission.match[{other}] matches all that it \
+                 does: remove it, or narrow the other"
+            ));
+        } else if rule.selects(OpKind::Delete) && !rules.iter().any(is_plain) {
+            warnings.push(format!(
+                "the manifest: admission.match[{index}] is never asked about {PLAIN_DELETES}: add \"plain-delete\" to its ops"
+            ));
+        }
+    }
+    if counts_deletes && !rules.iter().any(|rule| rule.selects(OpKind::Delete)) {
+        let text = "the manifest: the plugin counts deleted keys, and is never asked about a delete: add \"plain-delete\" to a rule";
+        warnings.push(text.to_owned());
+    }
+    warnings
+}
+
+/// Whether one rule matches every operation that another does.
+fn includes(wide: &MatchRule, narrow: &MatchRule) -> bool {
+    prefix_of(narrow).starts_with(prefix_of(wide)) && narrow.ops.iter().all(|kind| wide.selects(*kind))
+}
+
+fn prefix_of(rule: &MatchRule) -> &[u8] {
+    rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0)
+}
+
+fn of_config(manifest: &Manifest, path: &str, config: &Value, warnings: &mut Vec<String>) {
+    match config {
+        Value::Array(items) => {
+            for (index, item) in items.iter().enumerate() {
+                of_config(manifest, &format!("{path}[{index}]"), item, warnings);
+            }
+        }
+        Value::Object(fields) => {
+            if let Some(problem) = problem_of_rule(manifest, fields) {
+                let rule = if path.is_empty() { "its rule" } else { path };
+                warnings.push(format!("the configuration: {rule} is never asked about {problem}"));
+            }
+            for (name, value) in fields {
+                let is_about_deletes =
+                    path.is_empty() && name.contains("delete") && !matches!(value, Value::Null | Value::Bool(false));
+                if is_about_deletes && let Some(problem) = missing(manifest, OpKind::PlainDelete, b"") {
+                    warnings.push(format!("the configuration: {name} is never asked about {problem}"));
+                }
+                of_config(manifest, format!("{path}.{name}").trim_start_matches('.'), value, warnings);
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+}
+
+/// Says what the rule in an object of the configuration misses, and what to do.
+fn problem_of_rule(manifest: &Manifest, fields: &Map<String, Value>) -> Option<String> {
+    let prefix = ManifestKey::parse(fields.get("prefix")?.as_str()?).ok()?.0;
+    let mut matched = manifest.rules().iter().filter_map(|rule| rule.prefix.as_ref());
+    if !matched.any(|known| overlap(&known.0, &prefix)) {
+        // The prefix may be one that the plugin reads or monitors.
+        let is_used = manifest.kv_read.iter().chain(manifest.quota_prefixes()).any(|known| overlap(&known.0, &prefix));
+        let keys = key_text(&prefix);
+        return (!is_used).then(|| format!("any key: the manifest matches none under \"{keys}\"; add a rule to it"));
+    }
+    // Lists of users and roles hold any words.
+    let lists = fields.iter().filter(|(name, _)| !name.contains("user") && !name.contains("role"));
+    let mut words = lists.filter_map(|(_, value)| value.as_array()).flatten().filter_map(Value::as_str);
+    words.find_map(|word| match word {
+        "put" => missing(manifest, OpKind::Put, &prefix),
+        "delete" | "plain-delete" => missing(manifest, OpKind::PlainDelete, &prefix),
+        _ => None,
+    })
+}
+
+/// Names puts or plain deletes, with what to do, if the manifest matches none under the prefix.
+fn missing(manifest: &Manifest, kind: OpKind, prefix: &[u8]) -> Option<String> {
+    let is_matched = manifest.rules().iter().any(|rule| rule.selects(kind) && overlap(prefix_of(rule), prefix));
+    let (operations, word) = if kind == OpKind::Put { ("puts", "put") } else { (PLAIN_DELETES, "plain-delete") };
+    (!is_matched).then(|| format!("{operations}: the manifest needs \"{word}\" for these keys"))
+}
+
+/// Whether a key can begin with both prefixes.
+fn overlap(one: &[u8], other: &[u8]) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn manifest(rules: &str) -> Manifest {
+        let text = format!("name = 'a'\nversion = '1'\nkv_read = ['/limits/']\nadmission.match = [{rules}]");
+        Manifest::parse_toml(&text).unwrap().0
+    }
+
+    #[track_caller]
+    fn check(warnings: &[String], expected: &[&str]) {
+        assert_eq!(warnings.len(), expected.len(), "{warnings:#?}");
+        assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:#?}");
+    }
+
+    #[test]
+    fn rules_of_a_manifest_that_miss_deletes_or_add_nothing_are_named() {
+        let warnings = |rules: &str| of_manifest(&manifest(rules), false);
+        check(&warnings("{ops = ['put', 'delete'], prefix = ''}"), &["match[0] is never asked about `etcdctl del`"]);
+        check(&warnings("{ops = ['put', 'delete'], prefix = '/a'}, {ops = ['plain-delete'], prefix = '/'}"), &[]);
+        check(&warnings("{ops = ['put'], prefix = '/a'}, {ops = ['put'], prefix = '/'}"), &["match[0] has no effect"]);
+        check(&warnings("{ops = ['lease-grant']}, {ops = ['lease-grant']}"), &["match[1] has no effect"]);
+        check(&of_manifest(&manifest("{ops = ['put'], prefix = ''}"), true), &["the plugin counts deleted keys"]);
+    }
+
+    #[test]
+    fn rules_of_a_configuration_outside_the_manifest_are_named() {
+        let config = json!({
+            "lookup": {"prefix": "/limits/"},
+            "protected": [
+                {"prefix": "/a/b/", "refuse": ["delete"]},
+                {"prefix": "/b/", "refuse": ["put"]},
+                {"prefix": "", "refuse": ["put"], "except_roles": ["delete"]},
+            ],
+            "range_deletes": {"allowed_within": []},
+        });
+        let warnings = |rules: &str| {
+            let mut warnings = Vec::new();
+            of_config(&manifest(rules), "", &config, &mut warnings);
+            warnings
+        };
+        let expected = [
+            "protected[0] is never asked about `etcdctl del`",
+            "protected[1] is never asked about any key",
+            "range_deletes is never asked about `etcdctl del`",
+        ];
+        check(&warnings("{ops = ['put', 'delete'], prefix = '/a/'}"), &expected);
+        check(&warnings("{ops = ['put', 'plain-delete'], prefix = '/'}"), &[]);
+        check(&warnings("{ops = ['plain-delete'], prefix = '/'}"), &["[1] is never asked about puts", "[2] is never"]);
+    }
+}

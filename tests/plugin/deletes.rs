@@ -1,0 +1,89 @@
+//! Plugins that are asked about plain deletes.
+
+use std::path::PathBuf;
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_proto::etcdserverpb::request_op::Request;
+use kuorum_proto::v3lockpb::UnlockRequest;
+use kuorum_proto::v3lockpb::lock_client::LockClient;
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::plugin_command::ask;
+use kuorum_tests::plugin_file::{PluginFile, golden_path};
+use kuorum_tests::subject::Subject;
+use serde_json::json;
+use tonic::Code;
+
+use crate::admission::{delete, op, put_op, told};
+use crate::{POLL, PREPARED_WITHIN, block_on, load, put, write_file};
+
+/// Writes the probe with a manifest for all puts and deletes under /a/.
+fn probe(cluster: &Cluster) -> PathBuf {
+    let rules = json!([{"ops": ["put", "plain-delete"], "prefix": "/a/"}]);
+    let manifest = json!({"name": "probe", "version": "1", "admission": {"match": rules}});
+    write_file(cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest))
+}
+
+fn txn(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+#[test]
+fn no_delete_gets_around_a_plugin_and_the_ways_out_stay_open() {
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+        let mut client = cluster.client(0);
+        put(&cluster, 0, "/a/k", "v").await.unwrap();
+        let config = json!({"deny_all": true}).to_string();
+        load(&cluster, 0, &probe(&cluster), &["--config-json", &config]).json();
+        client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 3, id: 7 }).await.unwrap();
+        client.kv.put(pb::PutRequest { key: "/a/leased".into(), lease: 7, ..Default::default() }).await.unwrap();
+        ask(&cluster.members[0], &["activate", "probe"]).json();
+
+        let denied = (Code::PermissionDenied, "nothing is allowed");
+        for (key, range_end) in [("/a/k", ""), ("/a/", "/a0"), ("/", "/a/z"), ("/", "\0"), ("\0", "\0")] {
+            assert_eq!(told(&client.kv.delete_range(delete(key, range_end)).await.unwrap_err()), denied);
+            let alone = txn(vec![op(Request::RequestDeleteRange(delete(key, range_end)))]);
+            let nested = op(Request::RequestTxn(alone.clone()));
+            for txn in [
+                alone,
+                txn(vec![nested.clone()]),
+                pb::TxnRequest { failure: vec![nested], ..txn(vec![put_op("/b", "v")]) },
+            ] {
+                assert_eq!(told(&client.kv.txn(txn).await.unwrap_err()), denied);
+            }
+        }
+        let mut locks = LockClient::new(client.channel.clone());
+        assert_eq!(locks.unlock(UnlockRequest { key: "/a/k".into() }).await.unwrap_err().message(), denied.1);
+        client.kv.delete_range(delete("/b", "\0")).await.unwrap();
+
+        let (leased, deadline) =
+            (pb::RangeRequest { key: "/a/leased".into(), ..Default::default() }, Deadline::after(PREPARED_WITHIN));
+        while client.kv.range(leased.clone()).await.unwrap().into_inner().count > 0 {
+            assert!(!deadline.has_passed(), "the lease does not expire");
+            tokio::time::sleep(POLL).await;
+        }
+        client.kv.compact(pb::CompactionRequest { revision: 4, physical: true }).await.unwrap();
+        for action in [pb::alarm_request::AlarmAction::Activate, pb::alarm_request::AlarmAction::Deactivate] {
+            let alarm = pb::AlarmRequest { action: action.into(), member_id: 1, alarm: pb::AlarmType::Nospace.into() };
+            assert_eq!(client.maintenance.alarm(alarm).await.unwrap().into_inner().alarms.len(), 1);
+        }
+        ask(&cluster.members[0], &["off", "probe"]).json();
+        assert_eq!(client.kv.delete_range(delete("\0", "\0")).await.unwrap().into_inner().deleted, 1);
+    });
+}
+
+#[test]
+fn below_level_2_such_a_plugin_is_refused_and_an_older_one_is_warned_of() {
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &["--max-feature-level=1"]).await;
+        let refused = load(&cluster, 0, &probe(&cluster), &[]);
+        assert!(refused.refusal().ends_with("then run `kuorum upgrade finalize`"), "{refused:?}");
+
+        let config = json!({"protected": [{"prefix": "/a/", "refuse": ["delete"]}]}).to_string();
+        let older = load(&cluster, 0, &golden_path("admission-guard"), &["--config-json", &config]);
+        assert!(older.err.contains("protected[0] is never asked about `etcdctl del`"), "{older:?}");
+        ask(&cluster.members[0], &["activate", "admission-guard"]).json();
+        cluster.client(0).kv.delete_range(delete("/a/", "/a0")).await.unwrap();
+    });
+}

@@ -409,7 +409,7 @@ fn reference(text: &str) -> Result<Reference, String> {
     Reference::parse(text).unwrap_or_else(|| Err("it is not oci://REGISTRY/NAME:TAG".to_owned()))
 }
 
-fn location(text: &str) -> Result<ComponentLocation, String> {
+pub(super) fn location(text: &str) -> Result<ComponentLocation, String> {
     let reference = Reference::parse(text).transpose()?;
     Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
 }
@@ -434,7 +434,7 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
     time.filter(|time| time.as_secs() > 0).ok_or("expected seconds or a duration such as 2m, and at least 1s")
 }
 
-fn wait(text: &str) -> Result<Duration, String> {
+pub(super) fn wait(text: &str) -> Result<Duration, String> {
     Some(seconds(text)?).filter(|time| *time <= WAIT_MAX).ok_or(format!("expected at most {}", WAIT_MAX.as_secs()))
 }
 

@@ -156,7 +156,7 @@ pub(super) fn read(path: &Path) -> Result<Bytes> {
     Ok(component.into())
 }
 
-fn read_signature(path: &Path) -> Result<Bytes> {
+pub(super) fn read_signature(path: &Path) -> Result<Bytes> {
     let named = || format!("signature {}", path.display());
     let signature = fs::read(path).with_context(named)?;
     if signature.len() != SIGNATURE_BYTES {
@@ -180,7 +180,7 @@ fn check(component: &[u8], load: &LoadArgs, granted: &PluginOutside) -> Result<(
 }
 
 /// Uploads a component. Returns whether the cluster needed its bytes.
-async fn upload(
+pub(super) async fn upload(
     connection: &mut MemberConnection,
     output: OutputFormat,
     component: Bytes,
@@ -216,7 +216,7 @@ async fn upload(
 }
 
 /// Follows the members until all have acknowledged or the wait is over. Returns their last state.
-async fn follow(
+pub(super) async fn follow(
     connection: &mut MemberConnection,
     output: OutputFormat,
     request: PluginLoadRequest,
@@ -246,15 +246,15 @@ fn show_progress(before: Option<&PluginLoadProgress>, now: &PluginLoadProgress) 
     }
 }
 
-fn is_ready(member: &PluginPreparation) -> bool {
+pub(super) fn is_ready(member: &PluginPreparation) -> bool {
     member.acknowledged && member.failure.is_empty()
 }
 
-fn label(member: &PluginPreparation) -> String {
+pub(super) fn label(member: &PluginPreparation) -> String {
     member_label(member.member_id, &member.member_name, member.is_learner)
 }
 
-fn state(member: &PluginPreparation) -> String {
+pub(super) fn state(member: &PluginPreparation) -> String {
     match (member.acknowledged, member.failure.as_str()) {
         (true, "") => "is ready".to_owned(),
         (true, failure) => format!("can't prepare it: {failure}"),

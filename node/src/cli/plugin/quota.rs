@@ -69,7 +69,7 @@ pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyho
 }
 
 /// Parses a number of bytes, or of binary units.
-fn size(text: &str) -> Result<u64, &'static str> {
+pub(super) fn size(text: &str) -> Result<u64, &'static str> {
     let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
     let (digits, shift) = unit.unwrap_or((text, 0));
     let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
@@ -161,7 +161,7 @@ fn alarm_text(alarm: QuotaAlarm) -> &'static str {
 }
 
 /// A size in the largest unit that fits, with one decimal.
-fn size_text(bytes: u64) -> String {
+pub(super) fn size_text(bytes: u64) -> String {
     match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
         None => format!("{bytes} B"),
         Some((unit, shift)) => {

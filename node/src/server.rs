@@ -4,6 +4,7 @@
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
+//! - `initial_policies` gives a new cluster its plugins before it serves clients.
 //! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
@@ -22,6 +23,7 @@ mod follow;
 mod founding;
 mod handles;
 mod hashes;
+mod initial_policies;
 mod join;
 mod logins;
 mod move_in;
@@ -80,6 +82,7 @@ pub fn run(config: Config) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
+    let policies = initial_policies::read(config, &plugins)?;
     progress::show(Some(LineOutput::Log));
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
@@ -95,8 +98,9 @@ pub fn run(config: Config) -> Result<()> {
     start_metrics(config, &data);
     let handles = SharedHandles::new(config, &data, (peer_credentials, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
+    let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let member = RunningMember::start(config, &handles, data, plugins)?;
-    let api_server = api::start(config, &handles, &member.node, listeners, audit, data_dir_id)?;
+    let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     corruption::start_scrub(config, &member.node)?;
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);

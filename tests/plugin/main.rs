@@ -6,6 +6,7 @@
 //! | `lifecycle` | the state of plugins that all members agree on |
 //! | `joining` | that state on members that join, pause or restart |
 //! | `command_line` | output and mistakes |
+//! | `declared` | policy files, and `configure` |
 //! | `signed` | signatures that members demand |
 //! | `followed` | an operator's view of plugins at work |
 //! | `admission`, `compaction`, `quota` | the decisions of plugins |
@@ -31,6 +32,7 @@ mod backups;
 mod command_line;
 mod compaction;
 mod dashboard;
+mod declared;
 mod deletes;
 mod deployed;
 mod followed;

@@ -2,6 +2,7 @@
 //!
 //! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `replay`) run locally. The others call a cluster.
 
+mod apply;
 pub(super) mod arguments;
 mod bench;
 mod build;
@@ -34,6 +35,7 @@ use std::process::ExitCode;
 
 use kuorum_proto::kuorum::v1::PluginMode;
 
+pub(crate) use self::apply::initial::InitialPolicies;
 use self::arguments::{ChangeArgs, ClusterFlags, PluginArgs, PluginCommand, SetModeArgs};
 use super::block_on;
 
@@ -61,6 +63,11 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
             let granted = on.args.grants.granted()?;
             on.cluster.run(async |member| load::load(member, output, &on.args, granted).await)
         }
+        PluginCommand::Apply(on) => {
+            let policies = on.args.read()?;
+            on.cluster.run(async |member| apply::apply(member, output, &on.args, &policies).await)
+        }
+        PluginCommand::Configure(on) => on.cluster.run(async |member| apply::configure(member, output, &on.args).await),
         PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),
         PluginCommand::Inspect(on) if on.args.name.starts_with(builtin::SCHEME) => {
             builtin::show(output, Some(&on.args.name))

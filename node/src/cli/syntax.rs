@@ -2,7 +2,8 @@
 //!
 //! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`. Flags
 //! may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last of a repeated
-//! flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as positional arguments.
+//! flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as positional arguments,
+//! unless the subcommand has that short flag.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -71,13 +72,15 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
 
 /// Separates the flags, each joined with its value, from the positional arguments.
 fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<OsString>, Vec<OsString>) {
-    let (mut flags, mut positionals) = (Vec::<(Option<&Arg>, OsString)>::new(), Vec::new());
+    let (mut flags, mut positionals) = (Vec::<(Option<&Arg>, OsString)>::new(), Vec::<OsString>::new());
     let dashes = if is_etcd_style { "-" } else { "--" };
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {
+        let subcommand = positionals.first().and_then(|name| group.find_subcommand(name));
+        let is_flag = |text: &&str| (text.starts_with(dashes) && *text != dashes) || has_short_flag(subcommand, text);
         if is_etcd_style && argument == "--" {
             positionals.extend(arguments.by_ref().cloned());
-        } else if let Some(text) = argument.to_str().filter(|text| text.starts_with(dashes) && *text != dashes) {
+        } else if let Some(text) = argument.to_str().filter(is_flag) {
             let name = text.split_once('=').map_or(text, |(name, _)| name);
             let known = group.get_subcommands().flat_map(Command::get_arguments).find(|flag| {
                 flag.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long))
@@ -107,4 +110,11 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
         flags.retain(|(known, _)| known.is_none_or(|flag| !flag.get_action().takes_values()));
     }
     (flags.into_iter().map(|(_, flag)| flag).collect(), positionals)
+}
+
+/// Whether an argument is `-x` or `-x=VALUE`, and the subcommand has that flag.
+fn has_short_flag(subcommand: Option<&Command>, argument: &str) -> bool {
+    let name = argument.split_once('=').map_or(argument, |(name, _)| name);
+    let mut shorts = subcommand.into_iter().flat_map(Command::get_arguments).filter_map(Arg::get_short);
+    shorts.any(|short| name == format!("-{short}"))
 }

@@ -18,6 +18,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
+use super::initial_policies::PendingPolicies;
 use super::{founding, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
@@ -86,17 +87,24 @@ pub(super) fn start(
     node: &Arc<Node>,
     listeners: BoundListeners,
     audit: Option<AuditLog>,
-    data_dir_id: u64,
+    (data_dir_id, policies): (u64, Option<PendingPolicies>),
 ) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, audit);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
-    publish_attributes(config, data_dir_id, node, opener);
+    publish_attributes(config, data_dir_id, node, opener, policies);
     Ok(server)
 }
 
 /// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then are
-/// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled.
-fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opener: ClientOpener) {
+/// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled. A new cluster's initial
+/// policies come first.
+fn publish_attributes(
+    config: &Config,
+    data_dir_id: u64,
+    node: &Arc<Node>,
+    opener: ClientOpener,
+    policies: Option<PendingPolicies>,
+) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {
         member_id: node.header_fields.member_id.0,
@@ -106,6 +114,14 @@ fn publish_attributes(config: &Config, data_dir_id: u64, node: &Arc<Node>, opene
     let publish = {
         let node = Arc::clone(node);
         move || {
+            match policies.map_or(Ok(true), |policies| policies.complete(&node, &opener)) {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => fatal!(
+                    "the initial policies can't be applied, and no client was served; correct that and start again",
+                    error = format!("{error:#}")
+                ),
+            }
             while let Err(refusal) =
                 node.consensus.propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)
             {

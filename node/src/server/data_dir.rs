@@ -40,7 +40,8 @@ use kuorum_wal::{
 
 use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
 use super::{
-    backups, corruption, discovery, fence, founding, join, move_in, rebuild, recovery, restore, takeover, url_texts,
+    backups, corruption, discovery, fence, founding, initial_policies, join, move_in, rebuild, recovery, restore,
+    takeover, url_texts,
 };
 
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -48,8 +49,8 @@ const SELF_SIGNED_DIR: &str = "fixtures";
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
-const MEMBER_ENTRIES: [&str; 7] =
-    ["lock", fence::TEMPORARY, "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
+const MEMBER_ENTRIES: [&str; 8] =
+    ["lock", fence::TEMPORARY, "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR, initial_policies::MARKER];
 /// The directory of compiled plugins.
 pub(super) const PLUGINS: &str = "plugins";
 
@@ -415,6 +416,7 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
                 let identity = identity_from_flags(config);
                 let others = join::check_not_bootstrapped(config, identity.member_id)?;
                 join::check_same_cluster_id(others, identity.cluster_id)?;
+                initial_policies::record(config, &config.member.data_dir.join("member")).with_context(context)?;
                 identity
             }
         };

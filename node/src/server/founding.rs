@@ -19,6 +19,7 @@ use kuorum_api::service::{Node, upgrade};
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
 use kuorum_state::cluster::Level;
+use tokio::runtime::Runtime;
 
 use super::current::FOUNDER;
 use super::{fence, new_runtime, write_synced};
@@ -55,11 +56,7 @@ pub(super) fn raise_level(node: &Arc<Node>) {
     }
     let runtime = new_runtime().unwrap_or_else(|error| fatal!("a runtime can't be started", error = error.to_string()));
     let node = Arc::clone(node);
-    let is_settled = move || match runtime.block_on(upgrade::prepare_founding(&node)) {
-        Ok(Some(command)) => node.consensus.propose_and_wait(command, node.request_timeout).is_ok(),
-        Ok(None) => true,
-        Err(_) => false,
-    };
+    let is_settled = move || try_raise_level(&node, &runtime);
     if is_settled() {
         return;
     }
@@ -71,5 +68,14 @@ pub(super) fn raise_level(node: &Arc<Node>) {
     };
     if let Err(error) = std::thread::Builder::new().name("founding".into()).spawn(retry) {
         fatal!("a thread can't be started", error = error.to_string());
+    }
+}
+
+/// Makes one attempt. Returns whether nothing is left to do.
+pub(super) fn try_raise_level(node: &Node, runtime: &Runtime) -> bool {
+    match runtime.block_on(upgrade::prepare_founding(node)) {
+        Ok(Some(command)) => node.consensus.propose_and_wait(command, node.request_timeout).is_ok(),
+        Ok(None) => true,
+        Err(_) => false,
     }
 }

@@ -14,9 +14,10 @@ use super::handles::SharedHandles;
 use super::{data_dir, trusted_keys};
 
 /// The content of the files that the plugin flags name, read at startup.
+#[derive(Clone)]
 pub(super) struct PluginSettings {
     pub(super) trusted_keys: TrustedKeys,
-    external: ExternalConfig,
+    pub(super) external: ExternalConfig,
 }
 
 impl PluginSettings {

@@ -1,12 +1,15 @@
 //! gRPC client connections to servers of etcd's API. The CLI uses them, and so does a member that calls a discovery service.
 
+use std::future::ready;
+use std::io::{Error, ErrorKind};
+
 use anyhow::{Context as _, anyhow};
 use hyper_util::rt::TokioIo;
 use kuorum_config::SecurityConfig;
 use kuorum_proto::etcdserverpb::AuthenticateRequest;
 use kuorum_proto::etcdserverpb::auth_client::AuthClient;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::metadata::AsciiMetadataValue;
@@ -36,6 +39,13 @@ pub async fn connect(
     };
     // tonic's error chain repeats the root cause.
     channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
+}
+
+/// A channel over a connected, nonblocking socket. It does not reconnect.
+pub async fn over_socket(socket: std::os::unix::net::UnixStream) -> anyhow::Result<Channel> {
+    let mut socket = Some(TokioIo::new(UnixStream::from_std(socket)?));
+    let connector = service_fn(move |_: Uri| ready(socket.take().ok_or(Error::from(ErrorKind::NotConnected))));
+    Ok(Endpoint::from_static("http://localhost").connect_with_connector(connector).await?)
 }
 
 async fn connect_tls(uri: Uri, connector: TlsConnector) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use kuorum_plugin_host::{ManifestKey, PolicyKind};
 use kuorum_proto::kuorum::v1::PluginLimits;
 
+use super::apply::{ApplyArgs, ConfigureArgs};
 use super::grants::{GrantFlags, LocalGrants};
 use super::registry::Reference;
 use crate::cli::access::{self, CONNECTION_HEADING, ClientTls, TlsFlags};
@@ -70,6 +71,14 @@ pub(super) enum PluginCommand {
     Replay(ReplayArgs),
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
     Load(OnCluster<LoadArgs>),
+    /// Bring the cluster to what a policy file says: plugins, configurations, grants, modes and the quota.
+    ///
+    /// Shows the diff first. No mode changes until the members have prepared every plugin. A second run changes nothing.
+    Apply(OnCluster<ApplyArgs>),
+    /// Replace a plugin's configuration, and keep its component, grants, limits and mode.
+    ///
+    /// The new revision replaces a pending candidate. If the plugin is enforced, `rollback` undoes the change.
+    Configure(OnCluster<ConfigureArgs>),
     /// List all plugins.
     List(ClusterFlags),
     /// Show one plugin, its revisions, and which members have prepared them.

@@ -1,9 +1,10 @@
 //! The connection to a member.
 
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use kuorum_net::channel::{AuthChannel, Channel, Endpoint};
+use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
@@ -65,12 +66,22 @@ impl MemberConnection {
         Self::over(channel, endpoint.to_owned(), members.timeout).await
     }
 
+    /// Connects a member to itself. Authentication must be off.
+    pub(super) async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
+        let channel = kuorum_net::channel::over_socket(socket).await?;
+        Ok(Self::with_login(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
+    }
+
     async fn over(channel: Channel, endpoint: String, timeout: Duration) -> Result<Self> {
         let login = login::from_environment(&channel).await?;
+        Ok(Self::with_login(channel, login, endpoint, timeout))
+    }
+
+    fn with_login(channel: Channel, login: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
         let has_token = login.has_token();
         let service = AuthChannel::new(channel.clone(), login);
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Self { client, service, channel, has_token, endpoint, timeout })
+        Self { client, service, channel, has_token, endpoint, timeout }
     }
 
     /// Logs in again, after a stream has ended with an [auth error](is_auth_error).

@@ -11,6 +11,7 @@ use axum::routing::any;
 use bytes::Bytes;
 use kuorum_base::{error, metrics, warn};
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
+use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 
@@ -48,7 +49,7 @@ impl HealthProbe {
                 node.alarms.corrupt().then(|| format!("alarm activated: {}", AlarmType::Corrupt.as_str_name()))
             }
             Self::SerializableRead => read(node, true).await.err(),
-            Self::LinearizableRead => read(node, false).await.err(),
+            Self::LinearizableRead => read(node, false).await.err().or_else(|| founding_reason(node)),
             Self::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
         };
         ProbeOutcome { check: self, failure: reason }
@@ -133,7 +134,14 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
         None if !serializable && node.consensus.status().leader.is_none() => Some("RAFT NO LEADER".to_owned()),
         None => read(&node, serializable).await.err().map(|reason| format!("RANGE ERROR:{reason}")),
     };
+    let failure = failure.or_else(|| founding_reason(&node).filter(|_| !serializable));
     describe_health(failure.as_deref())
+}
+
+/// Fails readiness until a member of a new cluster has published its name. None does before the initial policies are in force.
+fn founding_reason(node: &Node) -> Option<String> {
+    let is_founded = node.members.list().iter().any(Member::has_started);
+    (!is_founded).then(|| "the new cluster does not serve clients yet".to_owned())
 }
 
 fn alarm_reason(alarms: &[AlarmMember], excluded: &[&str]) -> Option<&'static str> {

@@ -8,6 +8,8 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -114,7 +116,7 @@ pub fn serve(
     let for_clients =
         bound.listeners.iter().filter(|(_, it)| matches!(it.role, ListenerRole::Client | ListenerRole::Grpc));
     let addresses = for_clients.map(|(listener, endpoint)| Ok((listener.address()?, !endpoint.allows_plain)));
-    let opener = ClientOpener { open, addresses: addresses.collect::<io::Result<_>>()? };
+    let opener = ClientOpener { open, worker: queues[0].clone(), addresses: addresses.collect::<io::Result<_>>()? };
     let acceptor =
         std::thread::Builder::new().name("accept".into()).spawn(move || accept_all(bound, queues, stop, opened))?;
     Ok((ApiServer { stopping, acceptor, workers: threads, audit }, opener))
@@ -123,11 +125,29 @@ pub fn serve(
 /// Starts accepting client connections.
 pub struct ClientOpener {
     open: watch::Sender<bool>,
+    worker: SocketQueue,
     /// The gRPC addresses, and whether each requires TLS.
     addresses: Vec<(String, bool)>,
 }
 
 impl ClientOpener {
+    /// A plaintext gRPC connection for this process itself, which is served before clients are. It is one end of a socket
+    /// pair, so nobody else can reach it.
+    pub async fn connect_in_process(&self) -> io::Result<UnixStream> {
+        let (client, server) = UnixStream::pair()?;
+        client.set_nonblocking(true)?;
+        server.set_nonblocking(true)?;
+        let accepted = AcceptedSocket {
+            socket: OwnedFd::from(server).into(),
+            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            endpoint: ListenEndpoint { role: ListenerRole::Grpc, allows_plain: true, credentials: None },
+            slot: ConnectionSlots::new(1).take().await,
+        };
+        // If the worker has stopped, the first call fails.
+        self.worker.send(accepted).await.ok();
+        Ok(client)
+    }
+
     pub fn open(&self) {
         self.open.send_replace(true);
         info!("ready to serve client requests");

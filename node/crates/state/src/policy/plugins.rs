@@ -38,7 +38,7 @@ use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
 /// Plugins that a cluster may have. Admission calls each matching plugin in turn.
-pub(crate) const PLUGINS_MAX: usize = 32;
+pub const PLUGINS_MAX: usize = 32;
 /// Bytes of a component. Components made from JavaScript and Python have 12 to 18 MB.
 pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of all components together. They are part of every Raft snapshot.

@@ -1,0 +1,62 @@
+//! The policy file of a member that founds a cluster. The member applies it as `apply` would, over a connection to itself.
+
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use kuorum_base::{files, warn};
+use kuorum_plugin_host::ExternalConfig;
+use kuorum_proto::kuorum::v1::{Plugin, QuotaSize};
+use kuorum_state::policy::plugins::TrustedKeys;
+
+use super::RolloutFlags;
+use super::plan::{self, ClusterState, Plan, Unnamed};
+use super::policies::{self, Policies};
+use super::rollout::{self, Rollout};
+use crate::cli::block_on;
+use crate::cli::plugin::connection::MemberConnection;
+
+/// The time for the founders to prepare one plugin. All of them compile at once, maybe on one machine.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) struct InitialPolicies(Policies);
+
+impl InitialPolicies {
+    /// Reads the file and its components, and checks that this member can run each plugin.
+    pub(crate) fn read(path: &Path, trusted_keys: &TrustedKeys, external: &ExternalConfig) -> Result<Self> {
+        let text = files::named::read_text(path).with_context(|| path.display().to_string())?;
+        let policies = block_on(Policies::read(path, &text))?;
+        plan::check(&policies, &ClusterState::default(), Unnamed::Remove)?;
+        for wanted in &policies.plugins {
+            let component = wanted.component.as_deref().unwrap_or_default();
+            let signed = trusted_keys.check(component, &wanted.content.signature);
+            signed.map_err(|problem| anyhow!("{}: {problem}", wanted.place))?;
+        }
+        policies::try_out(policies.plugins.iter(), Some(external))?;
+        for warning in policies.plugins.iter().flat_map(|wanted| &wanted.warnings) {
+            warn!("an initial plugin lacks a grant", problem = warning.as_str());
+        }
+        Ok(Self(policies))
+    }
+
+    /// Applies the policies through `socket`, and removes what an attempt with another file has left. An error of
+    /// `before_step` stops that.
+    pub(crate) fn apply(&self, socket: UnixStream, before_step: &dyn Fn(&str) -> Result<()>) -> Result<()> {
+        block_on(async {
+            let mut connection = MemberConnection::over_socket(socket, CALL_TIMEOUT).await?;
+            let state = rollout::read_state(&mut connection).await?;
+            let flags = RolloutFlags { expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
+            let plan = Plan::of(&self.0, &state, Unnamed::Remove);
+            Rollout { flags, before_step }.run(&mut connection, &self.0, &plan).await.map(drop)
+        })
+    }
+
+    /// Names the plugins, and the quota, in which a cluster differs from the file.
+    pub(crate) fn differences(&self, plugins: Vec<Plugin>, quota_bytes: Option<u64>) -> Vec<String> {
+        let state = ClusterState { plugins, quota: QuotaSize { bytes: quota_bytes }, ..ClusterState::default() };
+        let plan = Plan::of(&self.0, &state, Unnamed::Remove);
+        plan.changed_names().chain(plan.quota.map(|_| "the quota")).map(str::to_owned).collect()
+    }
+}

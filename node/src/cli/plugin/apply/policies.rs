@@ -1,0 +1,159 @@
+//! The content of a policy file with all that it refers to, and the checks of it that need no cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Error, Result, bail};
+use bytes::Bytes;
+use kuorum_plugin_host::{
+    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, RequestedLimits,
+};
+use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize};
+use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, check_load};
+use sha2::{Digest as _, Sha256};
+
+use super::file::{self, EntryConfig, PluginEntry};
+use crate::cli::plugin::arguments::ConfigFlags;
+use crate::cli::plugin::test_run::{self, ScratchDir};
+use crate::cli::plugin::{load, output, unasked, wildcard};
+
+/// A cache directory that can't exist. The host then compiles without a cache.
+const NO_CACHE: &str = "/dev/null/cache";
+
+/// The state that a cluster is to have.
+#[derive(Default)]
+pub(in crate::cli::plugin) struct Policies {
+    pub(super) plugins: Vec<WantedPlugin>,
+    /// `None` leaves the quota as it is.
+    pub(super) quota: Option<QuotaSize>,
+    /// Why the file may have been cut off, if there is a sign of that.
+    pub(super) doubt: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct WantedPlugin {
+    /// The start of each error about this plugin.
+    pub(super) place: String,
+    pub(super) content: PluginLoad,
+    pub(super) mode: PluginMode,
+    /// `None` if the cluster is known to have it.
+    pub(super) component: Option<Bytes>,
+    pub(super) kinds: Vec<PolicyKind>,
+    /// Whether the file gives a configuration, even an empty one.
+    pub(super) has_config: bool,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Policies {
+    /// Parses the text of the file at `path`, fetches the components, and checks each against its manifest.
+    pub(super) async fn read(path: &Path, text: &str) -> Result<Self> {
+        let file = file::parse(path, text)?;
+        let mut plugins = Vec::new();
+        for entry in file.plugins {
+            let place = entry.place.clone();
+            plugins.push(WantedPlugin::read(entry).await.context(place)?);
+        }
+        Ok(Self { plugins, quota: file.quota, doubt: file.doubt })
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&WantedPlugin> {
+        self.plugins.iter().find(|wanted| wanted.content.name == name)
+    }
+}
+
+impl WantedPlugin {
+    async fn read(entry: PluginEntry) -> Result<Self> {
+        let PluginEntry { name, place, component: location, mode, config, kv_read, outside, limits, signature } = entry;
+        let (component, source) = load::fetch(&location).await?;
+        if component.len() as u64 > COMPONENT_BYTES_MAX {
+            bail!(PluginChangeError::BadComponentSize(component.len() as u64));
+        }
+        let in_component = |problem| Error::msg(problem).context(location.to_string());
+        let manifest = Manifest::of_file(&component).map_err(in_component)?;
+        if manifest.name != name {
+            bail!("{location} is the plugin {0}: name its table [plugins.{0}]", manifest.name);
+        }
+        let requested = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
+        manifest.allow(&name, &kv_read, &requested).map_err(Error::msg)?;
+        manifest.allow_external(&outside).map_err(Error::msg)?;
+        wildcard::check_manifest(&manifest);
+        kv_read.iter().for_each(|prefix| wildcard::check("kv_read", prefix));
+        let scope = PluginScope::of(&component).map_err(in_component)?;
+        let (has_config, warnings) = (config.is_some(), missing_grants(&manifest, &kv_read, &outside));
+        let content = PluginLoad {
+            name,
+            sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
+            config: match config {
+                Some(EntryConfig::Json(text)) => config_text(&ConfigFlags { config: None, config_json: Some(text) })?,
+                Some(EntryConfig::File(path)) => config_text(&ConfigFlags { config: Some(path), config_json: None })?,
+                None => "{}".to_owned(),
+            },
+            kv_read,
+            limits: Some(limits),
+            signature: signature.as_deref().map(load::read_signature).transpose()?.unwrap_or_default(),
+            source,
+            outside: (outside != PluginOutside::default()).then_some(outside),
+        };
+        check_load(&content).map_err(Error::msg)?;
+        unasked::warn(&component, &manifest, &content.config);
+        let kinds = PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect();
+        Ok(Self { place, content, mode, component: Some(component), kinds, has_config, warnings })
+    }
+}
+
+/// Reads a configuration that was given. An empty one is refused, since it would switch off a plugin's rules.
+pub(super) fn config_text(flags: &ConfigFlags) -> Result<String> {
+    let text = flags.text()?;
+    if text.is_empty() {
+        let path = flags.config.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default();
+        bail!("the configuration{path} is empty: write {{}} if that is meant");
+    }
+    Ok(text)
+}
+
+fn missing_grants(manifest: &Manifest, kv_read: &[Bytes], outside: &PluginOutside) -> Vec<String> {
+    let prefixes: Vec<Bytes> = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
+    let (name, external) = (&manifest.name, manifest.external_not_granted(outside));
+    let mut warnings = Vec::new();
+    if !prefixes.is_empty() {
+        warnings.push(format!(
+            "{name} asks to read what it is not granted (kv_read): {}",
+            output::prefixes_text(&prefixes)
+        ));
+    }
+    if !external.is_empty() {
+        warnings.push(format!("{name} asks for servers or directories that it is not granted: {}", external.join(" ")));
+    }
+    warnings
+}
+
+/// Compiles and configures plugins on this machine, as a member would. Grants of servers and directories are resolved only
+/// with a member's `external`.
+pub(super) fn try_out<'a>(
+    plugins: impl Iterator<Item = &'a WantedPlugin>,
+    external: Option<&ExternalConfig>,
+) -> Result<()> {
+    let plugins: Vec<_> = plugins.filter_map(|wanted| Some((wanted, wanted.component.clone()?))).collect();
+    if plugins.is_empty() {
+        return Ok(());
+    }
+    // A container may have no writable directory for temporary files.
+    let scratch = ScratchDir::new().ok();
+    let cache_dir = scratch.as_ref().map_or(Path::new(NO_CACHE), |scratch| &scratch.0);
+    let host = PluginHost::start(cache_dir, Compiler::own_binary(), Arc::new(MemoryKv::default()));
+    let mut host = host.map_err(Error::msg)?;
+    host.set_external(external.cloned().unwrap_or_default());
+    for (WantedPlugin { place, content, .. }, component) in plugins {
+        let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
+        let granted = external.and(content.outside.clone()).unwrap_or_default();
+        let limits = content.limits.unwrap_or_default();
+        match host.prepare(&test_run::source(&manifest, component, content.config.clone(), granted, limits)) {
+            Ok(_) => {}
+            Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
+                output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));
+            }
+            Err(error) => bail!("{place}: {error}"),
+        }
+    }
+    Ok(())
+}

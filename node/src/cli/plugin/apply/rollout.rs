@@ -1,0 +1,166 @@
+//! Carries out a plan. No mode changes until every revision is prepared, and each change names the policy epoch that the one
+//! before it left.
+
+use std::fmt;
+
+use anyhow::{Result, anyhow, bail};
+use kuorum_proto::kuorum::v1::{
+    PluginListRequest, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation,
+    PluginRemoveRequest, PluginSetModeRequest, QuotaSetRequest, QuotaShowRequest, QuotaSize,
+};
+use kuorum_state::policy::plugins::PluginChangeError;
+
+use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
+use super::policies::Policies;
+use super::{RolloutFlags, diff};
+use crate::cli::plugin::arguments::OutputFormat;
+use crate::cli::plugin::connection::MemberConnection;
+use crate::cli::plugin::load;
+
+const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
+
+pub(super) struct Rollout<'a> {
+    pub(super) flags: RolloutFlags,
+    /// Called with a description of each change before it is made. An error stops the rollout.
+    pub(super) before_step: &'a dyn Fn(&str) -> Result<()>,
+}
+
+/// The error for a revision that is loaded, and that too few members have prepared.
+#[derive(Debug)]
+pub(super) struct NotPrepared(String);
+
+impl fmt::Display for NotPrepared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+pub(super) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
+    let quota = connection.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await?;
+    let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
+    Ok(ClusterState {
+        epoch: list.policy_epoch,
+        plugins: list.plugins,
+        standings: list.standings,
+        member_ids: quota.members.iter().map(|member| member.id).collect(),
+        quota: QuotaSize { bytes: quota.is_set.then_some(quota.quota_bytes) },
+        quota_bytes: quota.quota_bytes,
+        db_bytes: quota.members.iter().map(|member| member.db_bytes).max().unwrap_or(0),
+    })
+}
+
+impl Rollout<'_> {
+    /// Returns the policy epoch at which the cluster was seen to be as the policies say.
+    pub(super) async fn run(
+        &self,
+        connection: &mut MemberConnection,
+        policies: &Policies,
+        plan: &Plan<'_>,
+    ) -> Result<u64> {
+        let mut epoch = plan.state.epoch;
+        if plan.raises_quota() {
+            self.set_quota(connection, plan.quota).await?;
+        }
+        for plugin in plan.plugins.iter().filter(|plugin| plugin.needs_load()) {
+            self.prepare(connection, plugin).await?;
+        }
+        // Only now do all revisions have their numbers.
+        let state = read_state(connection).await?;
+        let rest = Plan::of(policies, &state, plan.unnamed);
+        if state.epoch != epoch {
+            bail!(PluginChangeError::EpochMoved { expected: epoch, epoch: state.epoch });
+        }
+        let is_planned = |name: &str| plan.changed_names().any(|planned| planned == name);
+        if rest.plugins.iter().any(|plugin| plugin.target.is_none()) || !rest.changed_names().all(is_planned) {
+            bail!(CHANGED_MEANWHILE);
+        }
+        let in_part = |error| anyhow!("{error:#}; the change may be incomplete, and the next run completes it");
+        for step in rest.steps() {
+            epoch = self.take(connection, step, epoch).await.map_err(in_part)?;
+        }
+        if !plan.raises_quota() {
+            self.set_quota(connection, plan.quota).await.map_err(in_part)?;
+        }
+        // Changes of shadow revisions and of the quota do not move the epoch.
+        let state = read_state(connection).await?;
+        if !Plan::of(policies, &state, plan.unnamed).is_empty() {
+            bail!(CHANGED_MEANWHILE);
+        }
+        Ok(state.epoch)
+    }
+
+    /// Loads a revision unless it exists, and waits until the voters have prepared it.
+    async fn prepare(&self, connection: &mut MemberConnection, plugin: &PluginPlan<'_>) -> Result<()> {
+        let (name, wanted) = (plugin.name(), plugin.wanted);
+        (self.before_step)(&format!("preparing {name} on the members"))?;
+        let failed = |error| anyhow!("{}: {error:#}; no mode was changed", wanted.place);
+        if let (None, Some(component)) = (plugin.target, &wanted.component) {
+            let uploaded =
+                load::upload(connection, OutputFormat::Json, component.clone(), &wanted.content.sha256).await;
+            uploaded.map_err(failed)?;
+        }
+        let content = plugin.target.map_or_else(|| wanted.content.clone(), |target| plan::content_of(name, target));
+        let wait_ms = u64::try_from(self.flags.wait.as_millis()).unwrap_or(u64::MAX);
+        let progress = load_content(connection, content, wait_ms).await.map_err(failed)?;
+        let voters = progress.members.iter().filter(|member| !member.is_learner);
+        let (ready, unready): (Vec<&PluginPreparation>, Vec<_>) = voters.partition(|member| load::is_ready(member));
+        if unready.is_empty() || (self.flags.allow_missing_members && !ready.is_empty()) {
+            return Ok(());
+        }
+        let states: Vec<_> =
+            unready.iter().map(|member| format!("{} {}", load::label(member), load::state(member))).collect();
+        let is_absence = !ready.is_empty() && unready.iter().all(|member| !member.acknowledged);
+        let advice = if is_absence { "; --allow-missing-members goes on without them" } else { "" };
+        let (place, states) = (&wanted.place, states.join("; "));
+        bail!(NotPrepared(format!("{place}: it is not ready on every voter ({states}); no mode was changed{advice}")))
+    }
+
+    /// Makes one change. Returns the policy epoch after it.
+    async fn take(&self, connection: &mut MemberConnection, step: Step<'_>, epoch: u64) -> Result<u64> {
+        match step {
+            Step::SetMode { name, revision, mode } => {
+                let which = if revision == 0 { name.to_owned() } else { format!("revision {revision} of {name}") };
+                (self.before_step)(&match mode {
+                    PluginMode::Enforce => format!("enforcing {which}"),
+                    PluginMode::Shadow => format!("putting {which} in shadow"),
+                    PluginMode::Off => format!("switching off {which}"),
+                })?;
+                let request = PluginSetModeRequest {
+                    name: name.to_owned(),
+                    mode: mode.into(),
+                    revision,
+                    expected_policy_epoch: Some(epoch),
+                    allow_missing_members: self.flags.allow_missing_members,
+                };
+                return Ok(connection.call(async |client| client.set_mode(request).await).await?.policy_epoch);
+            }
+            Step::DropCandidate { name, current } => {
+                (self.before_step)(&format!("dropping the candidate of {name}"))?;
+                load_content(connection, plan::content_of(name, current), 1).await?;
+            }
+            Step::Remove(name) => {
+                (self.before_step)(&format!("removing {name}"))?;
+                let request = PluginRemoveRequest { name: name.to_owned() };
+                connection.call(async |client| client.remove(request).await).await?;
+            }
+        }
+        Ok(epoch)
+    }
+
+    async fn set_quota(&self, connection: &mut MemberConnection, size: Option<QuotaSize>) -> Result<()> {
+        let Some(size) = size else { return Ok(()) };
+        (self.before_step)(&format!("setting the quota to {}", diff::quota_text(size)))?;
+        let request = QuotaSetRequest { quota_bytes: size.bytes };
+        connection.call(async |client| client.set_quota(request).await).await.map(drop)
+    }
+}
+
+async fn load_content(
+    connection: &mut MemberConnection,
+    content: PluginLoad,
+    wait_ms: u64,
+) -> Result<PluginLoadProgress> {
+    let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
+    let request = PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside };
+    load::follow(connection, OutputFormat::Json, request).await
+}

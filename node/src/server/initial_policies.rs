@@ -1,0 +1,217 @@
+//! Applies `--initial-policies` once, before a new cluster serves its first client.
+//!
+//! ```text
+//! member/initial-policies    exists from the member's first start until the cluster has its policies
+//! ```
+//!
+//! A member accepts clients only after it has published its name through Raft, and a founder with the marker does not publish
+//! before the policies are in force. So a published name is the replicated record that founding is over, and that operators may
+//! have changed the policies since. Until there is one, the leader applies the file, and the others wait. Applying is
+//! idempotent, so a crash or a new leader only repeats it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use kuorum_api::rpc::ClientOpener;
+use kuorum_api::service::Node;
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::{info, metrics, warn};
+use kuorum_config::{Config, MetricsDetail};
+use kuorum_maintenance::snapshot::DATABASE_FILE;
+use kuorum_state::cluster::Member;
+use kuorum_state::refusal::Refusal;
+
+use super::plugins::PluginSettings;
+use super::{current, data_dir, founding, new_runtime, rebuild, signals, takeover, write_synced};
+use crate::cli::plugin::InitialPolicies;
+
+pub(super) const MARKER: &str = "initial-policies";
+/// Failed attempts of a leader that reaches all founders. After that many, the member exits.
+const ATTEMPTS_MAX: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(50);
+/// How often a founder logs what it waits for.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Reads and checks the file if this start founds a cluster. It writes nothing to the data directory.
+pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<InitialPolicies>> {
+    let Some(path) = &config.plugins.initial_policies else { return Ok(None) };
+    let (data_dir, flag) = (&config.member.data_dir, path.display().to_string());
+    let member_dir = data_dir.join("member");
+    let is_rebuilt = |entry: fs::DirEntry| entry.file_name().to_str().is_some_and(rebuild::is_known);
+    // Opening the data directory reports what can't be read.
+    let has_data = current::has_stores(&member_dir).unwrap_or(true)
+        || data_dir::has_wal(&config.member.wal_dir()).unwrap_or(true)
+        || data_dir.join(takeover::LEGACY_DIR).exists()
+        || fs::read_dir(&member_dir).is_ok_and(|entries| entries.flatten().any(is_rebuilt));
+    let is_restored = member_dir.join(current::NEVER_STARTED).exists() || (config.restore.is_some() && !has_data);
+    if is_restored || member_dir.join("snap").join(DATABASE_FILE).exists() {
+        warn!(
+            "--initial-policies is ignored after a restore or a takeover; use `kuorum plugin apply`",
+            "initial-policies" = flag
+        );
+    } else if !has_data && !config.cluster.joins_existing {
+        // The plugin host counts, and the first count would register the default set.
+        metrics::register(config.http.metrics == MetricsDetail::Extensive);
+        return read_file(path, settings).map(Some);
+    } else if !member_dir.join(MARKER).exists() {
+        info!("the cluster exists already; --initial-policies is ignored", "initial-policies" = flag);
+    }
+    Ok(None)
+}
+
+fn read_file(path: &Path, settings: &PluginSettings) -> Result<InitialPolicies> {
+    InitialPolicies::read(path, &settings.trusted_keys, &settings.external).context("--initial-policies")
+}
+
+/// Records that the policies are due, if there are any. Call it before a founder's WAL is created.
+pub(super) fn record(config: &Config, member_dir: &Path) -> io::Result<()> {
+    if config.plugins.initial_policies.is_none() {
+        return Ok(());
+    }
+    write_synced(&member_dir.join(MARKER), b"")?;
+    File::open(member_dir)?.sync_all()
+}
+
+/// The policies of a cluster that may not have them yet.
+pub(super) struct PendingPolicies {
+    member_dir: PathBuf,
+    path: PathBuf,
+    settings: PluginSettings,
+    /// `None` after a restart. The file is then read only if it is still needed.
+    policies: Option<InitialPolicies>,
+}
+
+impl PendingPolicies {
+    /// Looks for the marker in an open data directory.
+    pub(super) fn find(
+        config: &Config,
+        settings: &PluginSettings,
+        policies: Option<InitialPolicies>,
+    ) -> Result<Option<Self>> {
+        let member_dir = config.member.data_dir.join("member");
+        if !member_dir.join(MARKER).exists() {
+            return Ok(None);
+        }
+        match config.plugins.initial_policies.clone().filter(|_| config.restore.is_none()) {
+            Some(path) => Ok(Some(Self { member_dir, path, settings: settings.clone(), policies })),
+            None => {
+                warn!(
+                    "an earlier start has not completed --initial-policies, and this one does not; check `kuorum plugin list`"
+                );
+                remove_marker(&member_dir).map(|()| None)
+            }
+        }
+    }
+
+    /// Blocks until the cluster has its policies. Returns false if the member stops first.
+    ///
+    /// # Errors
+    /// If the policies can't be applied. The member must not serve clients then.
+    pub(super) fn complete(mut self, node: &Node, opener: &ClientOpener) -> Result<bool> {
+        let (mut failures, mut logged) = (0, Stopwatch::start());
+        loop {
+            let waits_for = match progress(node) {
+                Progress::Stopped => return Ok(false),
+                Progress::Founded => break self.compare(node),
+                Progress::Waiting(what) => what,
+                Progress::Due => {
+                    let Err(error) = self.apply(node, opener)? else { break };
+                    warn!("the initial policies are not applied yet", error = format!("{error:#}"));
+                    std::thread::sleep(RETRY_DELAY);
+                    // A lost leadership or founder is no fault of the file.
+                    failures += u32::from(matches!(progress(node), Progress::Due));
+                    if failures == ATTEMPTS_MAX {
+                        return Err(error);
+                    }
+                    continue;
+                }
+            };
+            if logged.elapsed() >= LOG_INTERVAL {
+                warn!("clients are not served until the initial policies are in force", "waiting-for" = waits_for);
+                signals::notify_systemd(signals::EXTEND_TIMEOUT);
+                logged = Stopwatch::start();
+            }
+            std::thread::sleep(POLL);
+        }
+        remove_marker(&self.member_dir).map(|()| true)
+    }
+
+    /// Makes one attempt. The inner error is one that another attempt may not have.
+    fn apply(&mut self, node: &Node, opener: &ClientOpener) -> Result<Result<()>> {
+        let policies = match &mut self.policies {
+            Some(policies) => policies,
+            none => none.insert(read_file(&self.path, &self.settings)?),
+        };
+        let runtime = new_runtime()?;
+        if !founding::try_raise_level(node, &runtime) {
+            return Ok(Err(anyhow::anyhow!("the feature level could not be raised")));
+        }
+        let before_step = |step: &str| {
+            if !matches!(progress(node), Progress::Due) {
+                bail!("the leader has changed, or a founder is unreachable");
+            }
+            info!("applying the initial policies", step = step);
+            signals::notify_systemd(signals::EXTEND_TIMEOUT);
+            Ok(())
+        };
+        let applied = policies.apply(runtime.block_on(opener.connect_in_process())?, &before_step);
+        Ok(applied.inspect(|()| info!("the initial policies are in force", path = self.path.display().to_string())))
+    }
+
+    /// Logs whether another member has founded the cluster with the policies of this member's file.
+    fn compare(&self, node: &Node) {
+        let Some(policies) = &self.policies else {
+            return info!("the cluster is founded already; --initial-policies is ignored");
+        };
+        let differences = policies.differences(node.plugins.list(), node.plugins.quota().size_bytes());
+        let path = self.path.display().to_string();
+        if differences.is_empty() {
+            return info!("the initial policies are in force", path = path);
+        }
+        warn!(
+            "the cluster differs from --initial-policies: a founder had another file or none, or the policies were changed \
+             since; `kuorum plugin apply --dry-run` shows the diff",
+            path = path,
+            differences = differences.join(", ")
+        );
+    }
+}
+
+enum Progress {
+    /// A member has been ready for clients.
+    Founded,
+    /// This member leads, and reaches all founders.
+    Due,
+    Waiting(String),
+    Stopped,
+}
+
+fn progress(node: &Node) -> Progress {
+    match node.consensus.read_index_and_wait(node.request_timeout) {
+        Ok(()) => {}
+        Err(Refusal::Stopped) => return Progress::Stopped,
+        Err(_) => return Progress::Waiting("a leader".to_owned()),
+    }
+    let members = node.members.list();
+    if members.iter().any(Member::has_started) {
+        return Progress::Founded;
+    }
+    let is_missing =
+        |member: &&Member| member.id != node.header_fields.member_id && node.peers.knows_levels(member.id).is_none();
+    let missing: Vec<String> = members.iter().filter(is_missing).map(|member| member.peer_urls.join(",")).collect();
+    match (missing.is_empty(), node.consensus.status().is_leader) {
+        (false, _) => Progress::Waiting(format!("the founders at {}", missing.join(" and "))),
+        (true, false) => Progress::Waiting("the leader to apply them".to_owned()),
+        (true, true) => Progress::Due,
+    }
+}
+
+fn remove_marker(member_dir: &Path) -> Result<()> {
+    let path = member_dir.join(MARKER);
+    let removed = fs::remove_file(&path).and_then(|()| File::open(member_dir)?.sync_all());
+    removed.with_context(|| path.display().to_string())
+}

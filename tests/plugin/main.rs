@@ -12,6 +12,7 @@
 //! | `admission`, `compaction`, `quota` | the decisions of plugins |
 //! | `deletes` | plugins that refuse deletes |
 //! | `backups` | the decisions of plugins about backups |
+//! | `restored` | plugins and the quota after a restore |
 //! | `recorded` | requests that are recorded and replayed |
 //! | `registry` | plugins from a registry of images |
 //! | `dashboard` | the metrics that the dashboard shows |
@@ -47,6 +48,7 @@ mod quota;
 mod recorded;
 mod registry;
 mod reloads;
+mod restored;
 mod signed;
 mod streams;
 mod users;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_maintenance::backup::RestoreRequest;
-use kuorum_maintenance::snapshot::{RestoreSummary, SnapshotStatus};
+use kuorum_maintenance::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 
 use super::UsageError;
 use super::access::MemberFlags;
@@ -141,6 +141,9 @@ pub(super) struct RestoreArgs {
     /// Accept a file without a hash at its end, such as a copy of member/snap/db.
     #[arg(long)]
     skip_hash_check: bool,
+    /// Restore the data alone, without the plugins and the quota.
+    #[arg(long, aliases = ["no-policy", "skip-policy"])]
+    without_policy: bool,
     /// The directory that a plugin's backups are copied to first (default: next to the new data directory).
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
@@ -172,7 +175,11 @@ impl RestoreArgs {
             ("--bump-revision", self.bump_revision.clone()),
         ];
         let values = values.into_iter().filter_map(|(flag, value)| Some([OsString::from(flag), value?])).flatten();
-        let switches = [("--mark-compacted", self.mark_compacted), ("--skip-hash-check", self.skip_hash_check)];
+        let switches = [
+            ("--mark-compacted", self.mark_compacted),
+            ("--skip-hash-check", self.skip_hash_check),
+            ("--restore-without-policy", self.without_policy),
+        ];
         Ok(values.chain(switches.into_iter().filter(|(_, is_on)| *is_on).map(|(flag, _)| flag.into())).collect())
     }
 }
@@ -190,16 +197,33 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
         }
         SnapshotCommand::Status { file, common } => {
             let contents = SnapshotStatus::read(&file).with_context(|| file.display().to_string())?;
+            say_policy(&contents.policy, common.write_out);
             output::contents(&contents, common.write_out)
         }
         SnapshotCommand::Restore(arguments) => output::restored(&restore(&arguments)?, arguments.common.write_out),
         SnapshotCommand::Verify { file, skip_hash_check, verify, common } => {
             let (moment, cluster, identity) = (RestoreMoment::Newest, None, verify.identity.clone());
-            let from = RestoreConfig { file, moment, cluster, skip_hash_check, identity, bump_revision: 0 };
+            let from = RestoreConfig {
+                file,
+                moment,
+                cluster,
+                skip_hash_check,
+                identity,
+                bump_revision: 0,
+                without_policy: false,
+            };
             let restored = restore_and_remove(|| server::open_snapshot(&from), &verify.work_dir())?;
+            say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
     })
+}
+
+/// Says which policy a file holds. That goes to standard error, so that standard output stays as etcdutl's.
+fn say_policy(policy: &PolicyReport, format: SnapshotFormat) {
+    if let Some(summary) = policy.summary().filter(|_| format != SnapshotFormat::Json) {
+        super::say(&summary);
+    }
 }
 
 fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {

@@ -22,7 +22,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_maintenance::backup::{self, RestorePoint, RestoreRequest};
 use kuorum_maintenance::encryption::DecryptionKeys;
-use kuorum_maintenance::snapshot::{RestoreSource, RestoreSummary, RestoreTarget};
+use kuorum_maintenance::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::{LastApplied, MvccOptions};
 use kuorum_store::{external_sort, storage};
@@ -197,17 +197,31 @@ fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path
         hash = hash,
         time = restored.at_ms.map(date::exact).unwrap_or_default(),
         "auth-enabled" = restored.is_auth_enabled,
-        report = restored.report().join(" ")
+        report = restored.report().join(" | ")
     );
     if restored.is_partial {
         warn!("the backups may lack changes of users, leases and alarms at the restored revision");
     }
+    warn_of_plugins(&restored.policy);
     Ok(())
+}
+
+/// Logs each plugin that a restore has switched off.
+pub(super) fn warn_of_plugins(policy: &PolicyReport) {
+    for revision in &policy.revisions {
+        if let (Some(reason), Some(command)) = (revision.off_reason, revision.command()) {
+            warn!("a restored plugin is off", plugin = revision.name.as_str(), reason = reason, "turn-on" = command);
+        }
+    }
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
 pub(crate) fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
-    let source = |incoming| RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision };
+    let source = |incoming: RestoreSource| RestoreInput {
+        incoming: if from.without_policy { incoming.without_policy() } else { incoming },
+        name: &from.file,
+        bump_revision: from.bump_revision,
+    };
     let context = || from.file.display().to_string();
     takeover::check_source(&from.file)?;
     let is_backups = from.file.is_dir() && !from.file.join("member").exists();

@@ -13,6 +13,9 @@
 //! The member keeps etcd's id, term, vote and Raft log, and its store has the applied index of etcd's database. To Raft this is
 //! only a restart, and Raft reconciles the members: an entry that only some have is kept or overwritten as it would be by etcd.
 //! No member decides on its own what was committed.
+//!
+//! The database may carry the policy of a Kuorum snapshot. It is restored only if no etcd cluster has run on the data, as right
+//! after `etcdutl snapshot restore`. The cluster id then changes with it, so a member that decides otherwise is refused.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -24,7 +27,7 @@ use kuorum_config::{Config, Predecessor};
 use kuorum_maintenance::snapshot::{self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
-use kuorum_wal::{HardState, Recovered};
+use kuorum_wal::{HardState, Recovered, Term};
 
 use super::corruption::CorruptionError;
 use super::move_in::{self, DirMove};
@@ -40,6 +43,8 @@ pub(super) const FINGERPRINT_FILE: &str = "predecessor";
 /// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit equals
 /// that of a running member's Raft log.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
+/// The term of the entries that `etcdutl snapshot restore` writes. Every leader has a higher one.
+const BOOTSTRAP_TERM: Term = Term::new(1);
 
 /// The directories that hold a member's files.
 pub(super) struct DataLocation {
@@ -292,27 +297,42 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> Result<(
     record_fingerprint(member_dir, &database)?;
     let (identity, applied) = (initial.identity, initial.applied);
     let source = RestoreInput { incoming, name: &database, bump_revision: 0 };
-    let RestoreSummary { revision, compacted, keys, hash, .. } = restore::make(config, source, initial, member_dir)?;
+    let RestoreSummary { revision, compacted, keys, hash, cluster_id, policy, .. } =
+        restore::make(config, source, initial, member_dir)?;
     info!(
         "took over the data of etcd",
         warm = false,
         path = context(),
         "local-member-id" = identity.member_id.to_string(),
-        "cluster-id" = identity.cluster_id.to_string(),
+        "cluster-id" = cluster_id.to_string(),
         "applied-index" = applied.index.get(),
         revision = revision.0,
         "compact-revision" = compacted.0,
         keys = keys,
         hash = hash
     );
+    if !policy.is_empty() {
+        info!("restored the policy of a snapshot", report = policy.lines().join(" | "));
+        restore::warn_of_plugins(&policy);
+    }
     Ok(())
 }
 
 /// The database, and the Raft state with which a member continues from it.
 pub(super) fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftState), RestoreError> {
     let (applied, members) = etcd.applied_and_members()?;
-    let EtcdDataDir { database, log, .. } = etcd;
+    let EtcdDataDir { mut database, log, .. } = etcd;
     let Recovered { metadata, hard_state, snapshot, entries, .. } = log;
+    let has_had_leader = applied.term > BOOTSTRAP_TERM || entries.iter().any(|entry| entry.term > BOOTSTRAP_TERM);
+    if has_had_leader {
+        if database.has_policy()? {
+            warn!(
+                "etcd's data has the plugins and the quota of an earlier Kuorum cluster; they are not restored, because etcd has \
+                 run since: load and set them again"
+            );
+        }
+        database = database.without_policy();
+    }
     let last = entries.last().map_or(snapshot.index, |entry| entry.index);
     // A WAL that ends before the applied index is dropped: everything that this member acknowledged is in the database.
     let (before, entries) = match last < applied.index {

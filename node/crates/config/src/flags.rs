@@ -297,6 +297,7 @@ const RESTORE: &[Flag] = &[
     works("restore-time", Text, "", "Point in time to restore from a backup directory, such as 2026-12-19T18:20:00Z or '10m ago'."),
     works("restore-cluster", Text, "", "Id of the cluster to restore, in hexadecimal, if several clusters share the backup directory."),
     works("restore-identity", Text, "", "Identity file with the secret age key, for encrypted backups."),
+    works("restore-without-policy", Bool, "false", "Restore the data alone, without the plugins and the quota."),
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database file."),
     works("bump-revision", Unsigned, "0", "Amount to raise the revision by after the restore; needs --mark-compacted."),
     works("mark-compacted", Bool, "false", "Mark all restored revisions as compacted, so that clients notice the restore; needs --bump-revision."),

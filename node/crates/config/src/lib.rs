@@ -333,6 +333,8 @@ pub struct RestoreConfig {
     pub identity: Option<PathBuf>,
     /// Revisions to skip. All earlier ones are marked compacted, so that no client mistakes an old revision for a new one.
     pub bump_revision: u64,
+    /// Whether the plugins and the quota are left out.
+    pub without_policy: bool,
 }
 
 /// The point in time to restore from a backup directory.

@@ -402,8 +402,15 @@ fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
 }
 
 /// The flags that need `--restore-from`.
-const RESTORE_OPTIONS: [&str; 6] =
-    ["restore-revision", "restore-time", "restore-cluster", "restore-identity", "bump-revision", "skip-hash-check"];
+const RESTORE_OPTIONS: [&str; 7] = [
+    "restore-without-policy",
+    "restore-revision",
+    "restore-time",
+    "restore-cluster",
+    "restore-identity",
+    "bump-revision",
+    "skip-hash-check",
+];
 
 fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     let bump_revision = settings.unsigned("bump-revision");
@@ -433,6 +440,7 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
         skip_hash_check: settings.bool("skip-hash-check"),
         identity: settings.path("restore-identity"),
         bump_revision,
+        without_policy: settings.bool("restore-without-policy"),
     }))
 }
 

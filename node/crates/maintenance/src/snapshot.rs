@@ -10,7 +10,7 @@
 //! a bbolt file          pages, followed by a SHA-256                         (bolt)
 //! ```
 //!
-//! Raft entries can be replayed on the new store, see [`Replay`]. A snapshot omits plugins, because etcd has no bucket for them.
+//! Raft entries can be replayed on the new store, see [`Replay`]. Plugins and the quota are in a bucket of Kuorum's, see `policy`.
 
 mod bolt;
 mod buckets;
@@ -18,6 +18,7 @@ mod error;
 mod etcd;
 mod etcd_dir;
 mod live;
+mod policy;
 mod replay;
 mod restore;
 mod save;
@@ -32,6 +33,7 @@ pub use bolt::fuzz;
 pub use error::RestoreError;
 pub use etcd_dir::{DATABASE_FILE, EtcdDataDir, is_unsupported};
 pub use live::{LiveDatabase, LiveState};
+pub use policy::{PolicyReport, PolicyState, RevisionReport};
 pub use replay::Replay;
 pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
 pub use save::{PreparedSnapshot, SnapshotError};

@@ -198,16 +198,6 @@ impl Applier {
         Ok(())
     }
 
-    /// Adds a record of the `sys` keyspace to the open batch.
-    pub fn sys_put(&mut self, name: &'static [u8], record: Vec<u8>) {
-        self.writer.sys_put(name, record);
-    }
-
-    /// See [`StoreWriter::bump_revision`].
-    pub fn bump_revision(&mut self, to: Revision) {
-        self.writer.bump_revision(to);
-    }
-
     /// Commits the open batch and makes it visible.
     pub fn commit(&mut self, applied: LastApplied) -> Result<CommittedBatch, StorageError> {
         self.auth_state.writer.begin_commit();
@@ -597,7 +587,8 @@ impl Applier {
         }
     }
 
-    fn save_record(&mut self, (name, value): RecordChange) {
+    /// Writes or removes a record of the `sys` keyspace in the open batch.
+    pub fn save_record(&mut self, (name, value): RecordChange) {
         match value {
             Some(value) => self.writer.sys_put(&name, value),
             None => self.writer.sys_remove(&name),
@@ -690,7 +681,7 @@ mod tests {
     fn what_a_newer_build_wrote_is_fatal_and_no_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let (store, mut applier) = applier_at(Revision(1), &dir);
-        applier.sys_put(LEVEL_KEY, Level(99).to_record());
+        applier.writer.sys_put(LEVEL_KEY, Level(99).to_record());
         applier.commit(LastApplied::default()).unwrap();
         for (error, found) in [
             (apply(&mut applier, vec![12 << 3, 0].into()).unwrap_err(), "Raft entry 1 has a command or a field"),

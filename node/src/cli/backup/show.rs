@@ -136,11 +136,15 @@ pub(super) fn verified(id: &str, restored: &RestoreSummary, format: BackupFormat
             "totalKey": keys,
             "hash": hash,
             "provenRevision": verified_revision.0,
+            "policy": restored.policy.to_json(),
         })),
         BackupFormat::Text => {
             output::line(&format!("Backup {id} is intact: {keys} keys, revision {revision}, HashKV {hash}"));
             if verified_revision.0 > 0 {
                 output::line(&format!("At revision {verified_revision} a member had the same hash."));
+            }
+            if let Some(summary) = restored.policy.summary() {
+                output::line(&summary);
             }
         }
     }

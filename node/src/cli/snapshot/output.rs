@@ -20,11 +20,12 @@ fn column(heading: &'static str, field: &'static str, text: impl ToString) -> Co
 }
 
 pub(super) fn contents(contents: &SnapshotStatus, format: SnapshotFormat) -> String {
-    let SnapshotStatus { hash, revision, keys, file_bytes, version } = contents;
+    let SnapshotStatus { hash, revision, keys, file_bytes, version, policy } = contents;
     if format == SnapshotFormat::Json {
+        let policy = if policy.is_empty() { String::new() } else { format!(",\"policy\":{}", policy.to_json()) };
         // In etcd's order, which json! would not keep.
         return format!(
-            "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{file_bytes},\"version\":{}}}\n",
+            "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{file_bytes},\"version\":{}{policy}}}\n",
             json!(version)
         );
     }
@@ -49,6 +50,7 @@ pub(super) fn restored(restored: &RestoreSummary, format: SnapshotFormat) -> Str
             "totalKey": keys,
             "time": restored.at_ms.map(date::exact),
             "authEnabled": restored.is_auth_enabled,
+            "policy": restored.policy.to_json(),
         });
         return format!("{value}\n");
     }
@@ -112,6 +114,7 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_maintenance::snapshot::{PolicyReport, PolicyState};
     use kuorum_store::mvcc::revision::Revision;
 
     use super::*;
@@ -125,6 +128,7 @@ mod tests {
             keys: 2,
             file_bytes: 20_480,
             version: "3.7.0".to_owned(),
+            policy: PolicyReport::none(PolicyState::Absent),
         };
         assert_eq!(contents(&file, SnapshotFormat::Simple), "41c6a4df, 6, 2, 20 kB, 3.7.0\n");
         assert_eq!(

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Blocks hold the applied Raft entries, see [`super::block`]. A restore starts from the base backup and replays the entries, up
-//! to any of them. So an increment has every change to keys, leases, users, roles and alarms, and a restore needs no compacted
-//! history.
+//! to any of them. So an increment has every change to keys, leases, users, roles, alarms, plugins and the quota, and a
+//! restore needs no compacted history.
 //!
 //! The header also has the member's HashKV at a revision in the increment, to check a restored store against.
 //! Revision 0 stands for none.

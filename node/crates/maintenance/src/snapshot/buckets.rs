@@ -114,12 +114,17 @@ impl Buckets {
     pub(super) fn alarms(&self) -> Result<Alarms, RestoreError> {
         let alarms = Alarms::default();
         for alarm in self.messages::<AlarmMember>(etcd::ALARM, |key, _| key)? {
-            // An alarm raised by a quota plugin is dropped: plugins are not restored, so nothing would disarm it.
+            // An alarm raised by a quota plugin is dropped: it was about other members, and the plugin decides anew.
             if (alarm.member_id, alarm.alarm()) != (alarm::NO_MEMBER, AlarmType::Nospace) {
                 alarms.activate(alarm.member_id, alarm.alarm);
             }
         }
         Ok(alarms)
+    }
+
+    /// Whether there are plugins or a quota, sound or not.
+    pub(super) fn has_policy(&self) -> Result<bool, RestoreError> {
+        Ok(self.record(etcd::META, etcd::POLICY_SEAL)?.is_some_and(|seal| !super::policy::is_empty(&seal)))
     }
 
     pub(super) fn records(&self, name: &str) -> Result<Records, RestoreError> {

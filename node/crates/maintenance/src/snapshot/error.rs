@@ -42,6 +42,8 @@ pub enum RestoreError {
     InvalidUsers,
     /// A record is not valid for its bucket.
     InvalidRecord { bucket: &'static str, key: Bytes },
+    /// The plugins and the quota are damaged, or of a newer build. The rest may be sound.
+    Policy(String),
     /// A key exceeds Kuorum's limit. etcd accepts longer keys.
     LongKey { key: Bytes },
     /// The bumped revision would be above [`Revision::RESTORED_MAX`].
@@ -73,6 +75,7 @@ impl RestoreError {
             | Self::Increment { .. }
             | Self::Outpaced(_)
             | Self::NoHash
+            | Self::Policy(_)
             | Self::LongKey { .. }
             | Self::NewerVersion { .. }
             | Self::BumpTooLarge
@@ -136,6 +139,9 @@ impl fmt::Display for RestoreError {
             Self::InvalidRecord { bucket, key } => {
                 let key = &key[..key.len().min(KEY_BYTES_SHOWN)];
                 write!(f, "record {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
+            }
+            Self::Policy(reason) => {
+                write!(f, "{reason}, or restore the data alone with `kuorum snapshot restore --without-policy`")
             }
             Self::LongKey { key } => write!(
                 f,

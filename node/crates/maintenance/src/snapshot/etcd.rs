@@ -31,14 +31,18 @@ pub(super) const CLUSTER: &str = "cluster";
 pub(super) const AUTH: &str = "auth";
 pub(super) const AUTH_USERS: &str = "authUsers";
 pub(super) const AUTH_ROLES: &str = "authRoles";
+/// Kuorum's bucket, see [`super::policy`].
+pub(super) const POLICY: &str = "kuorumPolicy";
 
 pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(super) const TERM: &[u8] = b"term";
 pub(super) const CONF_STATE: &[u8] = b"confState";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
-/// Kuorum's: the feature level that a build must know to restore the file, in decimal. Levels 0 and 1 write none, because they
-/// add nothing to a snapshot.
+/// Kuorum's: the feature level that a build must know to restore the file, in decimal. Levels 0 to 2 write none, because older
+/// builds ignore what they add to a snapshot.
 pub(super) const FEATURE_LEVEL: &[u8] = b"kuorumFeatureLevel";
+/// Kuorum's: the seal of the bucket [`POLICY`].
+pub(super) const POLICY_SEAL: &[u8] = b"kuorumPolicy";
 /// The last compaction that a client asked for.
 pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 /// The last compaction that was completed.

@@ -238,10 +238,12 @@ impl EtcdDataDir {
         let mut entries = self.log.entries;
         // The members of the new cluster do not follow from the old cluster's changes.
         entries.retain(|entry| entry.index > self.index && entry.kind == EntryKind::Normal && !entry.data.is_empty());
-        match entries.is_empty() {
-            true => self.database,
-            false => self.database.followed_by(Box::new(move |replay| replay_entries(entries, replay))),
+        if entries.is_empty() {
+            return self.database;
         }
+        let mut source = self.database.followed_by(Box::new(move |replay| replay_entries(entries, replay)));
+        source.is_policy_stale = true;
+        source
     }
 }
 

@@ -9,7 +9,7 @@ use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, Applier, EntryOrigin};
 use kuorum_state::auth::Auth;
 use kuorum_state::auth::change::AuthChange;
-use kuorum_state::cluster::{self, Level, Members};
+use kuorum_state::cluster::{Level, Members};
 use kuorum_state::command::Command;
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::epoch::PolicyEpoch;
@@ -19,10 +19,14 @@ use kuorum_store::mvcc::{KvHash, LastApplied, ReadError, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, Index, LogEntry};
 
+use super::policy::CarriedPolicy;
+
 pub struct Replay {
     store: Store,
     applier: Applier,
     epoch: PolicyEpoch,
+    /// The plugins and the quota, kept apart from the applier so that they refuse nothing. `None` if they are not restored.
+    policy: Option<CarriedPolicy>,
     /// The applied index and term of the new store, in its own Raft log.
     applied: LastApplied,
     /// The newest revision at which the store's hash matched its source's. 0 for none.
@@ -38,8 +42,8 @@ pub struct Replay {
 impl Replay {
     /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
     pub(super) fn new(
-        store: &Store,
-        writer: StoreWriter,
+        (store, writer): (&Store, StoreWriter),
+        policy: Option<CarriedPolicy>,
         applied: LastApplied,
         ttl_seconds_min: i64,
     ) -> Result<Self, StorageError> {
@@ -53,6 +57,7 @@ impl Replay {
             store: store.clone(),
             applier: applier.with_auth(&auth, None),
             epoch,
+            policy,
             applied,
             verified_revision: Revision(0),
             at_ms: None,
@@ -78,9 +83,11 @@ impl Replay {
     /// Applies an entry. Returns false if it is refused.
     pub(crate) fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
-            // Snapshots leave out plugins, and the quota that is set or decided. The members of a new cluster do not follow
-            // from those of the old one.
-            if matches!(command, Command::Plugin(_) | Command::Quota(_) | Command::MemberAttributes(_)) {
+            if matches!(command, Command::Plugin(_) | Command::Quota(_)) {
+                return self.change_policy(command).map(|()| true);
+            }
+            // The members of a new cluster do not follow from those of the old one.
+            if matches!(command, Command::MemberAttributes(_)) {
                 return Ok(true);
             }
             // A new cluster gets a feature level of its own.
@@ -101,11 +108,30 @@ impl Replay {
         let outcome = self.applier.apply(entry, EntryOrigin::Remote)?;
         self.last_non_kv_change.take_if(|_| self.applier.revision() > revision);
         if self.applier.is_batch_full() {
-            self.applier.commit(self.applied)?;
-            // In a running member, a background job does this.
-            self.store.free_memtables();
+            self.commit()?;
         }
         Ok(outcome.is_ok())
+    }
+
+    fn change_policy(&mut self, command: Command) -> Result<(), StorageError> {
+        let Some(policy) = &mut self.policy else { return Ok(()) };
+        if let Command::Quota(change) = command {
+            policy.replay_quota(*change);
+        } else if let Command::Plugin(change) = command {
+            let chunks = policy.replay_plugin(*change);
+            if !chunks.is_empty() {
+                chunks.into_iter().for_each(|chunk| self.applier.save_record(chunk));
+                self.commit()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<(), StorageError> {
+        self.applier.commit(self.applied)?;
+        // In a running member, a background job does this.
+        self.store.free_memtables();
+        Ok(())
     }
 
     /// HashKV as of the last entry.
@@ -114,19 +140,9 @@ impl Replay {
         self.store.hash(0)
     }
 
-    /// Replaces the identity record with this member's.
-    pub(super) fn set_identity(&mut self, record: Vec<u8>) {
-        self.applier.sys_put(cluster::IDENTITY_KEY, record);
-    }
-
-    /// Bumps the revision, and marks all earlier revisions as compacted.
-    pub(super) fn bump_revision(&mut self, to: Revision) {
-        self.applier.bump_revision(to);
-    }
-
-    /// Makes the store durable.
-    pub(super) fn finish(mut self) -> Result<(), StorageError> {
-        self.applier.commit(self.applied)?;
-        self.store.persist()
+    /// Commits, and gives back the writer and the policy.
+    pub(super) fn finish(mut self) -> Result<(StoreWriter, Option<CarriedPolicy>), StorageError> {
+        self.commit()?;
+        Ok((self.applier.into_writer(), self.policy))
     }
 }

@@ -21,7 +21,7 @@ use kuorum_state::lease::{LeaseId, StoredLease};
 use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
 use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{self, ExportedVersion, InitialState, LastApplied, MvccOptions, Store};
+use kuorum_store::mvcc::{self, ExportedVersion, InitialState, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::Index;
 use prost::Message;
@@ -32,6 +32,7 @@ use super::buckets::{Buckets, Compactions, key_bucket};
 use super::error::RestoreError;
 use super::etcd;
 use super::etcd_dir::EtcdDataDir;
+use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
 use super::replay::Replay;
 use crate::encryption::{DecryptionKeys, Plaintext};
 
@@ -47,6 +48,19 @@ pub struct RestoreSource {
     /// The history, if it has been read already. `buckets` has it otherwise.
     history: Option<HistorySorter>,
     replay_fn: Option<ReplayFn>,
+    skips_policy: bool,
+    /// True if etcd has run on the data, although the file may not show it.
+    pub(super) is_policy_stale: bool,
+}
+
+/// A file whose history is in the new store.
+#[derive(Clone, Copy)]
+struct ImportedFile {
+    cluster_id: ClusterId,
+    /// The file's revision, and that of its newest write.
+    last: Revision,
+    written: Revision,
+    bump: u64,
 }
 
 /// Replays the Raft entries that follow a snapshot.
@@ -55,7 +69,8 @@ pub(crate) type ReplayFn = Box<dyn FnOnce(&mut Replay) -> Result<(), RestoreErro
 /// The member that the store is restored for.
 pub struct RestoreTarget<'a> {
     pub identity: MemberIdentity,
-    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot.
+    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot. A restored policy always
+    /// changes it.
     pub is_new_cluster: bool,
     pub members: &'a Members,
     /// The applied index and term of the new store.
@@ -64,7 +79,7 @@ pub struct RestoreTarget<'a> {
     pub ttl_seconds_min: i64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestoreSummary {
     pub revision: Revision,
     /// -1 where nothing was compacted.
@@ -82,10 +97,11 @@ pub struct RestoreSummary {
     /// True if the backups may lack some of what happened between that revision and the next.
     pub is_partial: bool,
     pub is_auth_enabled: bool,
+    pub policy: PolicyReport,
 }
 
 impl RestoreSummary {
-    /// Lines for the operator: the restore point, whether authentication is on, and what was not restored.
+    /// Lines for the operator: the restore point, whether authentication is on, and the plugins and the quota.
     pub fn report(&self) -> Vec<String> {
         let revision = self.source_revision;
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
@@ -93,11 +109,11 @@ impl RestoreSummary {
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
         if self.is_partial {
             lines.push(format!(
-                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases and alarms \
-                 at this revision may be missing."
+                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases and alarms, \
+                 and of plugins and the quota, at this revision may be missing."
             ));
         }
-        lines.push("Plugins and the quota of `kuorum quota set` are not restored: set them again.".to_owned());
+        lines.extend(self.policy.lines());
         lines
     }
 }
@@ -132,7 +148,18 @@ impl RestoreSource {
 
     pub(super) fn of(buckets: Buckets, history: Option<HistorySorter>) -> Result<Self, RestoreError> {
         buckets.check_version()?;
-        Ok(Self { buckets, history, replay_fn: None })
+        Ok(Self { buckets, history, replay_fn: None, skips_policy: false, is_policy_stale: false })
+    }
+
+    /// Whether the file has plugins or a quota.
+    pub fn has_policy(&self) -> Result<bool, RestoreError> {
+        self.buckets.has_policy()
+    }
+
+    /// Leaves out the plugins and the quota.
+    #[must_use]
+    pub fn without_policy(self) -> Self {
+        Self { skips_policy: true, ..self }
     }
 
     /// The last Raft index in the snapshot. 0 if it is not recorded.
@@ -175,7 +202,7 @@ impl RestoreSource {
         };
         // Values do not affect the cluster id. The corruption check compares them once the members serve.
         let figures = [revision.0.unsigned_abs(), history.digest.count, written_bytes];
-        let mut cluster_id = match target.is_new_cluster {
+        let cluster_id = match target.is_new_cluster {
             true => target.identity.cluster_id.restored(figures),
             false => target.identity.cluster_id,
         };
@@ -185,9 +212,26 @@ impl RestoreSource {
         if digest_of(&store)? != history.digest {
             return Err(RestoreError::Mismatch);
         }
+        self.complete((&store, writer), target, ImportedFile { cluster_id, last, written: history.written, bump })
+    }
+
+    /// Adds the policy and the entries that follow the file to an imported store, and makes it durable.
+    fn complete(
+        self,
+        (store, mut writer): (&Store, StoreWriter),
+        target: &RestoreTarget<'_>,
+        ImportedFile { mut cluster_id, last, written, bump }: ImportedFile,
+    ) -> Result<RestoreSummary, RestoreError> {
+        let mut policy = match &self.buckets {
+            Buckets::File(reader) if !self.skips_policy => {
+                CarriedPolicy::copy(reader, (store, &mut writer), target.applied)?
+            }
+            Buckets::File(_) | Buckets::Copied(_) => None,
+        };
+        writer.commit(target.applied)?;
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         if let Some(replay_fn) = self.replay_fn {
-            let mut replay = Replay::new(&store, writer, target.applied, target.ttl_seconds_min)?;
+            let mut replay = Replay::new((store, writer), policy, target.applied, target.ttl_seconds_min)?;
             replay_fn(&mut replay)?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
@@ -198,13 +242,23 @@ impl RestoreSource {
                 // The hash covers keys alone.
                 cluster_id =
                     replay.last_non_kv_change.map_or(cluster_id, |index| cluster_id.restored([index.get(), 0, 0]));
-                replay.set_identity(MemberIdentity { cluster_id, ..target.identity }.to_record());
             }
+            (writer, policy) = replay.finish()?;
             if bump > 0 {
-                replay.bump_revision(bumped(replay.revision(), bump)?);
+                writer.bump_revision(bumped(source_revision, bump)?);
             }
-            replay.finish()?;
         }
+        let (policy, cluster_id) = match policy {
+            Some(policy) => {
+                let state = if self.is_policy_stale { policy.stale() } else { policy.state(written) };
+                policy.install(state, (store, &mut writer), cluster_id)?
+            }
+            None if self.skips_policy => (PolicyReport::none(PolicyState::Skipped), cluster_id),
+            None => (PolicyReport::none(PolicyState::Absent), cluster_id),
+        };
+        writer.sys_put(cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
+        writer.commit(target.applied)?;
+        store.persist()?;
         Ok(RestoreSummary {
             revision: store.revision(),
             compacted: store.compacted(),
@@ -215,7 +269,8 @@ impl RestoreSource {
             source_revision,
             at_ms,
             is_partial,
-            is_auth_enabled: is_auth_enabled(&store)?,
+            is_auth_enabled: is_auth_enabled(store)?,
+            policy,
         })
     }
 
@@ -255,6 +310,8 @@ impl RestoreSource {
 pub(super) struct HistorySorter {
     versions: ExternalSorter,
     newest: Revision,
+    /// The revision of the newest write. A bump raises only `newest`.
+    written: Revision,
     digest: RecordsDigest,
 }
 
@@ -262,12 +319,18 @@ struct SortedHistory {
     /// Records of the keyspace `kv`.
     versions: SortedRecords,
     newest: Revision,
+    written: Revision,
     digest: RecordsDigest,
 }
 
 impl HistorySorter {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { versions: ExternalSorter::new(dir), newest: Revision(0), digest: RecordsDigest::default() }
+        Self {
+            versions: ExternalSorter::new(dir),
+            newest: Revision(0),
+            written: Revision(0),
+            digest: RecordsDigest::default(),
+        }
     }
 
     /// Adds a record of the bucket `key`.
@@ -281,6 +344,7 @@ impl HistorySorter {
             // A restore bumped the revision to this one without writing a key.
             return Ok(());
         }
+        self.written = self.written.max(id.main);
         let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
         if kv.key.len() > KEY_BYTES_MAX {
             return Err(RestoreError::LongKey { key: kv.key });
@@ -302,7 +366,12 @@ impl HistorySorter {
     }
 
     fn finish(self) -> io::Result<SortedHistory> {
-        Ok(SortedHistory { versions: self.versions.finish()?, newest: self.newest, digest: self.digest })
+        Ok(SortedHistory {
+            versions: self.versions.finish()?,
+            newest: self.newest,
+            written: self.written,
+            digest: self.digest,
+        })
     }
 }
 

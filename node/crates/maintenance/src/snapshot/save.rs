@@ -23,6 +23,7 @@ use prost::Message as _;
 
 use super::bolt::{BoltWriteError, BoltWriter, FileLayout, RecordSize};
 use super::etcd::{self, EncodedKeyValue};
+use super::policy;
 
 /// How many versions are read between two checks for cancellation.
 const VERSIONS_PER_CHECK: u64 = 1_024;
@@ -35,8 +36,8 @@ pub struct PreparedSnapshot {
     pub revision: Revision,
     /// The last Raft entry in this snapshot.
     pub(crate) applied: LastApplied,
-    /// The records of the bucket `key`.
-    history: SortedRecords,
+    /// The buckets that may not fit into memory: the history, and the policy if there is one.
+    large_buckets: Vec<(&'static str, SortedRecords)>,
     /// All other buckets.
     buckets: Vec<SmallBucket>,
     layout: FileLayout,
@@ -44,7 +45,6 @@ pub struct PreparedSnapshot {
 
 struct SmallBucket {
     name: &'static str,
-    /// Records in key order.
     records: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -118,20 +118,28 @@ impl PreparedSnapshot {
     /// returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
         let export = store.export()?;
-        let (revision, applied, buckets) = (export.revision, export.applied, buckets(&export)?);
-        let history = history(export, dir, is_wanted)?;
+        let (revision, applied, mut buckets) = (export.revision, export.applied, buckets(&export)?);
+        let policy = policy::export(&export, dir)?;
+        let (history, written) = history(export, dir, is_wanted)?;
+        let meta = buckets.iter_mut().find(|bucket| bucket.name == etcd::META).expect("every snapshot has it");
+        meta.records.push((etcd::POLICY_SEAL.to_vec(), policy::seal(policy.as_ref(), written)?));
+        let mut large_buckets = vec![(etcd::KEY, history)];
+        large_buckets.extend(policy.map(|records| (etcd::POLICY, records)));
         let mut layout = FileLayout::default();
-        layout.bucket(etcd::KEY);
-        let mut records = history.records()?;
-        while let Some((key, value)) = records.next()? {
-            layout.record(RecordSize::of(key, value));
-            throttle::pause_if_due();
+        for (name, records) in &large_buckets {
+            layout.bucket(name);
+            let mut records = records.records()?;
+            while let Some((key, value)) = records.next()? {
+                layout.record(RecordSize::of(key, value));
+                throttle::pause_if_due();
+            }
         }
-        for bucket in &buckets {
+        for bucket in &mut buckets {
+            bucket.records.sort_unstable();
             layout.bucket(bucket.name);
             bucket.records.iter().for_each(|(key, value)| layout.record(RecordSize::of(key, value)));
         }
-        Ok(Self { revision, applied, history, buckets, layout })
+        Ok(Self { revision, applied, large_buckets, buckets, layout })
     }
 
     /// The size of the file, without the trailing hash.
@@ -142,10 +150,12 @@ impl PreparedSnapshot {
     /// Writes the file. The caller appends the SHA-256.
     pub fn write<W: Write>(self, out: W) -> Result<W, SnapshotError> {
         let mut writer = BoltWriter::new(self.layout, out)?;
-        writer.bucket(etcd::KEY)?;
-        let mut records = self.history.records()?;
-        while let Some((key, value)) = records.next()? {
-            writer.record(RecordSize::of(key, value), key, value)?;
+        for (name, records) in &self.large_buckets {
+            writer.bucket(name)?;
+            let mut records = records.records()?;
+            while let Some((key, value)) = records.next()? {
+                writer.record(RecordSize::of(key, value), key, value)?;
+            }
         }
         for bucket in &self.buckets {
             writer.bucket(bucket.name)?;
@@ -157,8 +167,12 @@ impl PreparedSnapshot {
     }
 }
 
-/// Makes the records of the bucket `key`: the MVCC history in revision order.
-fn history(export: StoreExport, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<SortedRecords, SnapshotError> {
+/// Makes the records of the bucket `key`: the MVCC history in revision order. Also returns the revision of the newest write.
+fn history(
+    export: StoreExport,
+    dir: &Path,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<(SortedRecords, Revision), SnapshotError> {
     let mut sorter = ExternalSorter::new(dir);
     let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
     let (revision, compacted) = (export.revision, export.compacted);
@@ -178,10 +192,10 @@ fn history(export: StoreExport, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Res
         // its tools the revision.
         sorter.push(&etcd::change_key(ChangeId { main: revision, sub: 0 }, false), &[])?;
     }
-    Ok(sorter.finish()?)
+    Ok((sorter.finish()?, newest))
 }
 
-/// Makes all buckets except `key`.
+/// Makes etcd's buckets except `key`.
 fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
     let corrupt = |what| StorageError::CorruptRecord { what };
     let current = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
@@ -221,11 +235,7 @@ fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
         (etcd::AUTH_USERS, users),
         (etcd::AUTH_ROLES, roles),
     ];
-    let sorted = |(name, mut records): (_, Vec<_>)| {
-        records.sort_unstable();
-        SmallBucket { name, records }
-    };
-    Ok(buckets.into_iter().map(sorted).collect())
+    Ok(buckets.into_iter().map(|(name, records)| SmallBucket { name, records }).collect())
 }
 
 fn meta(export: &StoreExport, members: &Members) -> Vec<(Vec<u8>, Vec<u8>)> {

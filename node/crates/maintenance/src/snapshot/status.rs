@@ -12,6 +12,7 @@ use prost::Message as _;
 use super::bolt::BoltReader;
 use super::error::RestoreError;
 use super::etcd;
+use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
 
 /// The figures of `etcdutl snapshot status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,6 +26,7 @@ pub struct SnapshotStatus {
     pub file_bytes: u64,
     /// The storage version. Empty before etcd 3.6.
     pub version: String,
+    pub policy: PolicyReport,
 }
 
 impl SnapshotStatus {
@@ -38,6 +40,7 @@ impl SnapshotStatus {
             None => return Err(RestoreError::NotEtcd),
         };
         let (mut hash, mut revision, mut keys) = (0, Revision(0), HashSet::<Bytes>::new());
+        let mut written = Revision(0);
         for name in root.buckets() {
             let name = name?;
             hash = crc32c::crc32c_append(hash, &name);
@@ -51,6 +54,9 @@ impl SnapshotStatus {
                 let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: record.key.clone() };
                 let (id, is_deletion) = etcd::parse_change_key(&record.key).ok_or_else(unreadable)?;
                 revision = id.main;
+                if !record.value.is_empty() {
+                    written = id.main;
+                }
                 let key = KeyValue::decode(record.value.clone()).map_err(|_| unreadable())?.key;
                 if is_deletion {
                     keys.remove(&key);
@@ -61,6 +67,10 @@ impl SnapshotStatus {
             }
         }
         let version = String::from_utf8_lossy(&version).trim_end_matches('\0').to_owned();
-        Ok(Self { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version })
+        let policy = match CarriedPolicy::read(&reader, |_, _| Ok(()))? {
+            Some(policy) => policy.report(policy.state(written)),
+            None => PolicyReport::none(PolicyState::Absent),
+        };
+        Ok(Self { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version, policy })
     }
 }

@@ -17,6 +17,7 @@
 
 mod change;
 mod error;
+mod saved;
 mod signature;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use prost::Message as _;
 
 pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
 pub use error::{PluginChangeError, UnreadyVoter};
+pub use saved::SavedPolicy;
 pub use signature::{TrustedKeys, parse_public_keys};
 
 use crate::cluster::{Member, MemberId};

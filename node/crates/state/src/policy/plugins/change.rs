@@ -391,7 +391,7 @@ fn ack_of<'a>(revision: &'a PluginRevision, member: &Member) -> Option<&'a Plugi
 }
 
 /// A hash that tells a revision from any other. It covers the plugin's name, the number and the whole content.
-fn identity(load: &PluginLoad, number: u64) -> Bytes {
+pub(super) fn identity(load: &PluginLoad, number: u64) -> Bytes {
     let mut hasher = Sha256::new();
     let mut part = |bytes: &[u8]| {
         hasher.update((bytes.len() as u64).to_be_bytes());
@@ -413,7 +413,7 @@ fn identity(load: &PluginLoad, number: u64) -> Bytes {
 }
 
 /// The identity of a plugin's enforced revision.
-fn enforced(plugin: &Plugin) -> Option<&Bytes> {
+pub(super) fn enforced(plugin: &Plugin) -> Option<&Bytes> {
     let current = plugin.current.as_ref().filter(|revision| revision.mode() == PluginMode::Enforce);
     current.map(|revision| &revision.identity)
 }

@@ -13,7 +13,7 @@ pub mod clock;
 pub mod compaction_plan;
 pub mod corruption;
 pub mod disk;
-mod periodic_plugins;
+pub(crate) mod periodic_plugins;
 pub mod preparation;
 pub mod quota;
 pub mod scheduler;

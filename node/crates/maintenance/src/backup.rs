@@ -29,7 +29,7 @@ mod id;
 mod increment;
 mod inventory;
 mod origin;
-mod planning;
+pub(crate) mod planning;
 mod plugin_target;
 mod restore;
 mod runner;
@@ -59,6 +59,10 @@ use parking_lot::Mutex;
 use self::collector::Collector;
 use self::runner::BackupRunner;
 use self::spool::Spool;
+
+pub(crate) use self::id::BackupKind;
+pub(crate) use self::runner::{Backoff, POLL_INTERVAL, URGENT_BYTES};
+pub(crate) use self::spool::SPOOL_BYTES_MAX;
 
 pub use gap::BackupGap;
 pub use id::BackupId;

@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod compaction;
 pub mod epoch;
+pub mod held_back;
 pub mod plan;
 pub mod plugins;
 pub mod quota;

@@ -1,5 +1,7 @@
 //! `tail`: shows what a plugin decides and logs on one member, as it happens.
 
+mod callers;
+
 use kuorum_proto::kuorum::v1::{PluginTailLine, PluginTailRequest, PluginTailWhat};
 use serde_json::json;
 use tonic::{Status, Streaming};
@@ -14,7 +16,11 @@ pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat
     let mut lines = connection.call(async |client| client.tail(request.clone()).await).await?;
     loop {
         let _token = connection.keep_token_alive();
-        match show(&mut lines, output).await {
+        let shown = tokio::select! {
+            shown = show(&mut lines, output) => shown,
+            never = callers::explain(connection.service.clone(), name, output) => never,
+        };
+        match shown {
             Ok(()) => return Ok(true),
             Err(status) if is_auth_error(&status) => connection.log_in_again().await?,
             Err(status) => return Err(connection.error_of(&status)),

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::{
-    CompactionResult, Input, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind, PreparedPlugin,
+    CompactionResult, Ctx, Input, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind, PreparedPlugin,
 };
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, ScheduleFallback};
-use kuorum_state::policy::timeline;
+use kuorum_state::policy::held_back::{HeldBack, PlanPart};
+use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, DefragOrder, ScheduleFallback};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
@@ -24,7 +24,7 @@ use kuorum_wal::Term;
 
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
-use crate::loaded_plugins::ActivePlugin;
+use crate::loaded_plugins::{ActivePlugin, tail};
 
 /// A member is defragmented only if at least 1/N of its store is free.
 const FREE_DIVISOR: u64 = 20;
@@ -108,8 +108,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             ctx: *ctx,
             timeline: &stats.timeline,
             live_keys,
-            // Each revision since the compacted one left at least one version.
-            versions: live_keys + revisions_since(ctx.revision, ctx.compact_revision),
+            versions: versions(live_keys, ctx),
             db_bytes: sizes.allocated_bytes,
             in_use_bytes: sizes.allocated_in_use_bytes(),
             quota_bytes,
@@ -127,17 +126,13 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         outcome
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult) -> u32 {
+    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult, cpu_ms: u64) -> u32 {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
-        let aged_revision = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
-        let bounds = CompactionBounds {
-            compacted: store.compacted(),
-            applied: store.revision(),
-            aged_revision,
-            backup_floor: None,
-        };
+        let bounds = CompactionBounds::new(store.compacted(), store.revision(), &stats.marks, ctx.now_ms);
         let clamped = bounds.clamp(plan.compact_to.map(Revision));
+        let pause_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
+        let round = defrag_round(plan, &stats.members, self.context.member, pause_ms);
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
         if is_enforced && !self.is_enforced_now(active) {
@@ -152,7 +147,8 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         }
         let broadcaster = self.context.loaded_plugins.broadcaster();
         if broadcaster.has_listeners() {
-            let text = plan_text(plan, clamped.to, clamped.clamped_by);
+            let held_back = held_back(clamped, &round).chain(plan::pause_ms(plan.next_call_in_ms, cpu_ms).1);
+            let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back);
             broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
         }
         self.log_plan(active, prepared, plan, clamped);
@@ -160,7 +156,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             if let Some(to) = clamped.to {
                 self.compact(&store, to, Term::new(ctx.raft_term));
             }
-            self.defragment(active, plan, &stats.members, Term::new(ctx.raft_term)).await;
+            self.defragment(active, round, &stats.members, Term::new(ctx.raft_term)).await;
         }
         plan.next_call_in_ms
     }
@@ -180,7 +176,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
             return;
         }
         let summary = match (is_enforced, clamped) {
-            (true, ClampedCompaction { to: None, clamped_by }) => format!("{clamped_by:?} {:?}", plan.defragment),
+            (true, ClampedCompaction { to: None, clamped_by, .. }) => format!("{clamped_by:?} {:?}", plan.defragment),
             (true, _) => String::new(),
             (false, ClampedCompaction { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
         };
@@ -234,18 +230,8 @@ impl<R: MemberRpcs> CompactionJob<R> {
         }
     }
 
-    async fn defragment(&mut self, active: &ActivePlugin, plan: &Plan, members: &[MemberSpace], term: Term) {
+    async fn defragment(&mut self, active: &ActivePlugin, round: DefragOrder, members: &[MemberSpace], term: Term) {
         let started_ms = self.context.now_ms();
-        let check = |member: MemberId| {
-            check_space(members.iter().find(|space| space.member == member.0))?;
-            if started_ms < self.defragments_from_ms {
-                Err("the last defragmentation was not long ago")
-            } else {
-                Ok(())
-            }
-        };
-        let named = plan.defragment.iter().map(|member| MemberId(*member));
-        let round = plan::defrag_order(named, self.context.member, check);
         // The plugin may name the same members every second for as long as the delay lasts.
         if self.logged.is_new(started_ms, &format!("members of {}", active.name), &format!("{:?}", round.skipped)) {
             for (member, reason) in round.skipped {
@@ -267,6 +253,22 @@ impl<R: MemberRpcs> CompactionJob<R> {
             self.defragments_from_ms = now_ms + plan::throttle_ms(now_ms - started_ms);
         }
     }
+}
+
+/// Applies the guard rails to the members that a plan names. `pause_ms` is the time until the next round is allowed.
+pub(crate) fn defrag_round(plan: &Plan, members: &[MemberSpace], leader: MemberId, pause_ms: u64) -> DefragOrder {
+    let check = |member: MemberId| {
+        check_space(members.iter().find(|space| space.member == member.0))?;
+        if pause_ms > 0 { Err("the last defragmentation was not long ago") } else { Ok(()) }
+    };
+    plan::defrag_order(plan.defragment.iter().map(|member| MemberId(*member)), leader, check)
+}
+
+/// The parts of a plan that are not executed.
+pub(crate) fn held_back(clamped: ClampedCompaction, round: &DefragOrder) -> impl Iterator<Item = HeldBack> {
+    let skipped = round.skipped.iter();
+    let skipped = skipped.map(|&(member, reason)| HeldBack { part: PlanPart::Defragmentation(member), reason });
+    clamped.held_back.into_iter().chain(skipped)
 }
 
 /// Returns the reason to skip a member's defragmentation. `None` means that the id is not a member of the cluster.
@@ -329,9 +331,10 @@ fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)
 }
 
-/// The number of revisions after the compacted one, which is -1 before the first compaction.
-fn revisions_since(revision: i64, compacted: i64) -> u64 {
-    u64::try_from(revision - compacted.max(0)).unwrap_or(0)
+/// An estimate of the versions in the store. Each revision since the compacted one left at least one.
+pub(crate) fn versions(live_keys: u64, ctx: &Ctx) -> u64 {
+    // The compacted revision is -1 before the first compaction.
+    live_keys + u64::try_from(ctx.revision - ctx.compact_revision.max(0)).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use super::scheduler::{JobContext, blocking};
 use crate::loaded_plugins::{ActivePlugin, Enforcement, Readiness, ScheduleKey, call_context};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time before an unchanged condition is logged again.
 const LOG_REPEAT_MS: u64 = 600_000;
 
@@ -46,9 +46,9 @@ pub(super) trait PeriodicPolicy: 'static {
     /// Calls a plugin. Runs on a blocking thread, since a plugin may compute or read the store for seconds.
     fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Self::Answer, PluginFailure>;
 
-    /// Counts and logs an answer, and executes it if the plugin is enforced. Returns the delay that the plugin requests
-    /// before its next call, in milliseconds.
-    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer) -> u32;
+    /// Counts and logs an answer, and executes it if the plugin is enforced. `cpu_ms` is what the call took. Returns
+    /// the delay that the plugin requests before its next call, in milliseconds.
+    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer, cpu_ms: u64) -> u32;
 
     /// Counts a call that gave no answer.
     fn count_failed(active: &ActivePlugin);
@@ -158,22 +158,17 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
                 if active.is_enforced() {
                     self.fallback.end();
                 }
-                plan::next_call_ms(self.policy.execute(&call, answer).await)
+                plan::pause_ms(self.policy.execute(&call, answer, cpu_ms).await, cpu_ms).0
             }
             Err(failure) => {
                 let reason = failure.to_string();
                 self.context.loaded_plugins.broadcaster().send_plan(S::KIND, active, Err(&reason));
                 self.fall_back(active, &reason);
                 S::count_failed(active);
-                match failure {
-                    PluginFailure::Transient { retry_ms, .. } => plan::next_call_ms(retry_ms),
-                    // Calls to other plugins release memory soon.
-                    PluginFailure::OutOfMemory { .. } => plan::next_call_ms(0),
-                    _ => plan::RETRY_MS,
-                }
+                retry_ms(&failure, cpu_ms)
             }
         };
-        self.due_ms.insert(key, self.context.now_ms() + next_ms.max(plan::throttle_ms(cpu_ms)));
+        self.due_ms.insert(key, self.context.now_ms() + next_ms);
     }
 
     /// Records that a plugin gave no answer. If it is enforced, the native default applies. Returns whether the reason is new.
@@ -192,6 +187,17 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         }
         is_new
     }
+}
+
+/// The pause after a call that failed and took `cpu_ms`, in milliseconds.
+pub(crate) fn retry_ms(failure: &PluginFailure, cpu_ms: u64) -> u64 {
+    let retry_ms = match failure {
+        PluginFailure::Transient { retry_ms, .. } => plan::next_call_ms(*retry_ms),
+        // Calls to other plugins release memory soon.
+        PluginFailure::OutOfMemory { .. } => plan::next_call_ms(0),
+        _ => plan::RETRY_MS,
+    };
+    retry_ms.max(plan::throttle_ms(cpu_ms))
 }
 
 /// The last message logged about each plugin, so that it is not repeated at every poll. Cleared in each new term.

@@ -13,13 +13,14 @@ use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage
 use kuorum_plugin_host::{PluginFailure, PolicyKind};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
 use kuorum_state::admission::Admitter;
-use kuorum_state::policy::plan::ScheduleFallback;
+use kuorum_state::policy::held_back::{HeldBack, PlanPart};
+use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
 use super::compaction_plan::MemberRpcs;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::scheduler::JobContext;
-use crate::loaded_plugins::ActivePlugin;
+use crate::loaded_plugins::{ActivePlugin, tail};
 
 /// The shortest time for which an alarm stays raised. Without it, the alarm would flap near a plugin's threshold.
 const ALARM_MS_MIN: u32 = 5_000;
@@ -85,7 +86,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
             members: members.as_slice(),
             prefixes: &prefixes,
             growth_bytes_per_s: metrics::get().recent.growth_bytes_per_s(),
-            raised: raised_alarm(context),
+            raised: raised_alarm(&context.registry.quota().decision().unwrap_or_default(), context.alarms.no_space()),
         };
         let decided = prepared.quota(&input);
         let answer = decided.as_ref().map(|decided| &decided.decision);
@@ -93,13 +94,24 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         decided
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult) -> u32 {
+    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult, cpu_ms: u64) -> u32 {
         let (PeriodicCall { active, prepared, ctx, .. }, QuotaResult { decision, spent }) = (call, &decided);
         let text = decision_text(decision);
         metrics::get().count_quota_decision(&active.name, mode_label(active), alarm_text(decision.alarm));
-        self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&text, *spent)));
-        if active.is_enforced() {
-            return self.propose_if_changed(active, decision, Term::new(ctx.raft_term));
+        let reviewed = active.is_enforced().then(|| {
+            let before = self.context.registry.quota().decision().unwrap_or_default();
+            self.hold.review(&before, (&active.name, active.revision), decision, self.context.now_ms())
+        });
+        let held_back = reviewed.as_ref().and_then(|reviewed| reviewed.held_back);
+        let held_back = held_back.into_iter().chain(plan::pause_ms(decision.next_call_in_ms, cpu_ms).1);
+        let line = tail::with_held_back(&text, held_back);
+        self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&line, *spent)));
+        if let Some(ReviewedDecision { change, next_call_in_ms, .. }) = reviewed {
+            if let Some(change) = change {
+                info!("a plugin decides", plugin = active.name.as_str(), revision = active.revision, decision = text);
+                self.propose(QuotaDecision { at_ms: unix_ms(), ..change }, Term::new(ctx.raft_term));
+            }
+            return next_call_in_ms;
         }
         let summary = format!("{:?} {}", decision.alarm, decision.limits.len());
         if self.logged.is_new(self.context.now_ms(), &active.name, &summary) && prepared.may_log() {
@@ -115,36 +127,6 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
 }
 
 impl<R> QuotaJob<R> {
-    /// Proposes a decision if it differs from the active one. Returns the delay before the next call, in milliseconds.
-    fn propose_if_changed(&mut self, active: &ActivePlugin, decision: &Decision, term: Term) -> u32 {
-        let before = self.context.registry.quota().decision().unwrap_or_default();
-        let wanted = match decision.alarm {
-            Alarm::None => QuotaAlarm::None,
-            Alarm::Warn => QuotaAlarm::Warn,
-            Alarm::Nospace => QuotaAlarm::Nospace,
-        };
-        let alarm = self.hold.decide(before.alarm(), wanted, self.context.now_ms());
-        let limits = decision.limits.iter().map(|limit| PrefixLimit {
-            prefix: limit.prefix.clone().into(),
-            max_keys: limit.max_keys,
-            max_bytes: limit.max_bytes,
-        });
-        let mut limits: Vec<PrefixLimit> = limits.collect();
-        // The order of limits has no meaning, and a plugin may change it from call to call.
-        limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
-        let is_same = (&before.plugin, before.revision, before.alarm(), &before.limits)
-            == (&active.name, active.revision, alarm, &limits);
-        if !is_same {
-            let (plugin, revision) = (active.name.as_str(), active.revision);
-            info!("a plugin decides", plugin = plugin, revision = revision, decision = decision_text(decision));
-            let (plugin, revision, reason) = (active.name.clone(), active.revision, decision.reason.clone());
-            let alarm = alarm.into();
-            self.propose(QuotaDecision { plugin, revision, alarm, limits, reason, at_ms: unix_ms() }, term);
-        }
-        // A proposal may be lost. The next call detects that.
-        if alarm == wanted && is_same { decision.next_call_in_ms } else { decision.next_call_in_ms.min(ALARM_MS_MIN) }
-    }
-
     fn propose(&self, decision: QuotaDecision, term: Term) {
         let command = Admitter::quota(quota_command::Change::Decide(decision));
         if let Err(refusal) = self.context.consensus.propose_in_term(command, term) {
@@ -154,23 +136,66 @@ impl<R> QuotaJob<R> {
 }
 
 /// The alarm that is active, whoever raised it.
-fn raised_alarm(context: &JobContext) -> Alarm {
-    match context.registry.quota().decision().unwrap_or_default().alarm() {
-        _ if context.alarms.no_space() => Alarm::Nospace,
+pub(crate) fn raised_alarm(decision: &QuotaDecision, is_nospace: bool) -> Alarm {
+    match decision.alarm() {
+        _ if is_nospace => Alarm::Nospace,
         QuotaAlarm::Warn => Alarm::Warn,
         // An operator has disarmed NOSPACE.
         QuotaAlarm::None | QuotaAlarm::Nospace => Alarm::None,
     }
 }
 
+/// A plugin's decision after the guard rails.
+pub(crate) struct ReviewedDecision {
+    /// The decision to propose, without its time. `None` if it equals the active one.
+    pub(crate) change: Option<QuotaDecision>,
+    pub(crate) next_call_in_ms: u32,
+    pub(crate) held_back: Option<HeldBack>,
+}
+
 /// Keeps an alarm for a while once it is raised.
 #[derive(Default)]
-struct AlarmHold {
+pub(crate) struct AlarmHold {
     /// When the alarm was last raised or found raised, in monotonic time.
     since_ms: u64,
 }
 
 impl AlarmHold {
+    /// Compares the decision of a plugin's revision with the active one, and applies the guard rails.
+    pub(crate) fn review(
+        &mut self,
+        before: &QuotaDecision,
+        (plugin, revision): (&str, u64),
+        decision: &Decision,
+        now_ms: u64,
+    ) -> ReviewedDecision {
+        let wanted = match decision.alarm {
+            Alarm::None => QuotaAlarm::None,
+            Alarm::Warn => QuotaAlarm::Warn,
+            Alarm::Nospace => QuotaAlarm::Nospace,
+        };
+        let alarm = self.decide(before.alarm(), wanted, now_ms);
+        let limits = decision.limits.iter().map(|limit| PrefixLimit {
+            prefix: limit.prefix.clone().into(),
+            max_keys: limit.max_keys,
+            max_bytes: limit.max_bytes,
+        });
+        let mut limits: Vec<PrefixLimit> = limits.collect();
+        // The order of limits has no meaning, and a plugin may change it from call to call.
+        limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
+        let is_same = (before.plugin.as_str(), before.revision, before.alarm(), &before.limits)
+            == (plugin, revision, alarm, &limits);
+        let change = (!is_same).then(|| {
+            let (plugin, reason) = (plugin.to_owned(), decision.reason.clone());
+            QuotaDecision { plugin, revision, alarm: alarm.into(), limits, reason, at_ms: 0 }
+        });
+        // A proposal may be lost. The next call detects that.
+        let next_call_in_ms =
+            decision.next_call_in_ms.min(if alarm == wanted && is_same { u32::MAX } else { ALARM_MS_MIN });
+        let held_back = HeldBack { part: PlanPart::LowerAlarm, reason: "an alarm lasts at least five seconds" };
+        ReviewedDecision { change, next_call_in_ms, held_back: (alarm != wanted).then_some(held_back) }
+    }
+
     /// The alarm to propose. A higher one applies at once, a lower one only after [`ALARM_MS_MIN`].
     fn decide(&mut self, active: QuotaAlarm, wanted: QuotaAlarm, now_ms: u64) -> QuotaAlarm {
         if wanted > active {
@@ -185,7 +210,7 @@ fn mode_label(active: &ActivePlugin) -> &'static str {
     if active.is_enforced() { "enforce" } else { "shadow" }
 }
 
-fn alarm_text(alarm: Alarm) -> &'static str {
+pub(crate) fn alarm_text(alarm: Alarm) -> &'static str {
     match alarm {
         Alarm::None => "none",
         Alarm::Warn => "warn",

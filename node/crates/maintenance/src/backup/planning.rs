@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
-use kuorum_plugin_host::{PolicyKind, backups, with_cpu_ms};
+use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, with_cpu_ms};
 use kuorum_raft::consensus;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{
     BackupAction, BackupAges, BackupPlan, BuiltinBackupSchedule, ExistingBackup, RetentionClock, tip,
 };
+use kuorum_state::policy::held_back::HeldBack;
 use kuorum_state::policy::plan;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 
-use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey};
+use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey, tail};
 
 pub(super) struct BackupPlanner {
     pub(super) schedule: BuiltinBackupSchedule,
@@ -31,24 +32,76 @@ pub(super) struct BackupPlanner {
     pub(super) plans: BTreeMap<ScheduleKey, CachedPlan>,
 }
 
+/// A plugin's plan and its cost, or why there is none.
+type Answer = Result<(BackupPlan, CallCost), String>;
+
 /// A plugin's last answer.
-pub(super) struct CachedPlan {
+#[derive(Default)]
+pub(crate) struct CachedPlan {
     /// `None` if the call failed.
-    plan: Option<BackupPlan>,
+    pub(crate) plan: Option<BackupPlan>,
     /// When to call the plugin again.
-    until_ms: u64,
+    pub(crate) until_ms: u64,
+}
+
+impl CachedPlan {
+    /// The answer to a call that began at `now_ms` and took `cpu_ms`.
+    pub(crate) fn new(plan: Option<BackupPlan>, now_ms: u64, cpu_ms: u64) -> Self {
+        let retry_ms = plan::RETRY_MS.max(plan::throttle_ms(cpu_ms));
+        let pause_ms = plan.as_ref().map_or(retry_ms, |plan| plan::pause_ms(plan.next_call_in_ms, cpu_ms).0);
+        Self { plan, until_ms: now_ms + cpu_ms + pause_ms }
+    }
+
+    /// Makes the plugin due if its plan calls for a backup. Call it when the set of backups has changed.
+    pub(crate) fn expire(&mut self) {
+        if self.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing) {
+            self.until_ms = 0;
+        }
+    }
 }
 
 /// The state that a plan is made for.
 #[derive(Clone, Copy)]
-pub(super) struct PlanInput<'a> {
-    pub(super) now_ms: u64,
-    pub(super) retention: &'a RetentionClock,
-    pub(super) ages: BackupAges,
-    pub(super) has_changes: bool,
+pub(crate) struct PlanInput<'a> {
+    pub(crate) now_ms: u64,
+    pub(crate) retention: &'a RetentionClock,
+    pub(crate) ages: BackupAges,
+    pub(crate) has_changes: bool,
     /// True if restore points would be lost by waiting for the interval.
-    pub(super) is_urgent: bool,
-    pub(super) backups: &'a [ExistingBackup],
+    pub(crate) is_urgent: bool,
+    pub(crate) backups: &'a [ExistingBackup],
+}
+
+impl PlanInput<'_> {
+    /// The plan to execute while a plugin is enforced. `planned` is `None` if the plugin has no plan.
+    pub(crate) fn enforced_plan(self, planned: Option<&BackupPlan>, schedule: &BuiltinBackupSchedule) -> BackupPlan {
+        match planned {
+            Some(plan) => plan.clone().clamp(self.ages, self.retention),
+            // By a retention clock that has not started, no backup is old enough to be deleted.
+            None => PlanInput { retention: &RetentionClock::default(), ..self }.native_plan(schedule),
+        }
+    }
+
+    fn native_plan(self, schedule: &BuiltinBackupSchedule) -> BackupPlan {
+        let ages = if self.is_urgent { BackupAges { tip_ms: u64::MAX, ..self.ages } } else { self.ages };
+        schedule.plan(ages, self.retention, self.has_changes, self.backups)
+    }
+
+    /// The parts of a plugin's plan that are not executed now.
+    pub(crate) fn held_back(self, plan: &BackupPlan, clock_ms: u64, cpu_ms: u64) -> Vec<HeldBack> {
+        let mut held_back = plan.held_back(self.ages, self.retention, self.backups, clock_ms);
+        held_back.extend(plan::pause_ms(plan.next_call_in_ms, cpu_ms).1);
+        held_back
+    }
+
+    /// Makes a plugin's input, and passes it to `call`.
+    pub(crate) fn with_input<R>(self, ctx: Ctx, db_bytes: u64, call: impl FnOnce(&backups::Input<'_>) -> R) -> R {
+        let newest = tip(self.backups).map_or(0, |newest| newest.revision);
+        // A plugin uses the wall clock. Given a backup dated in the future, it would wait for that date.
+        let dated = self.backups.iter().filter(|backup| !backup.is_misdated(ctx.now_ms));
+        let existing: Vec<backups::Backup<'_>> = dated.map(to_input).collect();
+        call(&backups::Input { ctx, db_bytes, writes_since_last: ctx.revision.abs_diff(newest), existing: &existing })
+    }
 }
 
 impl BackupPlanner {
@@ -61,16 +114,9 @@ impl BackupPlanner {
         for active in plugins {
             self.call_if_due(active, state);
         }
-        let decided = decider.and_then(|decider| self.plans.get(&decider.schedule_key())?.plan.clone());
-        if let Some(plan) = decided {
-            return plan.clamp(state.ages, state.retention);
-        }
-        let ages = if state.is_urgent { BackupAges { tip_ms: u64::MAX, ..state.ages } } else { state.ages };
-        let mut native = self.schedule.plan(ages, state.retention, state.has_changes, state.backups);
-        if decider.is_some() {
-            native.delete.clear();
-        }
-        native
+        let Some(decider) = decider else { return state.native_plan(&self.schedule) };
+        let planned = self.plans.get(&decider.schedule_key()).and_then(|cached| cached.plan.as_ref());
+        state.enforced_plan(planned, &self.schedule)
     }
 
     /// The name of the enforced plugin, if its last call failed.
@@ -84,9 +130,7 @@ impl BackupPlanner {
     /// Expires the plans that call for a backup, since the set of backups has changed.
     pub(super) fn expire_plans(&mut self) {
         for cached in self.plans.values_mut() {
-            if cached.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing) {
-                cached.until_ms = 0;
-            }
+            cached.expire();
         }
     }
 
@@ -97,7 +141,8 @@ impl BackupPlanner {
             return;
         }
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
-        let next_ms = outcome.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
+        self.broadcast(active, &outcome, state, cpu_ms);
+        let outcome = outcome.map(|(plan, _)| plan);
         let before = self.plans.get(&key).and_then(|cached| cached.plan.as_ref());
         match &outcome {
             Ok(plan) if before.is_none_or(|before| before.action != plan.action) => {
@@ -110,11 +155,26 @@ impl BackupPlanner {
             }
             Ok(_) | Err(_) => {}
         }
-        let until_ms = state.now_ms + cpu_ms + next_ms.max(plan::throttle_ms(cpu_ms));
-        self.plans.insert(key, CachedPlan { plan: outcome.ok(), until_ms });
+        self.plans.insert(key, CachedPlan::new(outcome.ok(), state.now_ms, cpu_ms));
     }
 
-    fn call(&self, active: &ActivePlugin, state: PlanInput<'_>) -> Result<BackupPlan, String> {
+    /// Tells `plugin tail` the answer, and what is held back of it.
+    fn broadcast(&self, active: &ActivePlugin, outcome: &Answer, state: PlanInput<'_>, cpu_ms: u64) {
+        let broadcaster = self.plugins.broadcaster();
+        if !broadcaster.has_listeners() {
+            return;
+        }
+        match outcome {
+            Ok((plan, spent)) => {
+                let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
+                let text = tail::with_held_back(&text, state.held_back(plan, unix_ms(), cpu_ms));
+                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, *spent)));
+            }
+            Err(reason) => broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(reason)),
+        }
+    }
+
+    fn call(&self, active: &ActivePlugin, state: PlanInput<'_>) -> Answer {
         let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(reason) | Readiness::Retrying(reason) => return Err(reason.to_owned()),
@@ -122,34 +182,13 @@ impl BackupPlanner {
         };
         let store = self.store.get();
         let status = self.consensus.status();
-        let newest = tip(state.backups).map_or(0, |newest| newest.revision);
-        // A plugin uses the wall clock. Given a backup dated in the future, it would wait for that date.
-        let clock_ms = unix_ms();
-        let dated = state.backups.iter().filter(|backup| !backup.is_misdated(clock_ms));
-        let existing: Vec<backups::Backup<'_>> = dated.map(to_input).collect();
-        let input = backups::Input {
-            ctx: loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random()),
-            db_bytes: store.sizes().allocated_bytes,
-            writes_since_last: store.revision().0.abs_diff(newest),
-            existing: &existing,
-        };
-        let outcome = prepared.backup_schedule(&input);
-        let answer = outcome.as_ref().map(|(plan, _)| plan);
-        self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, &input, answer);
-        let broadcaster = self.plugins.broadcaster();
-        match outcome {
-            Ok((plan, spent)) => {
-                let plan = plan_of(plan);
-                let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
-                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, spent)));
-                Ok(plan)
-            }
-            Err(failure) => {
-                let reason = failure.to_string();
-                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(&reason));
-                Err(reason)
-            }
-        }
+        let ctx = loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random());
+        state.with_input(ctx, store.sizes().allocated_bytes, |input| {
+            let outcome = prepared.backup_schedule(input);
+            let answer = outcome.as_ref().map(|(plan, _)| plan);
+            self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, input, answer);
+            outcome.map(|(plan, spent)| (plan_of(plan), spent)).map_err(|failure| failure.to_string())
+        })
     }
 }
 
@@ -164,7 +203,7 @@ fn to_input(backup: &ExistingBackup) -> backups::Backup<'_> {
     }
 }
 
-fn plan_of(plan: backups::Plan) -> BackupPlan {
+pub(crate) fn plan_of(plan: backups::Plan) -> BackupPlan {
     let action = match plan.action {
         backups::Action::Full => BackupAction::Full,
         backups::Action::Incremental(base) => BackupAction::Increment(base),

@@ -34,6 +34,8 @@ use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{CurrentStore, revision::Revision};
 use kuorum_wal::Index;
 
+pub(crate) use self::scheduling::URGENT_BYTES;
+pub(crate) use self::status::Backoff;
 use self::verifying::ChainDownload;
 use super::selection::{BackupTargets, ChosenTarget};
 use super::target::{ListedObject, find};
@@ -45,7 +47,7 @@ use super::{
 use crate::{encryption::FileKey, loaded_plugins::LoadedPlugins};
 
 /// How often the thread checks whether anything is due.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
 /// 1/`LIST_TIME_DIVISOR` of the time.
 const LIST_INTERVAL_MS_MIN: u64 = 5_000;
@@ -111,7 +113,7 @@ pub(super) struct BackupRunner {
     due_since_ms: Option<u64>,
     /// The earliest time of the next attempt, and the backoff after the next failure.
     retry_at_ms: u64,
-    backoff_ms: u64,
+    backoff: Backoff,
     /// The earliest time of the next verification.
     verify_at_ms: u64,
     /// A backup that awaits verification, and this member's hash to compare it with.
@@ -162,7 +164,7 @@ impl BackupRunner {
             delete_at_ms: 0,
             due_since_ms: None,
             retry_at_ms: 0,
-            backoff_ms: BACKOFF_MS,
+            backoff: Backoff::default(),
             verify_at_ms: 0,
             unverified: None,
             verify_failure: None,

@@ -28,7 +28,7 @@ use super::ignore_not_found;
 /// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
-pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
 /// The file of [`kuorum_wal::RefusedEntries`]. A release that does not maintain it takes it for a torn segment, and removes it.
 pub(super) const REFUSED_FILE: &str = "refused.spool";

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use kuorum_base::clock;
 use kuorum_plugin_host::{AdmissionInput, AdmissionResult, CallCost, Op, PluginLogListener, PolicyKind, Verdict};
 use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat};
+use kuorum_state::policy::held_back::HeldBack;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
@@ -187,6 +188,11 @@ impl Drop for TailListener {
             self.broadcaster.0.allowed.lock().left_out.clear();
         }
     }
+}
+
+/// Appends the parts that the guard rails held back to the text of a plan.
+pub(crate) fn with_held_back(text: &str, held_back: impl IntoIterator<Item = HeldBack>) -> String {
+    held_back.into_iter().fold(text.to_owned(), |text, held_back| format!("{text}; held back: {held_back}"))
 }
 
 fn new_line(plugin: &ActivePlugin, kind: PolicyKind, unix_ms: u64) -> PluginTailLine {

@@ -15,11 +15,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::held_back::{HeldBack, PlanPart};
+
 /// The interval between plans, in milliseconds. It is also the precision of the schedule.
 const NEXT_CALL_MS: u32 = 1_000;
 
 /// The minimum interval between backups that a plugin requests.
-const INTERVAL_MS_MIN: u64 = 60_000;
+pub const INTERVAL_MS_MIN: u64 = 60_000;
 
 /// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all backups
 /// repeatedly, which costs time and memory.
@@ -130,6 +132,39 @@ impl BackupPlan {
         let action = if ages.tip_ms < INTERVAL_MS_MIN { BackupAction::Nothing } else { self.action };
         let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
         Self { action, delete, ..self }
+    }
+
+    /// The parts of a plugin's plan that are not executed now. `clock_ms` is the wall clock.
+    pub fn held_back(
+        &self,
+        ages: BackupAges,
+        retention: &RetentionClock,
+        existing: &[ExistingBackup],
+        clock_ms: u64,
+    ) -> Vec<HeldBack> {
+        let (allowed, mut held_back) = (self.clone().clamp(ages, retention), Vec::new());
+        let mut hold = |part, reason| held_back.push(HeldBack { part, reason });
+        match &self.action {
+            action if *action != allowed.action => hold(PlanPart::Backup, "backups are at least a minute apart"),
+            BackupAction::Increment(base) if !is_base(existing, base, clock_ms) => {
+                hold(PlanPart::Increment, "an increment builds only on the last backup of the newest chain");
+            }
+            BackupAction::Increment(_) | BackupAction::Full | BackupAction::Nothing => {}
+        }
+        let requested: BTreeSet<&String> = self.delete.iter().collect();
+        let known = requested.iter().filter(|id| find(existing, id).is_some()).count();
+        if known < requested.len() {
+            hold(PlanPart::Deletion(requested.len() - known), "no backup has such an id");
+        }
+        let staying = known - deletable(existing, &allowed.delete).len();
+        let reason = match allowed.delete.is_empty() {
+            true => "the wall clock has jumped ahead, and is not trusted for 12 hours",
+            false => "the newest backup, the newest verified one and the bases of retained ones stay",
+        };
+        if staying > 0 {
+            hold(PlanPart::Deletion(staying), reason);
+        }
+        held_back
     }
 }
 
@@ -247,6 +282,11 @@ pub fn chain<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<Vec<&'a Exi
 /// The newest backup of the chain that the newest full backup begins.
 pub fn tip(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
     chain_from(existing, newest_full(existing)?).pop()
+}
+
+/// Whether the next increment can build on this backup. `clock_ms` is the wall clock.
+pub fn is_base(existing: &[ExistingBackup], id: &str, clock_ms: u64) -> bool {
+    tip(existing).is_some_and(|tip| tip.id == id && !tip.is_misdated(clock_ms))
 }
 
 /// A full backup and the increments that follow it.
@@ -377,6 +417,21 @@ mod tests {
             [99, 60_099, 60_100].map(action),
             [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]
         );
+    }
+
+    #[test]
+    fn each_part_that_is_held_back_has_a_reason() {
+        let existing = backups("100 150<100 200v");
+        let held_back = |now_ms, action, delete: &str| {
+            let delete = delete.split_whitespace().map(str::to_owned).collect();
+            let plan = BackupPlan { action, delete, next_call_in_ms: 0, reason: String::new() };
+            let held_back = plan.held_back(ages(now_ms, &existing), &RetentionClock::default(), &existing, now_ms);
+            held_back.iter().map(|held_back| held_back.part).collect::<Vec<_>>()
+        };
+        let increment = |base: &str| BackupAction::Increment(base.to_owned());
+        assert_eq!(held_back(70_000, increment("200"), "100 150 150"), []);
+        assert_eq!(held_back(70_000, increment("150"), "100 200"), [PlanPart::Increment, PlanPart::Deletion(2)]);
+        assert_eq!(held_back(300, BackupAction::Full, "150 999"), [PlanPart::Backup, PlanPart::Deletion(1)]);
     }
 
     #[test]

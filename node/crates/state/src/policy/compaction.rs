@@ -68,6 +68,11 @@ impl CompactionSchedule {
         Some(target)
     }
 
+    /// The earliest time at which [`Self::due`] does anything.
+    pub fn next_ms(&self) -> u64 {
+        self.next_ms
+    }
+
     /// Records that the last due compaction did not run, so that it can become due again.
     pub fn postpone(&mut self) {
         self.last = None;

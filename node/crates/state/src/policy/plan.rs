@@ -6,9 +6,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
+use super::held_back::{HeldBack, PlanPart};
+use super::timeline;
 use crate::cluster::MemberId;
 
 /// The newest history, which no plugin may compact. A client that paginates, or whose watch lost its connection, has this long
@@ -62,29 +65,51 @@ pub struct ClampedCompaction {
     pub to: Option<Revision>,
     /// The guard rail that lowered the target, for logging.
     pub clamped_by: Option<&'static str>,
+    pub held_back: Option<HeldBack>,
 }
 
 impl CompactionBounds {
+    /// The bounds of a store with this timeline, at a wall-clock time.
+    pub fn new(compacted: Revision, applied: Revision, marks: &[TimelineMark], clock_ms: u64) -> Self {
+        let aged_revision = timeline::revision_at(marks, clock_ms.saturating_sub(HISTORY_MS_MIN));
+        Self { compacted, applied, aged_revision, backup_floor: None }
+    }
+
     /// Clamps the revision that a plugin requested to the guard rails.
     pub fn clamp(&self, requested: Option<Revision>) -> ClampedCompaction {
         let Some(requested) = requested.filter(|requested| *requested > self.compacted) else {
-            return ClampedCompaction { to: None, clamped_by: None };
+            return ClampedCompaction { to: None, clamped_by: None, held_back: None };
         };
+        let aged = self.aged_revision.unwrap_or(Revision(0));
+        let floor = self.backup_floor.map_or(requested, |floor| Revision(floor.0 - 1));
         let bounds = [
-            (self.applied, "the current revision"),
-            (self.aged_revision.unwrap_or(Revision(0)), "the history of the last minute"),
-            (self.backup_floor.map_or(requested, |floor| Revision(floor.0 - 1)), "a backup that is under way"),
+            (self.applied, "the current revision", "that revision does not exist yet"),
+            (aged, "the history of the last minute", "the history of the last minute is always kept"),
+            (floor, "a backup that is under way", "a backup that is under way needs that history"),
         ];
-        let (bound, by) = bounds.into_iter().min_by_key(|(bound, _)| *bound).unwrap_or((requested, ""));
-        let to = requested.min(bound);
-        let clamped_by = (to < requested).then_some(by);
-        ClampedCompaction { to: (to > self.compacted && to.0 > 0).then_some(to), clamped_by }
+        let (bound, by, reason) = bounds.into_iter().min_by_key(|(bound, ..)| *bound).expect("there are bounds");
+        let to = Some(requested.min(bound)).filter(|to| *to > self.compacted && to.0 > 0);
+        let held_back = HeldBack { part: PlanPart::Compaction { requested, allowed: to }, reason };
+        let is_clamped = bound < requested;
+        ClampedCompaction { to, clamped_by: is_clamped.then_some(by), held_back: is_clamped.then_some(held_back) }
     }
 }
 
 /// The delay before the next call, in milliseconds: the plugin's request, clamped to [`NEXT_CALL_MS`].
 pub fn next_call_ms(requested_ms: u32) -> u64 {
     u64::from(requested_ms).clamp(*NEXT_CALL_MS.start(), *NEXT_CALL_MS.end())
+}
+
+/// The pause after a call that took `cpu_ms`, in milliseconds, and the guard rail that changed the plugin's request.
+pub fn pause_ms(requested_ms: u32, cpu_ms: u64) -> (u64, Option<HeldBack>) {
+    let bounded_ms = next_call_ms(requested_ms);
+    let allowed_ms = bounded_ms.max(throttle_ms(cpu_ms));
+    let reason = match allowed_ms > bounded_ms {
+        true => "a plugin pauses for ten times its run time",
+        false => "calls are between a second and an hour apart",
+    };
+    let held_back = HeldBack { part: PlanPart::NextCall { requested_ms, allowed_ms }, reason };
+    (allowed_ms, (allowed_ms != u64::from(requested_ms)).then_some(held_back))
 }
 
 /// The throttling pause after `worked_ms` of work, in milliseconds. At most an hour.
@@ -169,6 +194,7 @@ mod tests {
     fn check(bounds: CompactionBounds, requested: impl Into<Option<i64>>, to: impl Into<Option<i64>>, clamped: bool) {
         let result = bounds.clamp(requested.into().map(Revision));
         assert_eq!((result.to.map(|to| to.0), result.clamped_by.is_some()), (to.into(), clamped), "{result:?}");
+        assert_eq!(result.held_back.is_some(), clamped);
     }
 
     #[test]
@@ -193,6 +219,13 @@ mod tests {
     #[test]
     fn the_delay_between_calls_is_bounded() {
         assert_eq!([0, 999, 5_000, u32::MAX].map(next_call_ms), [1_000, 1_000, 5_000, 3_600_000]);
+        assert_eq!(pause_ms(5_000, 500), (5_000, None));
+        let held_back = |requested_ms, cpu_ms| pause_ms(requested_ms, cpu_ms).1.unwrap().to_string();
+        assert_eq!(
+            held_back(1, 0),
+            "the next call in 1 ms, which comes in 1000 ms: calls are between a second and an hour apart"
+        );
+        assert!(held_back(5_000, 501).ends_with("5010 ms: a plugin pauses for ten times its run time"));
         assert_eq!([0, 7_000, u64::MAX].map(throttle_ms), [0, 70_000, 3_600_000]);
     }
 

@@ -27,7 +27,7 @@ pub(crate) const RECORD_KEY: &[u8] = b"timeline";
 const MARKS_MAX: usize = 1_024;
 /// The shortest time between two marks. Plugins are promised one a minute. Finer marks serve policies that keep only a
 /// few minutes of history.
-const MARK_INTERVAL_MS: u64 = 10_000;
+pub const MARK_INTERVAL_MS: u64 = 10_000;
 
 /// The marks as of the last applied entry. Cheap to clone. Only apply changes them.
 // A lock, because the planning job reads while apply writes. It is held for a copy of the marks.
@@ -39,6 +39,11 @@ impl Timeline {
     pub(crate) fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
         let mut marks = self.0.write();
         marks.add(mark, current, compacted).then(|| TimelineRecord { marks: marks.0.clone() }.encode_to_vec())
+    }
+
+    /// Adds a mark without making a record, for a timeline that is not stored.
+    pub fn add_unstored(&self, mark: TimelineMark, current: Revision, compacted: Revision) {
+        self.0.write().add(mark, current, compacted);
     }
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
@@ -70,7 +75,7 @@ impl Marks {
             return false;
         }
         // Later marks come from a clock that was ahead of this one.
-        self.0.retain(|earlier| earlier.at_ms < mark.at_ms);
+        self.0.truncate(self.0.partition_point(|earlier| earlier.at_ms < mark.at_ms));
         self.0.push(mark);
         // Only the last mark at a compacted revision stays. It tells how old the remaining history is.
         let compacted_away = self.0.iter().take_while(|mark| mark.revision <= compacted.0).count();
@@ -84,15 +89,15 @@ impl Marks {
     /// Removes the mark that leaves the smallest gap for its age, but neither the oldest nor the newest.
     fn thin(&mut self) {
         let newest_ms = self.0[self.0.len() - 1].at_ms;
-        let gap_and_age = |position: usize| {
-            let gap = self.0[position + 1].at_ms - self.0[position - 1].at_ms;
-            (u128::from(gap), u128::from(newest_ms - self.0[position].at_ms))
-        };
-        let least = (1..self.0.len() - 1).min_by(|one, other| {
-            let ((one_gap, one_age), (other_gap, other_age)) = (gap_and_age(*one), gap_and_age(*other));
-            (one_gap * other_age).cmp(&(other_gap * one_age))
-        });
-        if let Some(least) = least {
+        // The position, gap and age of the least useful mark so far.
+        let mut least: Option<(usize, u128, u128)> = None;
+        for (before, around) in self.0.windows(3).enumerate() {
+            let (gap, age) = (u128::from(around[2].at_ms - around[0].at_ms), u128::from(newest_ms - around[1].at_ms));
+            if least.is_none_or(|(_, least_gap, least_age)| gap * least_age < least_gap * age) {
+                least = Some((before + 1, gap, age));
+            }
+        }
+        if let Some((least, ..)) = least {
             self.0.remove(least);
         }
     }

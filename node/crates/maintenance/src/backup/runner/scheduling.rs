@@ -12,7 +12,7 @@ use crate::backup::{
 };
 
 /// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
-const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
+pub(crate) const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// A listing younger than this is not repeated before a backup.
 const LIST_FRESH_MS: u64 = 1_000;
 /// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the store's size,

@@ -89,13 +89,12 @@ impl BackupRunner {
             Err(failure) => Some(failure.to_string()),
         };
         match outcome {
-            Ok(()) => self.backoff_ms = BACKOFF_MS,
+            Ok(()) => self.backoff = Backoff::default(),
             Err(failure) => {
                 metrics::get().backups().failures.increment(1);
-                self.retry_at_ms = now_ms + delay_ms(self.backoff_ms, failure.retry_ms);
+                self.retry_at_ms = now_ms + self.backoff.next_ms(failure.retry_ms);
                 // The failed step may have changed the target, so list it again.
                 self.list_at_ms = 0;
-                self.backoff_ms = (2 * self.backoff_ms).min(BACKOFF_MS_MAX);
             }
         }
         if problem != self.deps.handle.problem() {
@@ -114,9 +113,22 @@ impl BackupRunner {
     }
 }
 
-/// The backoff after a failure. The hint comes from a plugin or a server, so it is capped.
-fn delay_ms(backoff_ms: u64, hint_ms: u32) -> u64 {
-    backoff_ms.max(hint_ms.into()).min(BACKOFF_MS_MAX)
+/// The exponential backoff of consecutive failures.
+pub(crate) struct Backoff(u64);
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self(BACKOFF_MS)
+    }
+}
+
+impl Backoff {
+    /// The delay after one more failure. The hint comes from a plugin or a server, so it is capped.
+    pub(crate) fn next_ms(&mut self, hint_ms: u32) -> u64 {
+        let delay_ms = self.0.max(hint_ms.into()).min(BACKOFF_MS_MAX);
+        self.0 = (2 * self.0).min(BACKOFF_MS_MAX);
+        delay_ms
+    }
 }
 
 #[cfg(test)]
@@ -126,7 +138,7 @@ mod tests {
     #[test]
     fn a_retry_hint_is_capped() {
         assert_eq!(
-            [0, 30_000, u32::MAX].map(|hint_ms| delay_ms(BACKOFF_MS, hint_ms)),
+            [0, 30_000, u32::MAX].map(|hint_ms| Backoff::default().next_ms(hint_ms)),
             [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]
         );
     }

@@ -13,6 +13,7 @@
 //! | `deletes` | plugins that refuse deletes |
 //! | `backups` | the decisions of plugins about backups |
 //! | `restored` | plugins and the quota after a restore |
+//! | `simulated` | plugins on a virtual clock, compared with a real member |
 //! | `recorded` | requests that are recorded and replayed |
 //! | `registry` | plugins from a registry of images |
 //! | `dashboard` | the metrics that the dashboard shows |
@@ -50,6 +51,7 @@ mod registry;
 mod reloads;
 mod restored;
 mod signed;
+mod simulated;
 mod streams;
 mod users;
 

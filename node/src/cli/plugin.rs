@@ -1,6 +1,6 @@
 //! `kuorum plugin`: the commands for authors and operators of plugins.
 //!
-//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `replay`) run locally. The others call a cluster.
+//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `simulate`, `replay`) run locally. The others call a cluster.
 
 mod apply;
 pub(super) mod arguments;
@@ -23,6 +23,7 @@ mod registry;
 mod replay;
 mod sdk;
 mod show;
+mod simulate;
 mod tail;
 mod target_test;
 pub(super) mod test_run;
@@ -58,6 +59,7 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::Test(test) => test_run::test(output, &test),
         PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
         PluginCommand::Bench(bench) => bench::bench(output, &bench),
+        PluginCommand::Simulate(simulate) => simulate::simulate(output, &simulate),
         PluginCommand::Replay(replay) => replay::replay(output, &replay),
         PluginCommand::Load(on) => {
             let granted = on.args.grants.granted()?;

@@ -66,6 +66,12 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
         let subcommand = arguments.into_iter().find(|argument| group.find_subcommand(argument).is_some());
         return Ok([name.into()].into_iter().chain(subcommand).chain(["--help".into()]).collect());
     }
+    // Only `simulate` has this format, and a subcommand can't add a value to a global flag.
+    let is_simulate = positionals.first().is_some_and(|first| first == "simulate");
+    let flags = flags
+        .into_iter()
+        .map(|flag| if is_simulate && flag == "--output=svg" { "--svg=-".into() } else { flag })
+        .collect();
     let subcommand = positionals.drain(..positionals.len().min(1)).collect();
     Ok([vec![name.into()], subcommand, flags, vec!["--".into()], positionals].concat())
 }

@@ -32,6 +32,7 @@ mod limits;
 mod manifest;
 pub mod quota;
 mod rules;
+pub mod simulated;
 mod slowness;
 
 #[cfg(any(test, feature = "testing"))]

@@ -3,6 +3,7 @@
 
 pub(super) mod guest;
 mod hostile;
+mod simulated;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;

@@ -65,6 +65,10 @@ pub(super) enum PluginCommand {
     },
     /// Measure the time, fuel and memory of a call, in new instances and in a reused one.
     Bench(BenchArgs),
+    /// Run a compaction, quota or backup-schedule plugin on a virtual clock, through a member's guard rails.
+    ///
+    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time.
+    Simulate(Box<super::simulate::SimulateArgs>),
     /// Run a component on the requests of a recording, and show those that it decides differently.
     ///
     /// The exit code is 0 if no verdict differs, 1 if some do, and 2 after an error.

@@ -15,7 +15,7 @@ use kuorum_proto::kuorum::v1::PluginRecords;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use prost::Message as _;
 
-const MAGIC: &str = "kuorum recording ";
+pub(super) const MAGIC: &str = "kuorum recording ";
 const VERSION: &str = "1\n";
 /// The frame header: the length, the CRC of the message, and the CRC of those two.
 const HEADER_BYTES: usize = 12;

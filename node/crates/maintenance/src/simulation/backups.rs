@@ -1,0 +1,225 @@
+//! The backup thread on the virtual clock, with a target in memory. `backup::runner` is the real one.
+//!
+//! A backup takes no time, and is verified at once.
+
+use std::collections::BTreeMap;
+
+use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
+use kuorum_state::policy::backup::{
+    BackupAction, BackupAge, BackupAges, BackupPlan, ExistingBackup, INTERVAL_MS_MIN, RetentionClock, deletable,
+    is_base, newest_full, tip,
+};
+
+use super::store::whole;
+use super::{Cluster, Event, EventKind, SimulatedBackup};
+use crate::backup::planning::{CachedPlan, PlanInput, plan_of};
+use crate::backup::{Backoff, BackupId, BackupKind, POLL_INTERVAL, SPOOL_BYTES_MAX, URGENT_BYTES};
+
+/// The cost of each existing backup in one step, in fuel that takes as long.
+const BACKUP_FUEL: u64 = 60;
+
+pub(super) struct BackupJob<'a> {
+    plugin: SimulatedPlugin<'a>,
+    /// Sorted by id.
+    backups: Vec<ExistingBackup>,
+    /// The position of each in the report.
+    reported: BTreeMap<String, usize>,
+    /// The last backup of the newest chain, and the bytes that had been written by then.
+    newest: Option<(ExistingBackup, f64)>,
+    full_age: BackupAge,
+    tip_age: BackupAge,
+    retention: RetentionClock,
+    cached: CachedPlan,
+    backoff: Backoff,
+    due_ms: u64,
+    pub(super) restorable: Restorable,
+}
+
+/// The totals of the backups in the target.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Restorable {
+    pub(super) backups: u64,
+    pub(super) bytes: u64,
+    pub(super) oldest_ms: Option<u64>,
+    pub(super) newest_ms: Option<u64>,
+}
+
+impl<'a> BackupJob<'a> {
+    pub(super) fn new(plugin: SimulatedPlugin<'a>) -> Self {
+        Self {
+            plugin,
+            backups: Vec::new(),
+            reported: BTreeMap::new(),
+            newest: None,
+            full_age: BackupAge::default(),
+            tip_age: BackupAge::default(),
+            retention: RetentionClock::default(),
+            cached: CachedPlan::default(),
+            backoff: Backoff::default(),
+            due_ms: 0,
+            restorable: Restorable::default(),
+        }
+    }
+
+    /// Does what is due. Returns when to look again. A member looks every second, but finds nothing to do before that.
+    pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
+        if cluster.now_ms >= self.due_ms {
+            let pause_ms = self.step(cluster)?;
+            self.due_ms = cluster.poll_after(pause_ms, POLL_INTERVAL);
+        }
+        Ok(self.due_ms)
+    }
+
+    /// Returns the pause before the next step.
+    fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
+        if cluster.conditions.is_target_down {
+            let text = "the target is down, so nothing is planned, taken or deleted";
+            cluster.record(EventKind::BackupFailed, "", || Event::saying(text.to_owned()));
+            return Ok(self.backoff.next_ms(0));
+        }
+        self.backoff = Backoff::default();
+        let mut plan = self.plan(cluster)?;
+        if self.delete(cluster, &plan) && plan.action != BackupAction::Nothing {
+            plan = self.plan(cluster)?;
+        }
+        if plan.action != BackupAction::Nothing {
+            self.take(cluster, &plan);
+        }
+        let is_waiting = self.cached.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing);
+        let allowed_in_ms = INTERVAL_MS_MIN.saturating_sub(self.tip_age.at(cluster.now_ms));
+        let call_in_ms = self.cached.until_ms.saturating_sub(cluster.now_ms);
+        Ok(if is_waiting { call_in_ms.min(allowed_in_ms) } else { call_in_ms })
+    }
+
+    fn plan(&mut self, cluster: &mut Cluster<'_>) -> Result<BackupPlan, KeepsState> {
+        let (now_ms, clock_ms, schedule) = (cluster.now_ms, cluster.clock_ms(), cluster.load.backup_schedule);
+        cluster.work += BACKUP_FUEL * self.backups.len() as u64;
+        self.retention.advance(now_ms, clock_ms, schedule.keep_ms, &self.backups);
+        let state = PlanInput {
+            now_ms,
+            retention: &self.retention,
+            ages: BackupAges { full_ms: self.full_age.at(now_ms), tip_ms: self.tip_age.at(now_ms) },
+            has_changes: self.newest.as_ref().is_none_or(|(newest, _)| newest.revision != cluster.store.revision().0),
+            is_urgent: self.unsaved_bytes(cluster) > URGENT_BYTES,
+            backups: &self.backups,
+        };
+        if now_ms >= self.cached.until_ms {
+            let db_bytes = cluster.store.db_bytes(0);
+            let call = state.with_input(cluster.ctx(), db_bytes, |input| self.plugin.backup_schedule(now_ms, input))?;
+            let (outcome, cpu_ms) = cluster.finish_call(call);
+            let plan = outcome.ok().map(plan_of);
+            cluster.hold_back(plan.iter().flat_map(|plan| state.held_back(plan, clock_ms, cpu_ms)));
+            self.cached = CachedPlan::new(plan, now_ms, cpu_ms);
+        }
+        Ok(state.enforced_plan(self.cached.plan.as_ref(), &schedule))
+    }
+
+    /// The size of the changes since the newest backup.
+    fn unsaved_bytes(&self, cluster: &Cluster<'_>) -> u64 {
+        self.newest.as_ref().map_or(0, |(_, written_bytes)| whole(cluster.store.written_bytes - written_bytes))
+    }
+
+    /// Returns whether it deleted anything.
+    fn delete(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan) -> bool {
+        let expired = deletable(&self.backups, &plan.delete);
+        if expired.is_empty() {
+            return false;
+        }
+        for id in expired {
+            let position = self.reported.remove(&id).expect("each backup is reported");
+            let backup = &mut cluster.report.backups[position];
+            backup.deleted_ms = Some(cluster.load.start_ms + cluster.now_ms);
+            let revision = Some(backup.revision);
+            let event = || Event { revision, backup: Some(id.clone()), ..Event::because(id.clone(), &plan.reason) };
+            cluster.record(EventKind::BackupDeleted, "", event);
+        }
+        self.backups.retain(|backup| self.reported.contains_key(&backup.id));
+        self.refresh(cluster);
+        true
+    }
+
+    fn take(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan) {
+        let clock_ms = cluster.clock_ms();
+        let has_gap = self.unsaved_bytes(cluster) > SPOOL_BYTES_MAX;
+        let newest = self.newest.as_ref().map(|(newest, _)| newest.clone()).filter(|_| !has_gap);
+        let is_increment =
+            matches!(&plan.action, BackupAction::Increment(base) if is_base(&self.backups, base, clock_ms));
+        let cause = if self.cached.plan.is_none() { "the native schedule, while the plugin fails" } else { "" };
+        let taken = match newest {
+            Some(base) if is_increment => {
+                // The verification of an increment supersedes that of its base.
+                self.backups.iter_mut().filter(|backup| backup.id == base.id).for_each(|base| base.is_verified = false);
+                self.add(cluster, Some(&base), cause, &plan.reason)
+            }
+            Some(base) => {
+                self.add(cluster, Some(&base), "the end of a chain, before a full backup", "");
+                self.add(cluster, None, cause, &plan.reason)
+            }
+            None if has_gap => self.add(cluster, None, "a gap: the changes since the last backup exceed the spool", ""),
+            None => self.add(cluster, None, cause, &plan.reason),
+        };
+        self.backups[taken].is_verified = true;
+        self.newest = tip(&self.backups).map(|tip| (tip.clone(), cluster.store.written_bytes));
+        self.refresh(cluster);
+    }
+
+    /// Adds a backup to the target and to the report. Returns its position in the target.
+    fn add(
+        &mut self,
+        cluster: &mut Cluster<'_>,
+        base: Option<&ExistingBackup>,
+        cause: &'static str,
+        reason: &str,
+    ) -> usize {
+        let (at_ms, revision) = (cluster.load.start_ms + cluster.now_ms, cluster.store.revision());
+        let (kind, what, taken_ms, bytes) = match base {
+            None => (BackupKind::Full, EventKind::FullBackup, cluster.clock_ms(), cluster.store.in_use_bytes()),
+            // On a member, the end of a chain is dated just after the full backup, and an id sorts after that of its base.
+            Some(base) => {
+                let taken_ms = cluster.clock_ms().max(base.taken_ms) + 1;
+                (BackupKind::Increment, EventKind::IncrementalBackup, taken_ms, self.unsaved_bytes(cluster))
+            }
+        };
+        let mut name = BackupId { taken_ms, revision, kind };
+        // A clock that was set back can show the same time twice.
+        while self.reported.contains_key(&name.to_string()) {
+            name.taken_ms += 1;
+        }
+        let (id, base, revision) = (name.to_string(), base.map(|base| base.id.clone()), revision.0);
+        let text = || Event::because(id.clone(), if cause.is_empty() { reason } else { cause });
+        cluster.record(what, cause, || Event { revision: Some(revision), backup: Some(id.clone()), ..text() });
+        let all = &mut cluster.report.backups;
+        let covers_from_ms = base.as_ref().map_or(at_ms, |base| all[self.reported[base]].taken_ms);
+        let (index, taken_ms, deleted_ms) = (all.len() as u64, at_ms, None);
+        self.reported.insert(id.clone(), all.len());
+        all.push(SimulatedBackup {
+            id: id.clone(),
+            base: base.clone(),
+            revision,
+            bytes,
+            covers_from_ms,
+            taken_ms,
+            deleted_ms,
+        });
+        let position = self.backups.partition_point(|backup| backup.id < id);
+        let taken_ms = name.taken_ms;
+        let backup = ExistingBackup { id, base, revision, index, history: 0, taken_ms, bytes, is_verified: false };
+        self.backups.insert(position, backup);
+        position
+    }
+
+    /// Follows a change of the backups.
+    fn refresh(&mut self, cluster: &Cluster<'_>) {
+        self.cached.expire();
+        let clocks = (cluster.now_ms, cluster.clock_ms());
+        self.full_age.track(newest_full(&self.backups), clocks, Some(cluster.now_ms));
+        self.tip_age.track(self.newest.as_ref().map(|(newest, _)| newest), clocks, Some(cluster.now_ms));
+        let kept = || self.reported.values().map(|position| &cluster.report.backups[*position]);
+        self.restorable = Restorable {
+            backups: self.backups.len() as u64,
+            bytes: kept().map(|backup| backup.bytes).fold(0, u64::saturating_add),
+            oldest_ms: kept().map(|backup| backup.taken_ms).min(),
+            newest_ms: kept().map(|backup| backup.taken_ms).max(),
+        };
+    }
+}

@@ -1,0 +1,118 @@
+//! The compaction job on the virtual clock. [`crate::background::compaction_plan`] is the real one.
+
+use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
+use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan};
+use kuorum_proto::kuorum::v1::TimelineMark;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::plan::{self, CompactionBounds};
+use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
+use kuorum_store::mvcc::revision::Revision;
+
+use super::store::DISK_FREE_BYTES;
+use super::{Cluster, Event, EventKind, LEADER};
+use crate::background::compaction_plan::{defrag_round, held_back, versions};
+use crate::background::periodic_plugins::{POLL_INTERVAL, retry_ms};
+
+/// The speed of compactions and defragmentations: 100 MB a second.
+const DISK_BYTES_PER_MS: u64 = 100_000;
+/// The cost of adding a mark to a full timeline, in fuel that takes as long.
+const MARK_FUEL: u64 = 2_000;
+
+pub(super) struct CompactionJob<'a> {
+    plugin: SimulatedPlugin<'a>,
+    timeline: Timeline,
+    marker: MarkScheduler,
+    due_ms: u64,
+    last: Option<LastRun>,
+    defragments_from_ms: u64,
+    /// Whether the last call failed, so that the native schedule applies.
+    pub(super) is_failing: bool,
+}
+
+impl<'a> CompactionJob<'a> {
+    pub(super) fn new(plugin: SimulatedPlugin<'a>) -> Self {
+        let (timeline, marker) = (Timeline::default(), MarkScheduler::default());
+        Self { plugin, timeline, marker, due_ms: 0, last: None, defragments_from_ms: 0, is_failing: false }
+    }
+
+    /// Marks the timeline, and calls the plugin if it is due. Returns when it is due next.
+    pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
+        let revision = cluster.store.revision();
+        if let Some(mark) = self.marker.due(&self.timeline, revision, cluster.now_ms, || cluster.clock_ms()) {
+            self.timeline.add_unstored(mark, revision, cluster.store.compacted);
+            cluster.work += MARK_FUEL;
+        }
+        if cluster.now_ms >= self.due_ms {
+            let pause_ms = self.call(cluster)?;
+            self.due_ms = cluster.poll_after(pause_ms, POLL_INTERVAL);
+        }
+        Ok(self.due_ms)
+    }
+
+    /// Returns the pause before the next call.
+    fn call(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
+        let (ctx, store, marks) = (cluster.ctx(), &cluster.store, self.timeline.marks());
+        let timeline: Vec<Mark> =
+            marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
+        let space = |(position, (member, healthy)): (usize, (u64, bool))| {
+            let sizes = (store.db_bytes(position), store.in_use_bytes(), DISK_FREE_BYTES);
+            let (db_bytes, in_use_bytes, disk_free_bytes) = if healthy { sizes } else { (0, 0, 0) };
+            MemberSpace { member, leader: member == LEADER.0, healthy, db_bytes, in_use_bytes, disk_free_bytes }
+        };
+        let members: Vec<MemberSpace> = cluster.members().enumerate().map(space).collect();
+        let p99_write_us = if cluster.writes_per_s > 0 { cluster.conditions.p99_write_us } else { 0 };
+        let input = Input {
+            ctx,
+            timeline: &timeline,
+            live_keys: store.keys(),
+            versions: versions(store.keys(), &ctx),
+            db_bytes: store.db_bytes(0),
+            in_use_bytes: store.in_use_bytes(),
+            quota_bytes: cluster.load.quota_bytes,
+            writes_per_s: cluster.writes_per_s,
+            slowest_watcher: store.watcher.filter(|needed| *needed <= ctx.revision),
+            backup_floor: None,
+            members: &members,
+            p99_write_us,
+            p99_fsync_us: p99_write_us / 2,
+            last: self.last,
+        };
+        let call = self.plugin.compaction(cluster.now_ms, &input)?;
+        let (outcome, cpu_ms) = cluster.finish_call(call);
+        self.is_failing = outcome.is_err();
+        Ok(match outcome {
+            Ok(plan) => self.execute(cluster, &plan, (&marks, &members), cpu_ms),
+            Err(failure) => retry_ms(&failure, cpu_ms),
+        })
+    }
+
+    fn execute(
+        &mut self,
+        cluster: &mut Cluster<'_>,
+        plan: &Plan,
+        (marks, members): (&[TimelineMark], &[MemberSpace]),
+        cpu_ms: u64,
+    ) -> u64 {
+        let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
+        let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
+        let clamped = bounds.clamp(plan.compact_to.map(Revision));
+        let round = defrag_round(plan, members, LEADER, self.defragments_from_ms.saturating_sub(now_ms));
+        let (pause_ms, changed_pause) = plan::pause_ms(plan.next_call_in_ms, cpu_ms);
+        cluster.hold_back(held_back(clamped, &round).chain(changed_pause));
+        if let Some(to) = clamped.to {
+            let freed_bytes = cluster.compact(EventKind::Compaction, to, &plan.reason);
+            let took_ms = u32::try_from(freed_bytes / DISK_BYTES_PER_MS).unwrap_or(u32::MAX);
+            self.last = Some(LastRun { to: to.0, at_ms: clock_ms, took_ms, freed_bytes });
+        }
+        let mut took_ms = 0;
+        for MemberId(member) in round.members {
+            let position = members.iter().position(|space| space.member == member).expect("the round has only members");
+            let freed_bytes = cluster.store.defragment(position);
+            took_ms += cluster.store.in_use_bytes() / DISK_BYTES_PER_MS;
+            self.defragments_from_ms = now_ms + took_ms + plan::throttle_ms(took_ms);
+            let text = || format!("member {member}, {freed_bytes} bytes freed");
+            cluster.record(EventKind::Defragmentation, "", || Event::because(text(), &plan.reason));
+        }
+        took_ms + pause_ms
+    }
+}

@@ -1,0 +1,161 @@
+//! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_maintenance::simulation`] does the work.
+
+mod description;
+mod recorded;
+mod svg;
+mod table;
+mod units;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::Args;
+use kuorum_base::logging::Level;
+use kuorum_maintenance::simulation::{self, Report};
+use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
+use kuorum_proto::kuorum::v1::PluginOutside;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use self::description::LoadDescription;
+use self::units::{Span, span_text};
+use super::arguments::{LocalPlugin, OutputFormat};
+use super::local_host::init_logging;
+use super::test_run::{ScratchDir, source};
+use super::{load, output};
+
+/// The number of the plugin's own error lines that are shown.
+const ERRORS_MAX: usize = 5;
+
+#[derive(Args, Debug)]
+pub(super) struct SimulateArgs {
+    #[command(flatten)]
+    plugin: LocalPlugin,
+    /// The time to simulate, such as 90m, 30d, 6w or 1y.
+    #[arg(long = "for", value_name = "TIME", default_value = "30d", value_parser = period)]
+    period: Span,
+    /// Also draw the charts into this file. With - or --output svg, they go to standard output.
+    #[arg(long, value_name = "FILE")]
+    svg: Option<PathBuf>,
+    /// A TOML file with the settings below, a daily pattern and phases. Flags override it.
+    #[arg(long, value_name = "FILE", help_heading = description::HEADING)]
+    load: Option<PathBuf>,
+    /// Take the load from a file of `plugin record`, and repeat it over the period. --load and flags override it.
+    #[arg(long, value_name = "FILE", help_heading = description::HEADING)]
+    recording: Option<PathBuf>,
+    #[command(flatten)]
+    described: LoadDescription,
+}
+
+/// A finished simulation, for all forms of output.
+#[derive(Serialize)]
+struct Outcome<'a> {
+    plugin: &'a str,
+    kinds: Vec<&'static str>,
+    /// The load, in a sentence.
+    load: String,
+    quota_bytes: u64,
+    #[serde(flatten)]
+    report: Report,
+}
+
+/// Returns false if the simulation ended early.
+pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool> {
+    let is_svg_output = args.svg.as_deref() == Some(Path::new("-"));
+    if is_svg_output && format == OutputFormat::Json {
+        bail!("JSON and SVG can't both go to standard output: name a file with --svg");
+    }
+    let shown = args.plugin.component.display();
+    let component = load::read(&args.plugin.component)?;
+    let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
+    let kinds = simulated_kinds(&kinds).with_context(|| manifest.name.clone())?;
+    let mut recorded = args.recording.as_deref().map(recorded::read).transpose()?;
+    let stored = recorded.as_mut().map(|recorded| std::mem::take(&mut recorded.stored)).unwrap_or_default();
+    let described = args.described.clone().or(args.load.as_deref().map(LoadDescription::read).transpose()?);
+    let (load, load_text) = described.resolve(recorded, kinds.contains(&PolicyKind::Compaction))?;
+
+    init_logging(Level::Fatal)?;
+    let scratch = ScratchDir::new()?;
+    let mut host =
+        PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
+    host.set_listener(Arc::new(ErrorLines::default()));
+    let (config, limits) = (args.plugin.config.text()?, args.plugin.limits.into());
+    let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));
+    let prepared = prepared.map_err(|problem| anyhow!("{shown}: {problem}"))?;
+    let outcome = Outcome {
+        plugin: &manifest.name,
+        kinds: kinds.into_iter().map(PolicyKind::as_str).collect(),
+        load: load_text,
+        quota_bytes: load.quota_bytes,
+        report: simulation::run(&prepared, &load, args.period.0),
+    };
+
+    match format {
+        _ if is_svg_output => crate::cli::print(&svg::draw(&outcome))?,
+        OutputFormat::Json => drop(output::try_line(&serde_json::to_string(&outcome)?)),
+        OutputFormat::Table => table::print(&outcome),
+    }
+    if let Some(path) = args.svg.as_ref().filter(|_| !is_svg_output) {
+        std::fs::write(path, svg::draw(&outcome)).with_context(|| format!("--svg {}", path.display()))?;
+    }
+    let Report { complete, start_ms, end_ms, calls, .. } = outcome.report;
+    if !complete {
+        let (done, wanted) = (span_text(end_ms - start_ms), span_text(args.period.0));
+        output::say(&format!(
+            "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the bound on the work of one run: \
+             shorten --for, or have the plugin called less often"
+        ));
+    }
+    Ok(complete)
+}
+
+fn period(text: &str) -> Result<Span, String> {
+    Some(text.parse::<Span>()?).filter(|span| span.0 >= 1_000).ok_or_else(|| "expected at least 1s".to_owned())
+}
+
+/// The kinds that are simulated. Without one, the error names the command that tries the plugin.
+fn simulated_kinds(kinds: &[PolicyKind]) -> Result<Vec<PolicyKind>> {
+    let simulated: Vec<PolicyKind> = kinds.iter().copied().filter(|kind| simulation::KINDS.contains(kind)).collect();
+    let advice = match kinds.contains(&PolicyKind::Admission) {
+        true => {
+            "try an admission plugin with `kuorum plugin test`, or on recorded requests with `kuorum plugin replay`"
+        }
+        false => "try a backup target with `kuorum plugin test`",
+    };
+    if simulated.is_empty() {
+        bail!("only compaction, quota and backup-schedule plugins are simulated: {advice}");
+    }
+    Ok(simulated)
+}
+
+/// Shows the first errors that a plugin logs, such as the message of a panic.
+// A lock, since the host shares its listener between threads.
+#[derive(Default)]
+struct ErrorLines(Mutex<BTreeSet<String>>);
+
+impl PluginLogListener for ErrorLines {
+    fn is_listening(&self) -> bool {
+        self.0.lock().len() < ERRORS_MAX
+    }
+
+    fn on_line(&self, plugin: &str, _: u64, level: &'static str, text: String) {
+        if level == "error" && self.0.lock().insert(text.clone()) {
+            output::say(&format!("{plugin} logs an error: {text}"));
+        }
+    }
+}
+
+impl Outcome<'_> {
+    fn title(&self) -> String {
+        let Report { start_ms, end_ms, calls, .. } = self.report;
+        let (kinds, span) = (self.kinds.join(", "), span_text(end_ms - start_ms));
+        let early = if self.report.complete { "" } else { ", stopped early" };
+        format!("{} ({kinds}): {span} from {}, {calls} calls{early}", self.plugin, units::time_text(start_ms))
+    }
+
+    fn has_backups(&self) -> bool {
+        self.kinds.contains(&PolicyKind::BackupSchedule.as_str())
+    }
+}

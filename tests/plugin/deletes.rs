@@ -1,6 +1,7 @@
 //! Plugins that are asked about plain deletes.
 
-use std::path::PathBuf;
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::etcdserverpb::request_op::Request;
@@ -8,14 +9,16 @@ use kuorum_proto::v3lockpb::UnlockRequest;
 use kuorum_proto::v3lockpb::lock_client::LockClient;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::ask;
+use kuorum_tests::plugin_command::{Recorder, ask, plugin};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 use tonic::Code;
 
-use crate::admission::{delete, op, put_op, told};
+use crate::admission::{delete, enforce, op, put_op, told};
 use crate::{POLL, PREPARED_WITHIN, block_on, load, put, write_file};
+
+const GUARD: &str = "builtin:admission-guard";
 
 /// Writes the probe with a manifest for all puts and deletes under /a/.
 fn probe(cluster: &Cluster) -> PathBuf {
@@ -85,5 +88,48 @@ fn below_level_2_such_a_plugin_is_refused_and_an_older_one_is_warned_of() {
         assert!(older.err.contains("protected[0] is never asked about `etcdctl del`"), "{older:?}");
         ask(&cluster.members[0], &["activate", "admission-guard"]).json();
         cluster.client(0).kv.delete_range(delete("/a/", "/a0")).await.unwrap();
+    });
+}
+
+/// Writers add keys through two members, while a third deletes the range as often as it can.
+#[test]
+fn a_limit_on_deleted_keys_holds_under_writes_and_in_a_replay() {
+    const KEYS_MAX: i64 = 6;
+    const ROUNDS: usize = 40;
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+        let config = json!({"delete_keys_max": KEYS_MAX});
+        enforce(&cluster, Path::new(GUARD), "admission-guard", &config, &[]);
+        let recording = cluster.members[0].home().join("traffic");
+        let recorder = Recorder::of(&cluster.members, &recording, &[]);
+        let (passed, refused) = (Cell::new(0), Cell::new(0));
+        for round in 0..ROUNDS {
+            let (start, end) = (format!("/{round}/"), format!("/{round}0"));
+            // In every other round the range stays within the limit, and its delete must pass.
+            let keys = if round % 2 == 0 { KEYS_MAX } else { 4 * KEYS_MAX };
+            let keys: Vec<String> = (0..keys).map(|key| format!("{start}{key}")).collect();
+            let puts = keys.iter().enumerate().map(|(at, key)| put(&cluster, at % 2, key, "v"));
+            let deleted = async {
+                put(&cluster, 2, "/pause", "v").await.unwrap();
+                match cluster.client(2).kv.delete_range(delete(&start, &end)).await {
+                    Ok(response) => {
+                        assert!(response.get_ref().deleted <= KEYS_MAX, "round {round}: {response:?}");
+                        passed.set(passed.get() + 1);
+                    }
+                    Err(status) => {
+                        assert!(round % 2 == 1 && status.code() == Code::PermissionDenied, "round {round}: {status}");
+                        refused.set(refused.get() + 1);
+                    }
+                }
+            };
+            tokio::join!(futures::future::try_join_all(puts), deleted).0.unwrap();
+        }
+        assert!(passed.get() >= ROUNDS / 2 && refused.get() > 0, "{passed:?} {refused:?}");
+        recorder.ended();
+
+        let words = ["replay", recording.to_str().unwrap(), "--new", GUARD, "--output", "json", "--config-json"];
+        assert_eq!(plugin(&[&words[..], &[&config.to_string()]].concat()).json()["differ"], 0);
+        let without_limit = plugin(&[&words[..], &["{}"]].concat());
+        assert_eq!(without_limit.out.lines().count(), refused.get() + 1, "{without_limit:?}");
     });
 }

@@ -17,6 +17,8 @@ use rates::Buckets;
 
 /// Characters of a key that a message quotes. Keys may be long, and a message is truncated at 1 KiB.
 const KEY_CHARS_MAX: usize = 200;
+/// The range of `etcdctl del "" --prefix`.
+const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[0], range_end: Some(&[0]) };
 
 /// The plugin: its rules, and the rates as this instance has counted them.
 pub struct Guard {
@@ -78,11 +80,10 @@ impl Guard {
         if range.is_single() || rule.allowed_within.iter().any(|prefix| prefix.covers(range)) {
             return None;
         }
-        let message = match range {
-            KeyRange { key: [0], range_end: Some([0]) } => {
-                "a delete of all keys is refused: range_deletes forbids it".into()
-            }
-            _ => format!("the range from {} on is wider than a transaction may delete", quote(range.key)),
+        let message = if range == ALL_KEYS {
+            "a delete of all keys is refused: range_deletes forbids it".to_owned()
+        } else {
+            format!("the range from {} on is wider than a transaction may delete", quote(range.key))
         };
         Some(Objection { reason: "range-delete", code: Code::PermissionDenied, message })
     }
@@ -113,8 +114,8 @@ impl Guard {
                 && !rule.excepts(&request.user, &request.roles)
         };
         let rule = self.config.protected.iter().find(applies)?;
-        let message =
-            format!("a {operation} at {} is refused: {} is protected", quote(range.key), quote(&rule.prefix.0));
+        let keys = if range == ALL_KEYS { "of all keys".to_owned() } else { format!("at {}", quote(range.key)) };
+        let message = format!("a {operation} {keys} is refused: {} is protected", quote(&rule.prefix.0));
         Some(Objection { reason: "protected", code: Code::PermissionDenied, message })
     }
 

@@ -61,6 +61,8 @@ fn a_protected_prefix_is_kept_from_all_but_the_excepted() {
     check(&mut guard, &request(vec![put("/crd/a", 1)]), Ok(()));
     let refused = r#"a delete at "/c" is refused: "/crd/" is protected"#;
     check(&mut guard, &request(vec![delete("/c", Some("/d"))]), Err((Code::PermissionDenied, refused)));
+    let refused = r#"a delete of all keys is refused: "/crd/" is protected"#;
+    check(&mut guard, &request(vec![delete("\0", Some("\0"))]), Err((Code::PermissionDenied, refused)));
     let admin = Request { roles: vec!["admin".into()], ..request(vec![delete("/crd/a", None)]) };
     check(&mut guard, &admin, Ok(()));
 

@@ -22,6 +22,7 @@ use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
 
+use super::advice;
 use super::engine;
 use super::inspect::{self, FILE_BYTES_MAX, WasmFormat};
 
@@ -302,7 +303,9 @@ fn compile_file(file: &[u8]) -> Result<Vec<u8>, String> {
 pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, String> {
     let encoder = ComponentEncoder::default().validate(true).module(module);
     encoder.and_then(|mut encoder| encoder.encode()).map_err(|error| {
-        format!("the file is a core module that can't be made a component of kuorum:policy: {error:#}")
+        advice::for_module(module).unwrap_or_else(|| {
+            format!("the file is a core module that can't be made a component of kuorum:policy: {error:#}")
+        })
     })
 }
 

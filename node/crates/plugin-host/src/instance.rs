@@ -16,6 +16,7 @@ use wasmtime::{Store, Trap, UpdateDeadline};
 
 use super::PolicyKind;
 use super::admission::ReadKey;
+use super::advice::{self, Limit};
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
@@ -222,8 +223,10 @@ impl std::fmt::Display for PluginFailure {
         match self {
             Self::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
             Self::StartsSlowly => f.write_str("it takes long to start"),
-            Self::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
-            Self::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
+            Self::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel} ({})", Limit::Fuel.advice(*fuel)),
+            Self::OutOfTime { deadline_ms } => {
+                write!(f, "it took longer than {deadline_ms} ms ({})", Limit::Deadline.advice((*deadline_ms).into()))
+            }
             Self::OutOfMemory { bytes_max } => {
                 let mib = bytes_max >> 20;
                 write!(f, "the member has no memory left for it, since all plugins together may take {mib} MiB")
@@ -486,7 +489,11 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
     let cause = error.root_cause().to_string();
     let whole = format!("{error:#}");
     let backtrace = whole.strip_suffix(&cause).unwrap_or_default().trim_end().trim_end_matches(':');
-    let cause = store.data_mut().limiter.take_refusal().map_or(cause.clone(), |refusal| format!("{refusal}: {cause}"));
+    let cause = match (store.data_mut().limiter.take_refusal(), error.downcast_ref().and_then(advice::for_trap)) {
+        (Some(refusal), _) => format!("{refusal}: {cause}"),
+        (None, Some(advice)) => format!("{cause}; {advice}"),
+        (None, None) => cause,
+    };
     PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(backtrace) }
 }
 

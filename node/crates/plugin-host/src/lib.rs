@@ -14,6 +14,7 @@
 //! replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a request.
 
 mod admission;
+mod advice;
 mod author;
 mod backup_schedule;
 mod backup_target;
@@ -410,7 +411,7 @@ fn is_ours(interface: &str) -> bool {
 }
 
 fn foreign_import(name: &str) -> String {
-    let advice = if name.starts_with("wasi:") { ": build it without WASI" } else { "" };
+    let advice = advice::for_import(name).map(|advice| format!(": {advice}")).unwrap_or_default();
     format!("the component imports {name}, which this host does not have{advice}")
 }
 

@@ -11,10 +11,12 @@ use kuorum_base::files::memory::memory_bytes;
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
 
+use super::advice::Limit;
+
 /// About 10 ms of a slow plugin. A check written in Rust uses a few thousand.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
 /// Some seconds. Interpreted languages need a hundred times the fuel of compiled ones.
-const FUEL_MAX: u64 = 5_000_000_000;
+pub(super) const FUEL_MAX: u64 = 5_000_000_000;
 const MEMORY_BYTES_DEFAULT: u64 = 32 << 20;
 /// Components made from Python and JavaScript need 64 to 128 MiB.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
@@ -202,8 +204,8 @@ impl ResourceLimiter for StoreLimiter {
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
         let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
         if bytes > self.memory_bytes_max {
-            self.refused =
-                Some(format!("it asked for {bytes} bytes of memory, and its limit is {}", self.memory_bytes_max));
+            let (limit, advice) = (self.memory_bytes_max, Limit::Memory.advice(self.memory_bytes_max as u64));
+            self.refused = Some(format!("it asked for {bytes} bytes of memory, and its limit is {limit} ({advice})"));
             return Ok(false);
         }
         if !is_allowed(desired, max) {

@@ -101,10 +101,29 @@ fn compile(project: &Path, name: &str) -> Result<PathBuf> {
     let output =
         cargo.stderr(Stdio::inherit()).output().context("cargo does not start: install Rust from rustup.rs")?;
     if !output.status.success() {
-        bail!("cargo did not build {} ({}); what it said is above", project.display(), output.status);
+        bail!(
+            "cargo did not build {} ({}); what it said is above{}",
+            project.display(),
+            output.status,
+            advice(project)
+        );
     }
     module_of(&String::from_utf8_lossy(&output.stdout))
         .with_context(|| format!("cargo built no module of {}: its Cargo.toml needs a [lib]", project.display()))
+}
+
+/// A remark for a project with a crate that refuses to compile without a source of randomness. Otherwise empty.
+fn advice(project: &Path) -> String {
+    let locked = fs::read_to_string(project.join("Cargo.lock")).unwrap_or_default();
+    let found = ["getrandom", "uuid"].into_iter().find(|name| locked.contains(&format!("name = \"{name}\"")));
+    let advice = |name| {
+        format!(
+            ". If it is about randomness or {name}: do not turn on a feature js or wasm_js, since a plugin has no JavaScript. \
+             Turn off the feature that needs randomness (`cargo tree -e features -i {name}` shows it), and use the seed in a \
+             call's ctx"
+        )
+    };
+    found.map(advice).unwrap_or_default()
 }
 
 /// The file of the last module in cargo's messages. That is the project's own, since its dependencies come first.

@@ -255,7 +255,7 @@ impl PluginTable {
         }
         match &outcome {
             Ok(result) => broadcaster.send_verdict(plugin, input, result),
-            Err(failure) => broadcaster.send_failure(plugin, input, plugin.fails_open(), &failure.to_string()),
+            Err(failure) => broadcaster.send_failure(plugin, input, plugin.fails_open(), &failure_text(failure, input)),
         }
         match outcome {
             Ok(mut result) => {
@@ -276,12 +276,18 @@ impl PluginTable {
             }
             Err(failure) if plugin.fails_open() => {
                 prepared.counts().passed_unchecked.increment(1);
-                log_limited(prepared, plugin, "a request passes that a plugin could not check", &failure.to_string());
+                log_limited(
+                    prepared,
+                    plugin,
+                    "a request passes that a plugin could not check",
+                    &failure_text(&failure, input),
+                );
                 Ok(())
             }
             Err(failure) => {
                 prepared.counts().refused_unchecked.increment(1);
-                Err(no_verdict(plugin, Some(failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect())))
+                let brief: String = failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
+                Err(no_verdict(plugin, Some(brief + &failure.value_remark(input.ops))))
             }
         }
     }
@@ -349,11 +355,15 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
             }
         }
         Err(failure) => {
-            let failure = failure.to_string();
+            let failure = failure_text(&failure, input);
             broadcaster.send_failure(plugin, input, true, &failure);
             log_limited(prepared, plugin, "a plugin in shadow did not answer", &failure);
         }
     }
+}
+
+fn failure_text(failure: &PluginFailure, input: &AdmissionInput<'_>) -> String {
+    format!("{failure}{}", failure.value_remark(input.ops))
 }
 
 /// Writes a log line, which counts against the plugin's log rate limit.

@@ -200,10 +200,9 @@ fn another_world_is_refused() {
     let compaction = r#"(export "kuorum:policy/compaction@0.1.0" (instance $i))"#;
     let wasi = r#"(import "wasi:cli/environment@0.2.0" (instance (export "f" (func))))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
-    assert_eq!(
-        refusal,
-        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI"
-    );
+    let expected =
+        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI";
+    assert!(refusal.starts_with(expected), "{refusal}");
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");
     // A type import needs nothing from the host.

@@ -24,6 +24,7 @@
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
 //! | `streams` | long-lived streams whose user loses permission |
+//! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -37,6 +38,7 @@ mod dashboard;
 mod declared;
 mod deletes;
 mod deployed;
+mod export;
 mod followed;
 mod golden;
 mod guide;

@@ -9,6 +9,7 @@ mod build;
 mod builtin;
 mod cases;
 pub(super) mod connection;
+mod export;
 mod grants;
 mod load;
 mod local_host;
@@ -75,6 +76,7 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
             builtin::show(output, Some(&on.args.name))
         }
         PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
+        PluginCommand::Export(on) => export::export(&on.cluster, output, &on.args),
         PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
         PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),
         PluginCommand::Off { name, revision, expected_epoch, cluster } => {

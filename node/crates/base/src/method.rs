@@ -78,6 +78,7 @@ pub enum Method {
     PluginRemove,
     PluginTail,
     PluginRecord,
+    PluginExport,
     BackupTake,
     BackupList,
     QuotaSet,
@@ -102,7 +103,7 @@ pub enum MethodAccess {
 /// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, `Watch` and `LeaseKeepAlive`, the permissions
 /// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
 /// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
-const TABLE: [(Method, &str, StreamingType, MethodAccess); 67] = {
+const TABLE: [(Method, &str, StreamingType, MethodAccess); 68] = {
     use Method::*;
     use MethodAccess::{Anyone, Authenticated, Root};
     use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
@@ -168,6 +169,7 @@ const TABLE: [(Method, &str, StreamingType, MethodAccess); 67] = {
         (PluginRemove, "/kuorum.v1.Plugins/Remove", Unary, Root),
         (PluginTail, "/kuorum.v1.Plugins/Tail", ServerStream, Root),
         (PluginRecord, "/kuorum.v1.Plugins/Record", ServerStream, Root),
+        (PluginExport, "/kuorum.v1.Plugins/Export", ServerStream, Root),
         (BackupTake, "/kuorum.v1.Backups/Take", Unary, Root),
         (BackupList, "/kuorum.v1.Backups/List", Unary, Root),
         (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary, Root),

@@ -87,6 +87,8 @@ pub(super) enum PluginCommand {
     List(ClusterFlags),
     /// Show one plugin, its revisions, and which members have prepared them.
     Inspect(OnCluster<PluginName>),
+    /// Copy a plugin's component from the cluster, or a built-in one from this binary, into a file.
+    Export(OnCluster<super::export::ExportArgs>),
     /// Call the candidate, or else the current revision, and record its answers without enforcing them.
     Shadow(OnCluster<SetModeArgs>),
     /// Enforce the candidate, or else the current revision.
@@ -433,7 +435,7 @@ pub(super) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
     Ok(ManifestKey::parse(text)?.0.into())
 }
 
-fn positive(text: &str) -> Result<u64, &'static str> {
+pub(super) fn positive(text: &str) -> Result<u64, &'static str> {
     text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
 }
 

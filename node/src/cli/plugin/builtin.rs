@@ -53,6 +53,14 @@ pub(super) fn hint(path: &Path) -> String {
     builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name)).unwrap_or_default()
 }
 
+/// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
+pub(super) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
+    if !source.starts_with(SCHEME) || !error.to_string().contains("is not signed") {
+        return error;
+    }
+    anyhow!("{error}: `kuorum plugin export {source}` writes the file to sign, and --signature takes its signature")
+}
+
 /// Lists the plugins, or prints the documentation of one.
 pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
     let described = || BUILTINS.iter().map(Builtin::describe).collect::<Result<Vec<_>>>();
@@ -75,6 +83,10 @@ pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
 }
 
 impl Builtin {
+    pub(super) fn name(&self) -> &'static str {
+        self.name
+    }
+
     pub(super) fn component(&self) -> Result<Bytes> {
         let mut component = Vec::new();
         let read = GzDecoder::new(self.compressed).read_to_end(&mut component);

@@ -159,6 +159,11 @@ fn is_transport_error(status: &Status) -> bool {
 fn status_error(status: &Status) -> anyhow::Error {
     let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
     match status.code() {
+        Code::Unimplemented if message.starts_with("unknown method ") => {
+            anyhow!(
+                "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with --endpoints"
+            )
+        }
         _ if !message.is_empty() => anyhow!("{message}"),
         Code::Unimplemented => anyhow!("the member does not support plugins"),
         code => anyhow!("{code}"),

@@ -61,7 +61,7 @@ pub(super) async fn load(
         source: source.clone(),
         outside: (granted != PluginOutside::default()).then_some(granted),
     };
-    let last = follow(connection, output, request).await?;
+    let last = follow(connection, output, request).await.map_err(|error| builtin::explain_unsigned(error, &source))?;
     let ready = last.members.iter().all(is_ready);
     if ready {
         super::unasked::warn(&component, &manifest, &config);

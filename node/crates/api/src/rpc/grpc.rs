@@ -32,7 +32,7 @@ use super::reply::{self, ReplyBody};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
-use crate::service::plugin::{LoadProgress, PluginTail};
+use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::{
     Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota, upgrade,
@@ -121,6 +121,7 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::BackupTake => unary(call, messages, backup::take),
         Method::BackupList => unary(call, messages, backup::list),
         Method::PluginTail => Box::pin(streams::root_server_stream(call, messages, PluginTail::begin)),
+        Method::PluginExport => Box::pin(streams::root_server_stream(call, messages, ComponentExport::begin)),
         Method::PluginRecord => Box::pin(streams::root_server_stream(call, messages, plugin::record)),
         Method::QuotaSet => unary(call, messages, quota::set),
         Method::QuotaShow => unary(call, messages, quota::show),

@@ -16,11 +16,12 @@ use kuorum_plugin_host::{Manifest, PluginScope, RequestedLimits};
 use kuorum_proto::kuorum::v1::plugin_command::Change;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginInspectRequest, PluginInspectResponse,
-    PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode,
-    PluginPreparation, PluginRecordRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse, PluginRevision,
-    PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest,
-    PluginTailWhat, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
+    Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginExportRequest, PluginExportResponse,
+    PluginInspectRequest, PluginInspectResponse, PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress,
+    PluginLoadRequest, PluginMember, PluginMode, PluginPreparation, PluginRecordRequest, PluginRemove,
+    PluginRemoveRequest, PluginRemoveResponse, PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode,
+    PluginSetModeRequest, PluginTailLine, PluginTailRequest, PluginTailWhat, PluginUploadBegin, PluginUploadRequest,
+    PluginUploadResponse,
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::auth::AuthState;
@@ -443,6 +444,41 @@ fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation
         }
     };
     node.members.list().into_iter().map(preparation).collect()
+}
+
+/// Streams a component from the store. A chunk is read only when the client can take it.
+pub struct ComponentExport {
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    sha256: Bytes,
+    bytes_left: u64,
+    chunks: u32,
+}
+
+impl ComponentExport {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginExportRequest) -> Result<Self> {
+        let PluginExportRequest { name, revision } = request;
+        node.consensus.read_barrier().await?;
+        let Plugin { current, candidate, previous, .. } = find_plugin(&node, &name)?;
+        let found = [current, candidate, previous].into_iter().flatten().find(|found| found.number == revision);
+        let found = found.ok_or(PluginChangeError::NoRevision { name, revision })?;
+        Ok(Self { node, caller, sha256: found.sha256, bytes_left: found.component_bytes, chunks: 0 })
+    }
+
+    /// The next chunk. `None` after the last.
+    pub(crate) async fn next(&mut self) -> Result<Option<PluginExportResponse>> {
+        if self.bytes_left == 0 {
+            return Ok(None);
+        }
+        let (store, sha256, number) = (self.node.store.get(), self.sha256.clone(), self.chunks);
+        let read = move || apply::plugin::chunk(&store, &sha256, number);
+        let chunk = self.node.pools.long.run(self.caller.peer, read).await?;
+        let chunk = chunk.map_err(|error| Refusal::Internal(error.to_string()))?;
+        let chunk = chunk.ok_or_else(|| Refusal::Invalid("the revision was removed during its export".to_owned()))?;
+        self.bytes_left = self.bytes_left.saturating_sub(chunk.len() as u64);
+        self.chunks += 1;
+        Ok(Some(PluginExportResponse { chunk }))
+    }
 }
 
 /// Streams a plugin's decisions and log lines on this member.

@@ -47,8 +47,13 @@ pub fn read(store: &Store) -> Result<RegistryState, StorageError> {
 pub fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
     let mut component = BytesMut::new();
     for number in 0..plugins::chunk_count(bytes) {
-        let Some(chunk) = store.sys_get(&plugins::chunk_key(sha256, number))? else { return Ok(None) };
+        let Some(chunk) = chunk(store, sha256, number)? else { return Ok(None) };
         component.extend_from_slice(&chunk);
     }
     Ok(Some(component.freeze()))
+}
+
+/// Reads one chunk of a component. `None` if it is missing.
+pub fn chunk(store: &Store, sha256: &[u8], number: u32) -> Result<Option<Bytes>, StorageError> {
+    store.sys_get(&plugins::chunk_key(sha256, number))
 }

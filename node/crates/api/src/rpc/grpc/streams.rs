@@ -26,7 +26,7 @@ use crate::rpc::reply::{self, BodyChunk, MessageBatch, ReplyBody, StreamAccount,
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::health::HealthWatch;
-use crate::service::plugin::{ComponentUpload, LoadProgress, PluginTail};
+use crate::service::plugin::{ComponentExport, ComponentUpload, LoadProgress, PluginTail};
 use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
@@ -152,6 +152,12 @@ impl ResponseSource for ElectionObserver {
 impl ResponseSource for LoadProgress {
     async fn message(&mut self, recorder: &CallRecorder) -> Result<Option<BodyChunk>, Refusal> {
         Ok(self.next().await?.map(|progress| one(&progress, recorder)))
+    }
+}
+
+impl ResponseSource for ComponentExport {
+    async fn message(&mut self, recorder: &CallRecorder) -> Result<Option<BodyChunk>, Refusal> {
+        Ok(self.next().await?.map(|chunk| one(&chunk, recorder)))
     }
 }
 

@@ -24,6 +24,7 @@
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
 //! | `streams` | long-lived streams whose user loses permission |
+//! | `builtin` | the plugins and the SDK that the binary carries |
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
@@ -32,6 +33,7 @@
 mod activation;
 mod admission;
 mod backups;
+mod builtin;
 mod command_line;
 mod compaction;
 mod dashboard;

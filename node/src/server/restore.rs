@@ -223,6 +223,13 @@ pub(crate) fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
         bump_revision: from.bump_revision,
     };
     let context = || from.file.display().to_string();
+    if from.file.to_string_lossy().starts_with("builtin:") {
+        bail!(
+            "{0} is a plugin, which needs its configuration and grants: run `kuorum snapshot restore --from {0}` with them \
+             and this member's flags, and then start the member. `kuorum backup verify {0}` checks its backups",
+            context()
+        );
+    }
     takeover::check_source(&from.file)?;
     let is_backups = from.file.is_dir() && !from.file.join("member").exists();
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };

@@ -1,0 +1,96 @@
+//! The plugins and the SDK that the binary carries. They are the source's, and the binary needs nothing else.
+
+use std::path::Path;
+use std::process::Command;
+
+use kuorum_tests::guide::Shell;
+use kuorum_tests::ports::free_ports;
+use kuorum_tests::s3::S3;
+use kuorum_tests::subject::{Subject, target_dir, workspace};
+
+#[test]
+fn the_carried_plugins_were_built_from_the_source() {
+    let mut check = Command::new(workspace().join("node/builtin/build.py"));
+    check.arg(Subject::kuorum().binary).args(["--check", "--quick"]);
+    // The guide's builds have compiled the SDK's macros there.
+    let checked = check.env("CARGO_TARGET_DIR", target_dir().join("guide")).output().unwrap();
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+}
+
+/// A shell in an empty directory, with a copy of the binary that has no source around it.
+struct Bare(Shell);
+
+impl Bare {
+    fn start(home: &Path) -> Bare {
+        let mut bare = Bare(Shell::start(home, Vec::new()));
+        bare.run("mkdir bin empty && cp target/release/kuorum bin && rm -r target Makefile plugin-sdk");
+        bare.run("export PATH=$PWD/bin:$PATH && cd empty");
+        bare
+    }
+
+    fn run(&mut self, command: &str) -> String {
+        let (printed, status) = self.0.run(command);
+        assert_eq!(status, 0, "{command}\n{}", printed.join("\n"));
+        printed.join("\n")
+    }
+
+    /// Makes the commands after it use a new member's ports.
+    fn choose_ports(&mut self) {
+        let (client, peer) = free_ports();
+        let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+        self.run(&format!(
+            "export ETCD_LISTEN_CLIENT_URLS={client} ETCD_ADVERTISE_CLIENT_URLS={client} ETCD_LISTEN_PEER_URLS={peer} \
+             ETCD_INITIAL_ADVERTISE_PEER_URLS={peer} ETCD_INITIAL_CLUSTER=default={peer} ETCDCTL_ENDPOINTS={client} \
+             KUORUM_ENDPOINTS={client}"
+        ));
+    }
+
+    fn serve(&mut self, flags: &str) {
+        self.run(&format!("kuorum {flags} >>log 2>&1 &"));
+        self.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done' || { cat log; false; }");
+    }
+}
+
+#[test]
+fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
+    let (home, s3) = (tempfile::tempdir().unwrap(), S3::started());
+    s3.make_bucket("backups");
+    let credentials = s3.credentials().display().to_string();
+    let mut shell = Bare::start(home.path());
+    assert!(shell.run("kuorum plugin builtins").contains("builtin:backup-s3"));
+    assert!(shell.run("kuorum plugin builtins backup-s3").contains("## IAM permissions"));
+
+    shell.choose_ports();
+    shell.serve(&format!("--plugin-credentials {credentials}"));
+    shell.run(r#"kuorum plugin load builtin:admission-guard --config-json '{"value_bytes_max": [{"prefix": "", "bytes": 3}]}'"#);
+    shell.run("kuorum plugin activate admission-guard");
+    assert!(shell.run("etcdctl put k old && ! etcdctl put k long").contains("InvalidArgument"));
+
+    let bucket = format!(r#"--config-json '{{"bucket": "backups"}}' --http store={} --credentials store=s3"#, s3.url());
+    shell.run(&format!("kuorum plugin load builtin:backup-s3 {bucket} && kuorum plugin activate backup-s3"));
+    shell.run("etcdctl put k new && kuorum backup now");
+    shell.run("kill -KILL $!; wait; rm -r default.etcd");
+
+    shell.choose_ports();
+    let refused = shell.run("! kuorum --restore-from builtin:backup-s3 --data-dir refused.etcd");
+    assert!(refused.contains("kuorum snapshot restore --from builtin:backup-s3"), "{refused}");
+    shell.run(&format!(
+        "kuorum snapshot restore --from builtin:backup-s3 {bucket} --credentials-file {credentials} --data-dir new.etcd \
+         --initial-cluster $ETCD_INITIAL_CLUSTER --initial-advertise-peer-urls $ETCD_LISTEN_PEER_URLS"
+    ));
+    shell.serve("--data-dir new.etcd");
+    assert_eq!(shell.run("etcdctl get k --print-value-only").trim(), "new");
+}
+
+#[test]
+fn a_new_project_builds_after_a_move_into_another_workspace() {
+    let home = tempfile::tempdir().unwrap();
+    let mut shell = Bare::start(home.path());
+    shell.run("kuorum plugin new moved && kuorum plugin build --path moved && mv moved/moved.wasm before.wasm");
+    shell.run(&format!("! grep -rF -e {} -e {} moved", home.path().display(), workspace().display()));
+    shell.run(
+        "mkdir other && printf '[workspace]\\nmembers = []\\n' > other/Cargo.toml && mv moved other && cd other/moved",
+    );
+    shell.run("kuorum plugin build && cmp moved.wasm ../../before.wasm");
+    assert!(shell.run("kuorum plugin sdk && cargo test --quiet").contains("2 passed"));
+}

@@ -37,6 +37,8 @@ impl From<clap::Error> for UsageError {
             }
             error.insert(typed, ContextValue::String(redact(&text)));
         }
+        // The list of all subcommands is too long for one line.
+        error.remove(ContextKind::ValidSubcommand);
         // The paragraphs after the first hold clap's tips and the usage.
         let text = error.to_string();
         let lines: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();

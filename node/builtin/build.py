@@ -168,7 +168,7 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="build these plugins, even if their sources are unchanged")
     parser.add_argument("--check", action="store_true", help="change nothing, and fail if a component is not its source's")
     parser.add_argument("--quick", action="store_true", help="with --check: do not rebuild plugins with their own workspace")
-    arguments = parser.parse_args()
+    arguments = parser.parse_intermixed_args()
     plugins = {manifest.parent.name: manifest.parent for manifest in sorted(ROOT.glob("plugins/*/plugin.toml"))}
     if unknown := set(arguments.names) - set(plugins):
         parser.error(f"plugins/ has no {', '.join(sorted(unknown))}")

@@ -4,17 +4,25 @@
 //! external storage through [`files`](crate::host::files) and [`outbound_http`](crate::host::outbound_http), within the
 //! operator's grants. If that storage holds blobs by name, you only need to implement [`Blobs`].
 //!
+//! A backup may be far larger than the plugin's memory, so never collect it. Stream it to a file or through
+//! [`http_stream`](crate::host::http_stream), or implement [`Parts`] to store it in small objects.
+//!
 //! ```
 #![doc = include_str!("../examples/tiny_backup_target.rs")]
 //! ```
 
 mod blobs;
+mod parts;
+pub mod webdav;
 
 use std::cell::RefCell;
 
 #[doc(hidden)]
 pub use self::blobs::Writing;
-pub use self::blobs::{BlobWriter, Blobs, is_blob_name};
+pub use self::blobs::{BlobWriter, Blobs, ListedBlob, is_blob_name};
+#[doc(hidden)]
+pub use self::parts::PartWriter;
+pub use self::parts::Parts;
 pub use crate::bindings::backup_target::exports::kuorum::policy::backup_target::{Meta, Object, Stored};
 use crate::{
     Failure, Plugin,

@@ -18,6 +18,7 @@ pub mod host {
                 import kuorum:policy/request-values@0.1.0;
                 import kuorum:policy/delete-impact@0.1.0;
                 import kuorum:policy/outbound-http@0.1.0;
+                import kuorum:policy/http-stream@0.1.0;
                 import kuorum:policy/files@0.1.0;
             }
         ",

@@ -4,6 +4,7 @@
 
 pub mod delete_impact;
 pub mod files;
+pub mod http_stream;
 pub mod kv_read;
 pub mod log;
 pub mod metrics;

@@ -24,6 +24,7 @@
 pub mod delete_impact;
 pub mod files;
 mod headers;
+pub mod http_stream;
 pub mod kv_read;
 pub mod log;
 pub mod metrics;
@@ -40,6 +41,7 @@ use crate::{FieldError, Plugin};
 pub fn plugin<T: Plugin>(json: &str) -> T {
     delete_impact::reset();
     files::reset();
+    http_stream::reset();
     kv_read::reset();
     log::reset();
     metrics::reset();

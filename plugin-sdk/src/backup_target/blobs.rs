@@ -27,6 +27,27 @@ pub trait Blobs: Plugin {
 
     /// Deletes a blob.
     fn delete(&mut self, name: &str) -> Result<(), Failure>;
+
+    /// Lists the committed blobs, and the remains of interrupted uploads, so that the host can remove those. Override it if a
+    /// killed member can leave any.
+    fn list_with_remains(&mut self, prefix: &str) -> Result<Vec<ListedBlob>, Failure> {
+        let committed =
+            |(name, bytes): (String, u64)| ListedBlob { key: name.clone(), name, bytes, is_committed: true };
+        Ok(self.list(prefix)?.into_iter().map(committed).collect())
+    }
+}
+
+/// A blob, or the remains of its upload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedBlob {
+    /// The name that it was created with.
+    pub name: String,
+    /// The name that [`Blobs::get`] and [`Blobs::delete`] are called with, such as that of a temporary file.
+    pub key: String,
+    /// The size.
+    pub bytes: u64,
+    /// False for the remains of an upload.
+    pub is_committed: bool,
 }
 
 /// A blob that is being written. If it is dropped before it is committed, it leaves nothing behind.
@@ -73,17 +94,20 @@ impl<T: Blobs> BackupTarget for T {
     }
 
     fn list_objects(&mut self) -> Result<Vec<Object>, Failure> {
-        let blobs = self.list("")?.into_iter();
+        let mut blobs = self.list_with_remains("")?;
+        // The remains of another attempt must not hide a complete backup.
+        let remains: Vec<_> = blobs.extract_if(.., |blob| !blob.is_committed).collect();
+        let remains: Vec<_> = remains.into_iter().filter(|it| blobs.iter().all(|blob| blob.name != it.name)).collect();
         // A blob with another name does not belong to the plugin.
-        Ok(blobs
-            .filter_map(|(name, bytes)| Some(Object { meta: meta_of(&name, bytes)?, bytes, complete: true }))
-            .collect())
+        let object = |ListedBlob { name, bytes, is_committed, .. }: ListedBlob| {
+            Some(Object { meta: meta_of(&name, bytes)?, bytes, complete: is_committed })
+        };
+        Ok(blobs.into_iter().chain(remains).filter_map(object).collect())
     }
 
     fn open(&mut self, id: &str) -> Result<Self::Download, Failure> {
-        let (name, _) =
-            self.list(&beginning_of(id))?.pop().ok_or_else(|| Failure::Permanent(format!("no backup {id}")))?;
-        Ok(name)
+        let blob = self.list_with_remains(&beginning_of(id))?.into_iter().rfind(|blob| blob.is_committed);
+        blob.map(|blob| blob.key).ok_or_else(|| Failure::Permanent(format!("no backup {id}")))
     }
 
     fn read(&mut self, download: &mut Self::Download, offset: u64, max: u32) -> Result<Vec<u8>, Failure> {
@@ -91,7 +115,7 @@ impl<T: Blobs> BackupTarget for T {
     }
 
     fn remove(&mut self, id: &str) -> Result<(), Failure> {
-        self.list(&beginning_of(id))?.iter().try_for_each(|(name, _)| self.delete(name))
+        self.list_with_remains(&beginning_of(id))?.iter().try_for_each(|blob| self.delete(&blob.key))
     }
 }
 
@@ -140,7 +164,7 @@ fn escaped(text: &str) -> String {
     escaped
 }
 
-fn unescaped(text: &str) -> Option<String> {
+pub(super) fn unescaped(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {

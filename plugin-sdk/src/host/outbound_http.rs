@@ -1,7 +1,7 @@
 //! HTTP requests to servers that the operator grants by name, for backup targets.
 //!
 //! A grant fixes scheme, host, port, method and path prefix. The host adds the credentials, and the
-//! plugin never sees them.
+//! plugin never sees them. For bodies of any size, see [`http_stream`](super::http_stream).
 
 use crate::Failure;
 #[cfg(target_arch = "wasm32")]
@@ -18,6 +18,38 @@ const RETRY_MS: u32 = 5_000;
 /// To retry, send the same request again, a bounded number of times. The host waits before each retry, with exponential backoff.
 pub fn send(request: Request) -> Result<Response, HttpError> {
     raw::send(request)
+}
+
+impl Response {
+    /// The value of a header, by its name in any case.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the response if its status is 2xx, and else its [failure](Response::to_failure).
+    pub fn require_success(self) -> Result<Self, Failure> {
+        if (200..300).contains(&self.status) { Ok(self) } else { Err(self.to_failure()) }
+    }
+
+    /// The failure for a status that was not expected. It is transient if the server is busy, full or broken.
+    pub fn to_failure(&self) -> Failure {
+        let advice = match self.status {
+            300..=399 => ", a redirect, which is not followed: grant the final URL",
+            401 => " Unauthorized: check the credentials",
+            403 => " Forbidden: check the permissions on the server",
+            404 => " Not Found",
+            405 => " Method Not Allowed: enable the method on the server",
+            411 => " Length Required: it takes no chunked body",
+            413 => " Content Too Large: raise its limit on request bodies, or store parts",
+            507 => " Insufficient Storage: free space on the server",
+            _ => "",
+        };
+        let text = format!("the server answers {}{advice}", self.status);
+        match self.status {
+            408 | 423 | 429 | 500.. => Failure::Transient((text, RETRY_MS)),
+            _ => Failure::Permanent(text),
+        }
+    }
 }
 
 impl From<HttpError> for Failure {

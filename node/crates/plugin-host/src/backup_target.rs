@@ -78,6 +78,13 @@ impl PreparedPlugin {
         Ok(PluginDownload { target, download, bytes: 0 })
     }
 
+    /// Whether the component imports `http-stream`.
+    pub fn streams_http(&self) -> bool {
+        let instance_pre = &self.0.template.instance_pre;
+        let (wanted, ty) = (super::interface("http-stream"), instance_pre.component().component_type());
+        ty.imports(instance_pre.engine()).any(|(name, _)| name == wanted)
+    }
+
     fn target(&self) -> CallResult<TargetInstance> {
         let inner = &*self.0;
         let indices = inner.template.backup_target.as_ref().ok_or(PluginFailure::NotImplemented)?;

@@ -14,5 +14,9 @@ wasmtime::component::bindgen!({
     ownership: Borrowing { duplicate_if_necessary: true },
     imports: { default: trappable },
     additional_derives: [serde::Serialize],
-    with: { "kuorum:policy/files.writer": super::host_calls::files::Writer },
+    with: {
+        "kuorum:policy/files.writer": super::host_calls::files::Writer,
+        "kuorum:policy/http-stream.request-body": super::host_calls::http_stream::RequestBody,
+        "kuorum:policy/http-stream.response-body": super::host_calls::http_stream::ResponseBody,
+    },
 });

@@ -17,11 +17,15 @@ mod base_url;
 mod client;
 mod credentials;
 mod directory;
+mod download;
+mod early_response;
 mod https;
 mod proxy;
 mod read_ahead;
 mod server;
 mod sigv4;
+mod upload;
+mod webdav;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,8 +37,10 @@ pub(super) use self::backoff::Backoff;
 pub(super) use self::base_url::BaseUrl;
 pub(super) use self::client::HttpFailure;
 pub(super) use self::directory::{GrantedDirectory, Writer};
+pub(super) use self::download::StreamedDownload;
 pub(super) use self::read_ahead::ReadAhead;
 pub(super) use self::server::GrantedServer;
+pub(super) use self::upload::{StreamedUpload, UploadError};
 
 use self::credentials::CredentialsFile;
 use super::manifest::Manifest;

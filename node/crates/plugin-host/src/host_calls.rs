@@ -6,6 +6,7 @@
 
 pub(super) mod delete_impact;
 pub(super) mod files;
+pub(super) mod http_stream;
 mod kv_read;
 mod log;
 mod metrics;

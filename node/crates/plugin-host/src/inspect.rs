@@ -26,7 +26,7 @@ const FUNCTION_BYTES_MAX: usize = 2 << 20;
 const LOCALS_MAX: u64 = 20_000;
 /// A switch of many cases is as many nested blocks.
 const NESTING_MAX: usize = 10_000;
-/// Interfaces of our package in one file. There are six.
+/// Interfaces of our package in one file. A plugin exports at most six.
 const INTERFACES_MAX: usize = 64;
 /// The size of a page in Wasm.
 const PAGE_BYTES: u64 = 64 * 1024;

@@ -35,6 +35,8 @@ use super::slowness::Slowness;
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
 /// Files that an instance may write at a time.
 const WRITERS_MAX: usize = 4;
+/// HTTP bodies that an instance may stream at a time. Each has a connection, and an upload also a thread and 1 MiB.
+const STREAMS_MAX: usize = 4;
 /// The number of deadline extensions (see [`DeadlineGrace`]), and the limit on each. They add up to two seconds.
 const EXTENSIONS_MAX: u32 = 20;
 const EXTENSION_MS_MAX: u32 = 100;
@@ -113,6 +115,8 @@ pub(super) struct HostState {
     pub(super) call: CallState,
     /// The files that the plugin is writing.
     pub(super) writers: ResourceTable,
+    /// The HTTP bodies that the plugin is streaming.
+    pub(super) streams: ResourceTable,
     pub(super) read_ahead: ReadAhead,
     pub(super) limiter: StoreLimiter,
     grace: DeadlineGrace,
@@ -122,10 +126,13 @@ impl HostState {
     fn new(plugin: &Arc<RevisionShared>) -> Self {
         let mut writers = ResourceTable::new();
         writers.set_max_capacity(WRITERS_MAX);
+        let mut streams = ResourceTable::new();
+        streams.set_max_capacity(STREAMS_MAX);
         Self {
             plugin: Arc::clone(plugin),
             call: CallState::default(),
             writers,
+            streams,
             read_ahead: ReadAhead::default(),
             limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
             grace: DeadlineGrace::default(),

@@ -69,6 +69,11 @@ impl BaseUrl {
         self.port
     }
 
+    /// The path prefix: empty, or segments that each begin with a slash.
+    pub(super) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
     /// Whether this URL's path prefix lies below `prefix`.
     pub(crate) fn is_below(&self, prefix: &str) -> bool {
         canonical_path(prefix).is_some_and(|prefix| begins_with(&self.prefix, prefix.trim_end_matches('/')))

@@ -1,7 +1,9 @@
-//! An HTTP client for one server. It follows no redirect, and each request has a timeout and a bound on its response.
+//! An HTTP client for one server. It follows no redirect, and each request has a timeout. Only a streamed body is
+//! unbounded.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -9,11 +11,14 @@ use base64::engine::general_purpose::STANDARD;
 use kuorum_config::SecurityConfig;
 use kuorum_net::tls::{self, TlsCredentials};
 use rustls::ClientConfig;
+use ureq::config::ConfigBuilder;
+use ureq::typestate::HttpCrateScope;
 use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::Connector as _;
-use ureq::{Agent, AsSendBody, Proxy, ProxyProtocol, http};
+use ureq::unversioned::transport::Connector;
+use ureq::{Agent, AsSendBody, Body, Proxy, ProxyProtocol, SendBody, http};
 
 use super::base_url::{BaseUrl, RequestTarget};
+use super::early_response::EarlyResponse;
 use super::https;
 use super::proxy::AbsoluteForm;
 use super::read_ahead::PIECES_MAX;
@@ -26,12 +31,23 @@ const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 
 pub(super) struct HttpClient {
     agent: Agent,
+    settings: AgentSettings,
     /// Scheme, host and port that are connected to. For plain HTTP through a proxy they are the proxy's.
     origin: String,
     /// Headers that each request has.
     headers: Vec<(String, String)>,
     /// The suffix of each error message. It names the proxy, if there is one.
     via: String,
+}
+
+/// The settings that all agents for a server share.
+struct AgentSettings {
+    tls: Option<Arc<ClientConfig>>,
+    /// The proxy for HTTPS, which is asked to CONNECT.
+    tunnel: Option<Proxy>,
+    /// The server's scheme, host and port, if a proxy forwards plain HTTP to it.
+    forwarded_origin: Option<String>,
+    timeout: Duration,
 }
 
 /// The proxy, CAs and timeout for a server.
@@ -56,8 +72,17 @@ pub(crate) struct HttpFailure {
 }
 
 impl HttpFailure {
+    pub(crate) fn new(error: HttpError, text: impl Into<String>) -> Self {
+        Self { error, text: text.into(), lacks_credentials: false }
+    }
+
+    /// Puts the name of the request before the text, if the request is at fault.
+    pub(crate) fn within(self, request: &str) -> Self {
+        if self.lacks_credentials { self } else { Self { text: format!("{request}: {}", self.text), ..self } }
+    }
+
     pub(crate) fn denied(text: impl Into<String>) -> Self {
-        Self { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
+        Self::new(HttpError::Denied, text)
     }
 }
 
@@ -66,40 +91,36 @@ impl HttpClient {
     pub(super) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<Self, String> {
         let is_https = base_url.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
-        let connector = https::connector((is_https || is_proxy_https).then(|| tls_config(route)).transpose()?);
-        let config = Agent::config_builder()
-            .proxy(route.proxy.clone().filter(|_| is_https))
-            .max_redirects(0)
-            .max_redirects_will_error(false)
-            .http_status_as_error(false)
-            .user_agent("kuorum")
-            .max_response_header_size(RESPONSE_HEADER_BYTES_MAX)
-            .max_idle_connections(PIECES_MAX + 1)
-            .max_idle_connections_per_host(PIECES_MAX + 1)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .timeout_global(Some(route.timeout))
-            .build();
-        let origin = format!("{}://{}", base_url.scheme(), base_url.authority());
-        let via = route.proxy.as_ref().map(|proxy| format!(", through the proxy {}:{}", proxy.host(), proxy.port()));
-        let via = via.unwrap_or_default();
-        let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) else {
-            let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-            return Ok(Self { agent, origin, headers: Vec::new(), via });
+        let mut settings = AgentSettings {
+            tls: (is_https || is_proxy_https).then(|| tls_config(route)).transpose()?,
+            tunnel: route.proxy.clone().filter(|_| is_https),
+            forwarded_origin: None,
+            timeout: route.timeout,
         };
-        let mut headers = vec![("host".to_owned(), base_url.authority())];
-        if let Some(user) = proxy.username() {
-            let login = STANDARD.encode(format!("{user}:{}", proxy.password().unwrap_or_default()));
-            headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
+        let mut origin = format!("{}://{}", base_url.scheme(), base_url.authority());
+        let via = route.proxy.as_ref().map(|proxy| format!(", through the proxy {}:{}", proxy.host(), proxy.port()));
+        let mut headers = Vec::new();
+        if let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) {
+            headers.push(("host".to_owned(), base_url.authority()));
+            if let Some(user) = proxy.username() {
+                let login = STANDARD.encode(format!("{user}:{}", proxy.password().unwrap_or_default()));
+                headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
+            }
+            let scheme = if is_proxy_https { "https" } else { "http" };
+            let of_proxy = format!("{scheme}://{}:{}", proxy.host(), proxy.port());
+            settings.forwarded_origin = Some(std::mem::replace(&mut origin, of_proxy));
         }
-        let connector = connector.chain(AbsoluteForm(origin));
-        let scheme = if is_proxy_https { "https" } else { "http" };
-        let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-        Ok(Self { agent, origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()), headers, via })
+        let agent = settings.agent(https::connector(settings.tls.clone()));
+        Ok(Self { agent, settings, origin, headers, via: via.unwrap_or_default() })
     }
 
     /// The headers that the client adds by itself. One of them may be `Proxy-Authorization`.
     pub(super) fn headers(&self) -> &[(String, String)] {
         &self.headers
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.settings.timeout
     }
 
     /// Sends a request and waits for the whole response, whatever its status.
@@ -110,33 +131,107 @@ impl HttpClient {
         headers: &[(String, String)],
         body: &[u8],
     ) -> Result<Response, HttpFailure> {
+        let request = self.request(method, target, headers)?;
+        let response = match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method) {
+            true => self.agent.run(request),
+            false => self.agent.run(request.map(|()| body)),
+        };
+        response.and_then(read_whole).map_err(|error| self.failure(error))
+    }
+
+    /// Builds a request without its body.
+    pub(super) fn request(
+        &self,
+        method: &str,
+        target: &RequestTarget,
+        headers: &[(String, String)],
+    ) -> Result<http::Request<()>, HttpFailure> {
         let RequestTarget { path, query } = target;
         let mark = if query.is_empty() { "" } else { "?" };
         let mut built = http::Request::builder().method(method).uri(format!("{}{path}{mark}{query}", self.origin));
         for (name, value) in self.headers.iter().chain(headers) {
             built = built.header(name, value);
         }
-        match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method) {
-            true => self.run(built.body(())),
-            false => self.run(built.body(body)),
-        }
+        built.body(()).map_err(|error| HttpFailure::denied(error.to_string()))
     }
 
-    fn run(&self, request: http::Result<http::Request<impl AsSendBody>>) -> Result<Response, HttpFailure> {
-        let request = request.map_err(|error| HttpFailure::denied(error.to_string()))?;
-        let failure = |error: ureq::Error| HttpFailure {
-            error: kind_of(&error),
-            text: format!("{}{}", error_text(error), self.via),
-            lacks_credentials: false,
-        };
-        let mut response = self.agent.run(request).map_err(failure)?;
-        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(failure)?;
-        let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
-            Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
-        };
-        let headers = response.headers().iter().filter_map(text).collect();
-        Ok(Response { status: response.status().as_u16(), headers, body })
+    /// Sends a request, and returns before the response's body is read. The timeout applies to each read of that body.
+    pub(super) fn begin_download(
+        &self,
+        request: http::Request<impl AsSendBody>,
+    ) -> Result<http::Response<Body>, HttpFailure> {
+        let timeout = Some(self.timeout());
+        let request = self.stepwise(&self.agent, request).timeout_send_body(timeout).build();
+        self.agent.run(request).map_err(|error| self.failure(error))
     }
+
+    /// Makes an agent for one upload. Its connection is new, since a streamed body can't be sent again if an idle one turns
+    /// out to be closed.
+    pub(super) fn upload_agent(&self, is_cut_short: Arc<AtomicBool>) -> Agent {
+        let early = EarlyResponse { is_tunnelled: self.settings.tunnel.is_some(), is_cut_short };
+        self.settings.agent(https::connector(self.settings.tls.clone()).chain(early))
+    }
+
+    /// Sends a request with a body of any size. The timeout applies to each write of that body.
+    pub(super) fn upload(&self, agent: &Agent, request: http::Request<SendBody<'_>>) -> Result<Response, HttpFailure> {
+        let request = self.stepwise(agent, request).timeout_recv_body(Some(self.timeout())).build();
+        agent.run(request).and_then(read_whole).map_err(|error| self.failure(error))
+    }
+
+    /// Replaces the timeout of a whole request by one for each step.
+    fn stepwise<S: AsSendBody>(&self, agent: &Agent, request: http::Request<S>) -> ConfigBuilder<HttpCrateScope<S>> {
+        let timeout = Some(self.timeout());
+        agent
+            .configure_request(request)
+            .timeout_global(None)
+            .timeout_resolve(timeout)
+            .timeout_send_request(timeout)
+            .timeout_recv_response(timeout)
+            .timeout_per_write(timeout)
+            .timeout_per_read(timeout)
+    }
+
+    pub(super) fn failure(&self, error: ureq::Error) -> HttpFailure {
+        HttpFailure::new(kind_of(&error), format!("{}{}", error_text(error), self.via))
+    }
+}
+
+impl AgentSettings {
+    fn agent(&self, connector: impl Connector) -> Agent {
+        let config = Agent::config_builder()
+            .proxy(self.tunnel.clone())
+            .max_redirects(0)
+            .max_redirects_will_error(false)
+            .http_status_as_error(false)
+            .allow_non_standard_methods(true)
+            .user_agent("kuorum")
+            .max_response_header_size(RESPONSE_HEADER_BYTES_MAX)
+            .max_idle_connections(PIECES_MAX + 1)
+            .max_idle_connections_per_host(PIECES_MAX + 1)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_global(Some(self.timeout))
+            .build();
+        match self.forwarded_origin.clone() {
+            Some(origin) => {
+                Agent::with_parts(config, connector.chain(AbsoluteForm(origin)), DefaultResolver::default())
+            }
+            None => Agent::with_parts(config, connector, DefaultResolver::default()),
+        }
+    }
+}
+
+fn read_whole(mut response: http::Response<Body>) -> Result<Response, ureq::Error> {
+    let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
+    Ok(Response { body, ..head_of(&response) })
+}
+
+/// The status and headers of a response, with an empty body.
+pub(super) fn head_of(response: &http::Response<Body>) -> Response {
+    let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
+        Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
+    };
+    let headers = response.headers().iter().filter_map(text).collect();
+    Response { status: response.status().as_u16(), headers, body: Vec::new() }
 }
 
 /// The value of a header, by its name in any case.

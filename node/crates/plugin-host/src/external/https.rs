@@ -50,9 +50,13 @@ impl Transport for TlsTransport {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
         self.stream.sock.set_timeout(timeout);
-        self.stream.write_all(&self.buffers.output()[..amount])?;
         // A write hides the errors of the socket, and a flush reports them.
-        Ok(self.stream.flush()?)
+        let written = self.stream.write_all(&self.buffers.output()[..amount]).and_then(|()| self.stream.flush());
+        // Unsent records would fail the next read too, and hide a response that says why the server has stopped reading.
+        while written.is_err() && self.stream.conn.wants_write() {
+            self.stream.conn.write_tls(&mut std::io::sink())?;
+        }
+        Ok(written?)
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {

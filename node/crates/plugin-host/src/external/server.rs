@@ -2,7 +2,7 @@
 //!
 //! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds credentials, and
 //! sends the request to that server only: redirects are not followed. A total timeout bounds each request, however slowly the
-//! server responds.
+//! server responds. A streamed body has that timeout for each piece, see [`super::upload`] and [`super::download`].
 
 #[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
@@ -17,7 +17,7 @@ use super::base_url::{BaseUrl, RequestTarget};
 use super::client::{HttpClient, HttpFailure, HttpRoute};
 use super::credentials::{Credential, CredentialsFile};
 use super::sigv4::UnsignedRequest;
-use super::{env_var, proxy};
+use super::{env_var, proxy, webdav};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// The request timeout, unless the credentials set one. A part of a backup has some megabytes.
@@ -45,6 +45,13 @@ struct ServerSession {
     ca_mtime: Option<SystemTime>,
 }
 
+/// A request that its grant covers, with the credentials among its headers.
+pub(super) struct AuthorizedRequest {
+    session: Arc<ServerSession>,
+    pub(super) target: RequestTarget,
+    pub(super) headers: Vec<(String, String)>,
+}
+
 impl GrantedServer {
     /// The error is a sentence that says why the server can't be reached from here.
     pub(super) fn new(
@@ -67,25 +74,30 @@ impl GrantedServer {
         self.base_url.authority()
     }
 
+    /// The path of the granted URL.
+    pub(crate) fn path(&self) -> &str {
+        self.base_url.prefix()
+    }
+
     /// Sends a request and waits for the response.
     pub(crate) fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
+        let authorized = self.authorize(request, Some(&request.body))?;
+        let AuthorizedRequest { target, headers, .. } = &authorized;
+        let response = authorized.client().send(&request.method, target, headers, &request.body)?;
+        Ok(authorized.screen(response))
+    }
+
+    /// Checks a request against the grant, and adds the credentials. `body` is `None` if it is streamed.
+    pub(super) fn authorize(&self, request: &Request, body: Option<&[u8]>) -> Result<AuthorizedRequest, HttpFailure> {
         let target = self.check(request)?;
+        let mut headers = webdav::confine(&self.base_url, &request.headers).map_err(HttpFailure::denied)?;
         let session =
             self.session().map_err(|text| HttpFailure { lacks_credentials: true, ..HttpFailure::denied(text) })?;
-        let Request { method, headers, body, .. } = request;
-        let authority = self.base_url.authority();
+        let (method, authority) = (request.method.as_str(), &self.base_url.authority());
         let added =
-            session.headers(&UnsignedRequest { method, authority: &authority, target: &target, headers, body })?;
-        let mut response = session.client.send(method, &target, &[&headers[..], &added].concat(), body)?;
-        session.signer.iter().for_each(|signer| signer.observe(&response));
-        // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
-        if response.status >= 300 || is_late_error(&response) {
-            let sent = added.iter().chain(session.client.headers());
-            sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
-                .filter_map(|(_, value)| value.split_whitespace().last())
-                .for_each(|secret| redact(secret, &mut response));
-        }
-        Ok(response)
+            session.headers(&UnsignedRequest { method, authority, target: &target, headers: &headers, body })?;
+        headers.extend(added);
+        Ok(AuthorizedRequest { session, target, headers })
     }
 
     fn check(&self, request: &Request) -> Result<RequestTarget, HttpFailure> {
@@ -126,6 +138,30 @@ impl GrantedServer {
     }
 }
 
+impl AuthorizedRequest {
+    pub(super) fn client(&self) -> &HttpClient {
+        &self.session.client
+    }
+
+    /// Whether the request is signed with SigV4.
+    pub(super) fn is_signed(&self) -> bool {
+        self.session.signer.is_some()
+    }
+
+    /// Removes secrets from the response, and shows it to the signer.
+    pub(super) fn screen(&self, mut response: Response) -> Response {
+        self.session.signer.iter().for_each(|signer| signer.observe(&response));
+        // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
+        if response.status >= 300 || is_late_error(&response) {
+            let sent = self.headers.iter().chain(self.client().headers());
+            sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
+                .filter_map(|(_, value)| value.split_whitespace().last())
+                .for_each(|secret| redact(secret, &mut response));
+        }
+        response
+    }
+}
+
 impl ServerSession {
     /// The authentication headers for a request.
     fn headers(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, HttpFailure> {
@@ -153,7 +189,7 @@ fn redact(secret: &str, response: &mut Response) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::TcpListener;
     use std::os::unix::fs::PermissionsExt as _;
@@ -163,7 +199,7 @@ mod tests {
     use crate::bindings::kuorum::policy::outbound_http::HttpError;
 
     /// Takes one request, answers it with `pieces`, a tenth of a second apart, and returns it.
-    fn serve(pieces: Vec<String>) -> (u16, JoinHandle<String>) {
+    pub(crate) fn serve(pieces: Vec<String>) -> (u16, JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let served = std::thread::spawn(move || {
@@ -185,7 +221,7 @@ mod tests {
     }
 
     /// A server with credentials, which a plugin may read and write to below "/a".
-    fn server(dir: &tempfile::TempDir, port: u16, timeout_seconds: u32) -> GrantedServer {
+    pub(crate) fn server(dir: &tempfile::TempDir, port: u16, timeout_seconds: u32) -> GrantedServer {
         let file = dir.path().join("credentials.toml");
         let text = format!(
             "[one]\nserver = \"http://127.0.0.1:{port}\"\nbearer = \"s3cret\"\ntimeout_seconds = {timeout_seconds}\n"
@@ -197,7 +233,7 @@ mod tests {
         GrantedServer::new(base_url, ["GET", "PUT"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
     }
 
-    fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
+    pub(crate) fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         Request { grant: String::new(), method: method.to_owned(), path: path.to_owned(), headers, body: Vec::new() }
     }
@@ -242,6 +278,7 @@ mod tests {
             ("GET", "/a", &[("x", "1"), ("X", "2")]),
             ("GET", "/a", &[("x", "1\r\nHost: b")]),
             ("GET", "/a", &[("x y", "1")]),
+            ("PUT", "/a", &[("Destination", "/b")]),
         ] {
             let failure = server.send(&request(method, path, headers)).unwrap_err();
             assert_eq!(failure.error, HttpError::Denied, "{method} {path} {headers:?}: {failure:?}");

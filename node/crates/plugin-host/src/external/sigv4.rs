@@ -29,7 +29,8 @@ pub(super) struct UnsignedRequest<'a> {
     pub(super) authority: &'a str,
     pub(super) target: &'a RequestTarget,
     pub(super) headers: &'a [(String, String)],
-    pub(super) body: &'a [u8],
+    /// `None` for a streamed body, whose hash is not known in time. It is left out of the signature.
+    pub(super) body: Option<&'a [u8]>,
 }
 
 impl AccessKey {
@@ -37,7 +38,7 @@ impl AccessKey {
     pub(super) fn sign(&self, scope: &CredentialScope, request: &UnsignedRequest<'_>, unix_ms: u64) -> Headers {
         let timestamp = amz_date(unix_ms);
         let day = &timestamp[..8];
-        let content = hex(&Sha256::digest(request.body));
+        let content = request.body.map_or_else(|| "UNSIGNED-PAYLOAD".to_owned(), |body| hex(&Sha256::digest(body)));
         let mut added =
             vec![("x-amz-content-sha256".to_owned(), content.clone()), ("x-amz-date".to_owned(), timestamp.clone())];
         added.extend(self.session_token.iter().map(|token| ("x-amz-security-token".to_owned(), token.clone())));
@@ -110,7 +111,8 @@ mod tests {
         ] {
             let target = base_url.target(path).unwrap();
             let authority = base_url.authority();
-            let request = UnsignedRequest { method: "GET", authority: &authority, target: &target, headers, body: b"" };
+            let request =
+                UnsignedRequest { method: "GET", authority: &authority, target: &target, headers, body: Some(b"") };
             let signed = key.sign(&scope, &request, 1_369_353_600_000);
             let (_, authorization) = signed.last().unwrap();
             assert!(authorization.ends_with(&format!("Signature={expected}")), "{path}: {authorization}");

@@ -10,7 +10,22 @@ use super::{Manifest, check_name};
 use crate::external::BaseUrl;
 
 /// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
-const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
+const METHODS: [&str; 14] = [
+    "GET",
+    "HEAD",
+    "PUT",
+    "POST",
+    "PATCH",
+    "DELETE",
+    "OPTIONS",
+    "PROPFIND",
+    "PROPPATCH",
+    "MKCOL",
+    "COPY",
+    "MOVE",
+    "LOCK",
+    "UNLOCK",
+];
 
 /// A server that a plugin requests. The operator's grant decides the fields that are missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -10,12 +10,13 @@
 //! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`] and [`member_space`] are the peer RPCs.
+//! - [`peer_rpc`], [`member_space`] and [`backup_health`] are the peer RPCs.
 //!
 //! Apart from open streams, handlers keep no state between requests.
 
 pub mod auth;
 pub mod backup;
+mod backup_health;
 pub(crate) mod caller;
 pub mod cluster;
 pub mod election;

@@ -25,6 +25,7 @@ mod collector;
 mod directory;
 mod encrypted;
 mod gap;
+mod health;
 mod id;
 mod increment;
 mod inventory;

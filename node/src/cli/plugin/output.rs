@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use bytes::Bytes;
 use kuorum_base::logging::escaped;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginAck, PluginChange, PluginHealth, PluginLimits, PluginMode, PluginOutside, PluginRevision,
-    PluginStanding,
+    Plugin, PluginAck, PluginBackupFailure, PluginChange, PluginHealth, PluginLimits, PluginMode, PluginOutside,
+    PluginRevision, PluginStanding,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -137,13 +137,21 @@ pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
         }
         shown
     };
+    let backup_failures =
+        statuses.iter().filter(|status| status.name == plugin.name).flat_map(|status| &status.backup_failures);
     json!({
         "name": plugin.name,
         "current": slot(&plugin.current),
         "candidate": slot(&plugin.candidate),
         "previous": slot(&plugin.previous),
         "changes": plugin.changes.iter().map(change).collect::<Vec<_>>(),
+        "backup_failures": backup_failures.map(backup_failure).collect::<Vec<_>>(),
     })
+}
+
+fn backup_failure(failure: &PluginBackupFailure) -> Value {
+    let PluginBackupFailure { member_id, member_name, cause, since_ms, last_ms, .. } = failure;
+    json!({ "id": format!("{member_id:x}"), "name": member_name, "cause": cause, "since_ms": since_ms, "last_ms": last_ms })
 }
 
 fn limits(limits: Option<PluginLimits>) -> Value {

@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result};
 use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChange, PluginInspectRequest, PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember,
-    PluginRevision, PluginStanding, QuotaAlarm,
+    Plugin, PluginBackupFailure, PluginChange, PluginHealth, PluginInspectRequest, PluginInspectResponse, PluginLimits,
+    PluginListRequest, PluginMember, PluginRevision, PluginStanding, QuotaAlarm,
 };
 use serde_json::json;
 
@@ -48,7 +48,7 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     let previous = plugin.previous.as_ref().map_or_else(|| "-".to_owned(), |revision| revision.number.to_string());
     let shown = plugin.current.as_ref().or(plugin.candidate.as_ref());
     let status = shown.and_then(|revision| output::status_of(statuses, &plugin.name, revision.number));
-    let mut health = status.map_or("-", |status| output::health_text(status.health())).to_owned();
+    let mut health = status.map_or_else(|| "-".to_owned(), health_text);
     let failed = shown.map_or(0, |revision| revision.acks.iter().filter(|ack| !ack.failure.is_empty()).count());
     if failed > 0 {
         health.push_str(&format!(", failed on {failed}"));
@@ -58,6 +58,26 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
         |last| format!("{} by {}, {}", last.change, output::author(last), date::text(last.at_ms)),
     );
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
+}
+
+/// A revision's health, with the earliest failure of its backups.
+fn health_text(status: &PluginStanding) -> String {
+    let here = output::health_text(status.health());
+    match status.backup_failures.first().map(backup_failure_text) {
+        None => here.to_owned(),
+        Some(failure) if status.health() == PluginHealth::Ok => failure,
+        Some(failure) => format!("{here}, {failure}"),
+    }
+}
+
+fn backup_failure_text(failure: &PluginBackupFailure) -> String {
+    let PluginBackupFailure { plugin, member_id, member_name, cause, since_ms, .. } = failure;
+    let cause = cause.strip_prefix(&format!("{plugin}: ")).unwrap_or(cause);
+    format!(
+        "backups failing since {} on {}: {cause}",
+        date::text(*since_ms),
+        member_label(*member_id, member_name, false)
+    )
 }
 
 pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
@@ -135,7 +155,8 @@ fn describe(label: &str, revision: &PluginRevision, members: &[PluginMember], st
             0 => String::new(),
             failures => format!(", {failures} failures in a row"),
         };
-        row("health here", format!("{}{failures}", output::health_text(status.health())));
+        row("health here", format!("{}{failures}", health_text(status)));
+        status.backup_failures.iter().skip(1).for_each(|failure| row("", backup_failure_text(failure)));
     }
     for member in members {
         let ack = revision.acks.iter().find(|ack| ack.member_id == member.id);

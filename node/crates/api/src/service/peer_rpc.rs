@@ -4,8 +4,8 @@
 //! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
 //! ```text
-//! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build), the request
-//!           in protobuf
+//! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build,
+//!           6 backup health), the request in protobuf
 //! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, cluster, lease, member_space, upgrade};
+use super::{Node, Result, backup_health, cluster, lease, member_space, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -43,15 +43,18 @@ pub(super) enum PeerMethod {
     Defragment,
     /// Builds from before feature levels close the connection at this method. See [`Peers::knows_levels`].
     Build,
+    /// Needs feature level 2.
+    BackupHealth,
 }
 
-const METHODS: [PeerMethod; 6] = [
+const METHODS: [PeerMethod; 7] = [
     PeerMethod::Renew,
     PeerMethod::TimeToLive,
     PeerMethod::Promote,
     PeerMethod::Space,
     PeerMethod::Defragment,
     PeerMethod::Build,
+    PeerMethod::BackupHealth,
 ];
 
 pub(super) struct PeerRequest {
@@ -177,6 +180,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Space => call_local(&node, request, member_space::space_local).await,
         PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
         PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
+        PeerMethod::BackupHealth => call_local(&node, request, backup_health::health_local).await,
     };
     let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),

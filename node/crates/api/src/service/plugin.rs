@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
-use super::{Node, Result, full_disk, status, unexpected, upgrade, users};
+use super::{Node, Result, backup_health, full_disk, status, unexpected, upgrade, users};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -48,6 +48,7 @@ pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListReq
     }
     let plugins = node.plugins.list();
     let standings = node.loaded_plugins.statuses(&plugins);
+    let standings = backup_health::add_failures(&node, standings).await;
     let decision = node.plugins.quota().decision();
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision })
 }
@@ -62,9 +63,11 @@ pub(crate) async fn inspect(
     }
     let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
+    let standings = node.loaded_plugins.statuses([&plugin]);
+    let standings = backup_health::add_failures(&node, standings).await;
     Ok(PluginInspectResponse {
         policy_epoch: node.plugins.epoch().get(),
-        standings: node.loaded_plugins.statuses([&plugin]),
+        standings,
         plugin: Some(plugin),
         members: node.members.list().into_iter().map(member).collect(),
         member_id: node.header_fields.member_id.0,

@@ -6,9 +6,11 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
+use kuorum_proto::kuorum::v1::BackupHealthResponse;
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
+use super::health::BackupHealth;
 use super::id::BackupKind;
 
 /// Requests that may wait for the backup thread.
@@ -52,6 +54,8 @@ pub struct BackupHandle {
     pub(super) list_rx: Receiver<ListCallback>,
     // A lock, since the backup thread writes and every I/O worker may read. It is held only for a copy.
     status: Arc<Mutex<BackupStatus>>,
+    // A lock, for the same reason.
+    pub(super) health: Arc<Mutex<BackupHealth>>,
     /// The start of monotonic time in this process.
     started: Instant,
 }
@@ -85,7 +89,7 @@ impl BackupHandle {
     pub fn new(started: Instant) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
-        Self { requests, request_rx, lists, list_rx, status: Arc::default(), started }
+        Self { requests, request_rx, lists, list_rx, status: Arc::default(), health: Arc::default(), started }
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.
@@ -105,6 +109,11 @@ impl BackupHandle {
     pub fn status(&self) -> BackupStatus {
         let status = self.status.lock();
         BackupStatus { problem: status.problem(now_ms(self.started)), ..status.clone() }
+    }
+
+    /// Whether this member's backups through a target plugin fail.
+    pub fn health(&self) -> BackupHealthResponse {
+        self.health.lock().report()
     }
 
     /// Why a due backup is missing.
@@ -127,6 +136,7 @@ impl BackupHandle {
                 gauges.set(backup.taken_ms, backup.revision, backup.bytes);
             }
         }
+        self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
         self.status.lock().backups = backups.to_vec();
     }
 

@@ -1,6 +1,6 @@
 //! The status of plugins on this member, for operators, alarms and metrics.
 
-use kuorum_plugin_host::{BreakerState, PreparedPlugin};
+use kuorum_plugin_host::{BreakerState, PolicyKind, PreparedPlugin};
 use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
 use kuorum_state::policy::plugins::revisions_of;
 
@@ -22,6 +22,11 @@ impl LoadedPlugins {
         names.sort();
         names.dedup();
         names
+    }
+
+    /// The name and revision of the active backup target plugin.
+    pub fn backup_target(&self) -> Option<(String, u64)> {
+        self.table().decider(PolicyKind::BackupTarget).map(|plugin| (plugin.name.clone(), plugin.revision))
     }
 
     /// Whether this member has begun to prepare any plugin.

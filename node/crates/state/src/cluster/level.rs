@@ -27,6 +27,8 @@ pub enum Feature {
     PlaceholderRequest,
     /// Apply validates the admission stamp of a DeleteRange, and an entry may bound what its deletes remove.
     CheckedDeletes,
+    /// Members ask each other whether their backups fail.
+    BackupHealth,
 }
 
 impl Feature {
@@ -35,6 +37,7 @@ impl Feature {
         match self {
             Self::PlaceholderRequest => (Level(1), "a WAL for etcd's tools"),
             Self::CheckedDeletes => (Level(2), "a plugin that checks plain deletes or counts deleted keys"),
+            Self::BackupHealth => (Level(2), "the health of other members' backups"),
         }
     }
 }

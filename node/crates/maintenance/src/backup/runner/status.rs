@@ -23,6 +23,10 @@ impl BackupRunner {
             return (request.done)(Err(reason.to_owned()));
         };
         let outcome = self.take_now(&mut chosen, &request).and_then(|taken| self.check_listed(&mut chosen, taken));
+        match &outcome {
+            Ok(_) => self.deps.handle.health.lock().succeeded(unix_ms()),
+            Err(_) => self.deps.handle.health.lock().attempted(),
+        }
         let reply = outcome.clone().map_err(|failure| failure.to_string());
         self.record_outcome(outcome.map(drop));
         (request.done)(reply);
@@ -79,15 +83,16 @@ impl BackupRunner {
         let problem = match &outcome {
             Ok(()) => {
                 let verify_failure = || self.verify_failure.as_ref().map(|(reason, _)| reason.clone());
-                let plugin_failure = || {
-                    let plugin = self.planner.failing_plugin()?;
-                    Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
-                };
-                let problem = self.deps.targets.problem().or_else(|| self.overdue(now_ms));
-                problem.or_else(verify_failure).or_else(plugin_failure)
+                self.deps.targets.problem().or_else(|| self.overdue(now_ms)).or_else(verify_failure)
             }
             Err(failure) => Some(failure.to_string()),
         };
+        let target_failure = self.deps.plugins.backup_target().map(|(name, _)| name).zip(problem.clone());
+        self.deps.handle.health.lock().record(target_failure, unix_ms());
+        let problem = problem.or_else(|| {
+            let plugin = self.planner.failing_plugin()?;
+            Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
+        });
         match outcome {
             Ok(()) => self.backoff = Backoff::default(),
             Err(failure) => {

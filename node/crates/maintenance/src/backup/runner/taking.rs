@@ -22,6 +22,7 @@ const COLLECT_POLLS_MAX: u32 = 250;
 impl BackupRunner {
     /// Takes an increment on this base if that is possible, and a full backup otherwise.
     pub(super) fn take(&mut self, target: &mut dyn Target, base: Option<&str>) -> Result<TakenBackup, BackupError> {
+        self.deps.handle.health.lock().attempted();
         // On a busy machine the collect thread may not have run since the last backup.
         self.collector.collect();
         let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
@@ -53,6 +54,7 @@ impl BackupRunner {
         }
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
+        self.deps.handle.health.lock().succeeded(unix_ms());
         self.record_newest()?;
         self.check_gaps(target)?;
         self.release_spool()?;

@@ -19,7 +19,7 @@ use rustls::pki_types::PrivateKeyDer;
 use crate::outside::kuorum;
 use crate::{POLL, block_on, load, put};
 
-const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
+pub(super) const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
 /// Keys in the environment that no entry asks for.
 const UNASKED: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "UNASKED"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
 
@@ -33,7 +33,7 @@ fn unescaped(url: &str) -> String {
 }
 
 /// A bucket in memory, for objects of one part. It checks no signatures.
-fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
+pub(super) fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
     let objects = Mutex::new(BTreeMap::<String, Vec<u8>>::new());
     move |asked| {
         let target = unescaped(&asked.target);
@@ -76,7 +76,15 @@ fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
     let dir = tempfile::tempdir().unwrap();
     let (file, component) = (dir.path().join("credentials.toml"), golden_path("backup-s3"));
     write_private(&file, &format!("[s3]\nserver = \"{server}\"\n{fields}\n"));
-    let words = ["plugin", "test", component.to_str().unwrap(), "--config-json", CONFIG, "--credentials", "store=s3"];
+    let words = [
+        "plugin",
+        "test",
+        component.to_str().unwrap(),
+        "--config-json",
+        CONFIG,
+        "--credentials=store=s3",
+        "--backup-bytes=6000000",
+    ];
     let more = ["--http", &format!("store={server}"), "--credentials-file", file.to_str().unwrap()];
     let printed = run_with(variables, &[&words[..], &more].concat());
     assert!(!printed.err.contains("s3cret") && !printed.out.contains("s3cret"), "{printed:?}");

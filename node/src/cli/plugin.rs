@@ -57,7 +57,7 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::Sdk(sdk) => sdk::update(output, &sdk),
         PluginCommand::Builtins(builtins) => builtin::show(output, builtins.name.as_deref()),
         PluginCommand::Push(push) => block_on(load::push(output, &push)),
-        PluginCommand::Test(test) => test_run::test(output, &test),
+        PluginCommand::Test { test, target } => test_run::test(output, &test, &target),
         PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
         PluginCommand::Bench(bench) => bench::bench(output, &bench),
         PluginCommand::Simulate(simulate) => simulate::simulate(output, &simulate),

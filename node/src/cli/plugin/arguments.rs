@@ -53,7 +53,12 @@ pub(super) enum PluginCommand {
     ///
     /// Each input goes to two new instances and to a reused one. The test fails if their answers differ. The plugin gets a
     /// temporary directory for each one that it requests and --files does not name.
-    Test(TestArgs),
+    Test {
+        #[command(flatten)]
+        test: TestArgs,
+        #[command(flatten)]
+        target: super::target_test::TargetTestFlags,
+    },
     /// Copy the newest backup and its bases from a backup-target plugin into a directory.
     #[command(mut_arg("questions", |flag| flag.hide(true)))]
     Fetch {

@@ -1,11 +1,14 @@
-//! The `test` of a backup-target plugin: it must store a backup, list it, return it and delete it.
+//! The `test` of a backup-target plugin: it must store a backup, list it, return it and delete it. Then it must do so
+//! with a backup that is larger than its memory.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use clap::Args;
 use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::grants::LocalGrants;
@@ -13,8 +16,30 @@ use super::grants::LocalGrants;
 /// The prefix of the backup's id. The rest is random, because a target may retain the backup for a long time.
 const ID_PREFIX: &str = "kuorum-plugin-test";
 /// The size of the backup. It spans several chunks, and several parts of a multipart upload if parts are small.
-const BACKUP_BYTES: usize = 6_000_000;
+const BACKUP_BYTES: u64 = 6_000_000;
 const CHUNK_BYTES: usize = 1 << 20;
+/// The large backup exceeds the plugin's memory by this much.
+const EXCESS_BYTES: u64 = 4 << 20;
+/// The memory limit under which a plugin with twice as much or more is tried first, to keep the test short.
+const LOWERED_MEMORY_BYTES: u64 = 32 << 20;
+const STREAM_ADVICE: &str = "Do not keep a backup in memory: stream it with the SDK's host::http_stream, or store it in parts with backup_target::Parts.";
+const SERVER_ADVICE: &str = "Check the size limits of its storage, or store parts with the SDK's backup_target::Parts.";
+
+#[derive(Args, Debug)]
+pub(super) struct TargetTestFlags {
+    /// For a backup target: the size of a backup that must go through it (default: a little more than its memory).
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) backup_bytes: Option<u64>,
+}
+
+/// The outcome of the large backup.
+pub(super) struct LargeBackup {
+    bytes: u64,
+    /// The memory limit that the plugin had for it.
+    memory_bytes: u64,
+    /// The size limit, the remedy and the cause, if it failed.
+    pub(super) problem: Option<String>,
+}
 
 /// Grants a temporary directory for each one that the manifest requests and the command line does not name.
 pub(super) fn grant_temp_dirs(mut grants: LocalGrants, manifest: &Manifest, scratch: &Path) -> Result<LocalGrants> {
@@ -29,58 +54,146 @@ pub(super) fn grant_temp_dirs(mut grants: LocalGrants, manifest: &Manifest, scra
     Ok(grants)
 }
 
-/// Takes a backup through the plugin's whole life cycle. The error is a sentence.
-pub(super) fn check(prepared: &PreparedPlugin) -> Result<(), String> {
+/// Tests a target. `prepare` starts the plugin again with another memory limit. The error is a sentence.
+pub(super) fn check(
+    prepared: &PreparedPlugin,
+    flags: &TargetTestFlags,
+    prepare: impl Fn(u64) -> Option<PreparedPlugin>,
+) -> Result<LargeBackup, String> {
     // The host logs more detail than the plugin about failing servers and disks.
     logging::set_level(Level::Warn);
-    let describe = |failure: PluginFailure| format!("it can't keep a backup: {failure}");
-    let id = format!("{ID_PREFIX}-{:016x}", rand::random::<u64>());
-    let content: Vec<u8> = (0..BACKUP_BYTES).map(|at| (at % 251).to_le_bytes()[0]).collect();
-    let is_listed = || -> Result<bool, String> {
-        let stored = prepared.list_backups().map_err(describe)?;
-        Ok(stored.iter().any(|stored| stored.meta.id == id && stored.complete))
+    let pattern = (0..CHUNK_BYTES).map(|at| (at % 251).to_le_bytes()[0]).collect();
+    let first_bytes = flags.backup_bytes.map_or(BACKUP_BYTES, |bytes| bytes.min(BACKUP_BYTES));
+    TestBackup::new(first_bytes, pattern).life_cycle(prepared)?;
+    match flags.backup_bytes {
+        Some(bytes) if bytes == first_bytes => {
+            return Ok(LargeBackup { bytes, memory_bytes: prepared.limits().memory_bytes, problem: None });
+        }
+        Some(bytes) => return LargeBackup::through(prepared, bytes).required(),
+        None => {}
+    }
+    let beyond_memory = |prepared: &PreparedPlugin| {
+        LargeBackup::through(prepared, prepared.limits().memory_bytes.max(BACKUP_BYTES) + EXCESS_BYTES)
     };
-
-    let mut upload = prepared.begin_backup(meta(&id)).map_err(describe)?;
-    upload.write(&content[..CHUNK_BYTES]).map_err(describe)?;
-    if is_listed()? {
-        return Err("it lists a backup that is not finished".to_owned());
-    }
-    upload.write(&content[CHUNK_BYTES..]).map_err(describe)?;
-    let sha256: [u8; 32] = Sha256::digest(&content).into();
-    upload.finish(&sha256).map_err(describe)?;
-    if !is_listed()? {
-        return Err("it does not list a backup that is finished".to_owned());
-    }
-    if read_all(prepared, &id).map_err(describe)? != content {
-        return Err("a backup comes back as something else".to_owned());
-    }
-    let removed = prepared.remove_backup(&id);
-    removed.map_err(|failure| format!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
-    if is_listed()? { Err("it lists a backup that was removed".to_owned()) } else { Ok(()) }
+    // A plugin may need more than the lowered limit for its parts, so only a failure at its own limit counts.
+    let lowered = (prepared.limits().memory_bytes >= 2 * LOWERED_MEMORY_BYTES).then(|| prepare(LOWERED_MEMORY_BYTES));
+    let passed = lowered.flatten().map(|lowered| beyond_memory(&lowered)).filter(|large| large.problem.is_none());
+    let large = passed.unwrap_or_else(|| beyond_memory(prepared));
+    // Plugins from before `http-stream` must keep their exit code.
+    if prepared.streams_http() { large.required() } else { Ok(large) }
 }
 
-fn meta(id: &str) -> BackupMeta<'_> {
-    BackupMeta {
-        id,
-        base: None,
-        revision: 1,
-        raft_index: 1,
-        cluster: 1,
-        size_hint_bytes: BACKUP_BYTES as u64,
-        format: "test",
+impl LargeBackup {
+    fn through(prepared: &PreparedPlugin, bytes: u64) -> Self {
+        // Random, so that compression does not shrink it.
+        let mut block = vec![0; CHUNK_BYTES];
+        rand::fill(&mut block[..]);
+        let (mut backup, memory_bytes) = (TestBackup::new(bytes, block), prepared.limits().memory_bytes);
+        let problem = backup.life_cycle(prepared).err().map(|cause| {
+            // The failure is what the author needs to know, and a failed cleanup adds nothing to it.
+            prepared.remove_backup(&backup.id).ok();
+            let limit = match backup.written {
+                written if written < bytes => format!("it holds backups of only about {}", mib(written)),
+                _ => format!("it fails on a backup of {}", mib(bytes)),
+            };
+            let advice = if backup.has_run_out { STREAM_ADVICE } else { SERVER_ADVICE };
+            format!("{limit}, with {} of memory. {advice} The cause: {cause}", mib(memory_bytes))
+        });
+        Self { bytes, memory_bytes, problem }
+    }
+
+    fn required(self) -> Result<Self, String> {
+        self.problem.clone().map_or(Ok(self), Err)
+    }
+
+    /// The line for a backup that has passed.
+    pub(super) fn text(&self) -> Option<String> {
+        let (backup, memory) = (mib(self.bytes), mib(self.memory_bytes));
+        self.problem.is_none().then(|| format!("a backup of {backup} goes through {memory} of memory, and comes back"))
+    }
+
+    pub(super) fn json(&self) -> Value {
+        json!({ "bytes": self.bytes, "memory_bytes": self.memory_bytes, "passed": self.problem.is_none() })
     }
 }
 
-fn read_all(prepared: &PreparedPlugin, id: &str) -> Result<Vec<u8>, PluginFailure> {
-    let mut download = prepared.open_backup(id)?;
-    let mut all = Vec::new();
-    loop {
-        let chunk = download.read(CHUNK_BYTES)?;
-        all.extend_from_slice(&chunk);
-        // The size limit stops a plugin that never ends the download.
-        if chunk.is_empty() || all.len() > BACKUP_BYTES {
-            return Ok(all);
+fn mib(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}
+
+/// A backup that is generated while it is written: one block again and again, each time stamped with its offset.
+struct TestBackup {
+    id: String,
+    bytes: u64,
+    block: Vec<u8>,
+    written: u64,
+    /// Whether the plugin has trapped or exceeded a limit, as opposed to reporting a failure.
+    has_run_out: bool,
+}
+
+impl TestBackup {
+    fn new(bytes: u64, block: Vec<u8>) -> Self {
+        Self { id: format!("{ID_PREFIX}-{:016x}", rand::random::<u64>()), bytes, block, written: 0, has_run_out: false }
+    }
+
+    /// Takes the backup through the plugin's whole life cycle. The error is a sentence.
+    fn life_cycle(&mut self, prepared: &PreparedPlugin) -> Result<(), String> {
+        let checked = self.store_and_read(prepared).map_err(|failure| {
+            self.has_run_out = !matches!(failure, PluginFailure::Transient { .. } | PluginFailure::Permanent(_));
+            format!("it can't keep a backup: {failure}")
+        })?;
+        checked.map_err(str::to_owned)?;
+        let removed = prepared.remove_backup(&self.id);
+        removed.map_err(|failure| format!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
+        match self.is_listed(prepared).map_err(|failure| format!("it can't keep a backup: {failure}"))? {
+            true => Err("it lists a backup that was removed".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// The outer error is the plugin's. The inner one is a wrong answer.
+    fn store_and_read(&mut self, prepared: &PreparedPlugin) -> Result<Result<(), &'static str>, PluginFailure> {
+        let (id, size_hint_bytes) = (self.id.as_str(), self.bytes);
+        let meta =
+            BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format: "test" };
+        let (mut upload, mut hash) = (prepared.begin_backup(meta)?, Sha256::new());
+        while self.written < self.bytes {
+            self.block[..size_of::<u64>()].copy_from_slice(&self.written.to_le_bytes());
+            let chunk =
+                &self.block[..usize::try_from(self.bytes - self.written).unwrap_or(usize::MAX).min(CHUNK_BYTES)];
+            upload.write(chunk)?;
+            hash.update(chunk);
+            if self.written == 0 && self.is_listed(prepared)? {
+                return Ok(Err("it lists a backup that is not finished"));
+            }
+            self.written += chunk.len() as u64;
+        }
+        let sha256: [u8; 32] = hash.finalize().into();
+        upload.finish(&sha256)?;
+        if !self.is_listed(prepared)? {
+            return Ok(Err("it does not list a backup that is finished"));
+        }
+        Ok(if self.hash_of_download(prepared)? == sha256 {
+            Ok(())
+        } else {
+            Err("a backup comes back as something else")
+        })
+    }
+
+    fn is_listed(&self, prepared: &PreparedPlugin) -> Result<bool, PluginFailure> {
+        Ok(prepared.list_backups()?.iter().any(|stored| stored.meta.id == self.id && stored.complete))
+    }
+
+    fn hash_of_download(&self, prepared: &PreparedPlugin) -> Result<[u8; 32], PluginFailure> {
+        let (mut download, mut hash, mut bytes) = (prepared.open_backup(&self.id)?, Sha256::new(), 0);
+        loop {
+            let chunk = download.read(CHUNK_BYTES)?;
+            hash.update(&chunk);
+            bytes += chunk.len() as u64;
+            // The size limit stops a plugin that never ends the download.
+            if chunk.is_empty() || bytes > self.bytes {
+                return Ok(hash.finalize().into());
+            }
         }
     }
 }

@@ -29,7 +29,7 @@ use super::load::read;
 use super::local_host::init_logging;
 use super::local_target::{LocalTarget, NEWEST_BACKUP};
 use super::output::{self, key_text};
-use super::target_test;
+use super::target_test::{self, LargeBackup, TargetTestFlags};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
@@ -52,12 +52,15 @@ struct CaseResult {
     warm: CaseAnswer,
 }
 
-pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
+pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFlags) -> Result<bool> {
     let (setup, grants) = (&test.setup, test.setup.local_grants()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     super::wildcard::check_manifest(&manifest);
+    if target.backup_bytes.is_some() && !kinds.contains(&PolicyKind::BackupTarget) {
+        return Err(anyhow!("{shown} is no backup target: leave out --backup-bytes"));
+    }
     let cases = match &test.questions {
         None => TestCases::suggested(&manifest, &kinds),
         Some(path) => {
@@ -73,15 +76,18 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs) -> Result<bool> {
     let host = PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_external(grants.open()?);
-    let source = source(&manifest, component, config, grants.granted, setup.limits.into());
-    let prepared = match host.prepare(&source) {
+    let limits: PluginLimits = setup.limits.into();
+    let source = |limits| source(&manifest, component.clone(), config.clone(), grants.granted.clone(), limits);
+    let prepared = match host.prepare(&source(limits)) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    super::unasked::warn(&source.component, &manifest, &source.config);
+    super::unasked::warn(&component, &manifest, &source(limits).config);
     let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
-    let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared));
+    let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
+    let target_result =
+        kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared, target, with_memory));
     Ok(report(output, &manifest, &kinds, &results, target_result))
 }
 
@@ -355,10 +361,13 @@ fn report(
     manifest: &Manifest,
     kinds: &[PolicyKind],
     results: &[CaseResult],
-    target_result: Option<Result<(), String>>,
+    target_result: Option<Result<LargeBackup, String>>,
 ) -> bool {
     let problems = results.iter().filter_map(|result| Some(format!("{}: {}", result.title, result.problem()?)));
-    let problems: Vec<String> = problems.chain(target_result.and_then(Result::err)).collect();
+    let problems: Vec<String> =
+        problems.chain(target_result.iter().filter_map(|it| it.as_ref().err().cloned())).collect();
+    let large_backup = target_result.and_then(Result::ok);
+    let warnings: Vec<&String> = large_backup.iter().filter_map(|large| large.problem.as_ref()).collect();
     let passed = problems.is_empty();
     match output {
         OutputFormat::Json => output::json(&json!({
@@ -367,10 +376,15 @@ fn report(
             "kinds": kinds.iter().map(|kind| kind.as_str()).collect::<Vec<_>>(),
             "questions": results.iter().map(CaseResult::json).collect::<Vec<_>>(),
             "problems": problems,
+            "warnings": warnings,
+            "large_backup": large_backup.as_ref().map(LargeBackup::json),
             "passed": passed,
         })),
         OutputFormat::Table => {
-            show(manifest, kinds, results, passed);
+            show(manifest, large_backup.as_ref(), results, passed);
+            for warning in &warnings {
+                output::say(&format!("kuorum plugin test: WARNING: {warning}"));
+            }
             for problem in &problems {
                 output::say(&format!("kuorum plugin test: {problem}"));
             }
@@ -379,9 +393,10 @@ fn report(
     passed
 }
 
-fn show(manifest: &Manifest, kinds: &[PolicyKind], results: &[CaseResult], passed: bool) {
+fn show(manifest: &Manifest, large_backup: Option<&LargeBackup>, results: &[CaseResult], passed: bool) {
     output::line(&format!("{} {} starts, and takes its configuration", manifest.name, manifest.version));
-    if passed && kinds.contains(&PolicyKind::BackupTarget) {
+    if let Some(large_backup) = large_backup.filter(|_| passed) {
+        large_backup.text().iter().for_each(|text| output::line(text));
         output::line("it takes a backup, lists it, gives it back as it was, and forgets it");
     }
     if results.is_empty() {

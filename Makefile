@@ -35,7 +35,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test deployment-test lint-scripts
+.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -183,6 +183,13 @@ TAKEOVER_MB ?= 2000
 takeover-test: oracle build
 	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
 		$(CARGO_TEST) --test cluster -- --nocapture follow::three_members
+
+# A member backs up 1 GB to a WebDAV server, and a restore gets it back. Needs rclone, and disk space of ten times the size. Never
+# part of `make test`, which runs the same test on 6 MB.
+WEBDAV_MB ?= 1000
+
+webdav-test: build
+	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_WEBDAV_MB=$(WEBDAV_MB) $(CARGO_TEST) --test plugin -- --nocapture from_a_webdav_server
 
 # Compares Kuorum with a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
 # Never part of `make test`. One row: make bench BENCH='--row "put, 100"'

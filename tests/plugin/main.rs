@@ -19,6 +19,7 @@
 //! | `dashboard` | the metrics that the dashboard shows |
 //! | `hostile` | plugins that break |
 //! | `outside` | servers and directories that plugins are granted |
+//! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
@@ -57,6 +58,7 @@ mod restored;
 mod signed;
 mod simulated;
 mod streams;
+mod targets;
 mod users;
 
 use std::path::PathBuf;

@@ -59,3 +59,4 @@ pub mod small_disk;
 pub mod subject;
 pub mod watch_log;
 pub mod watches;
+pub mod webdav;

@@ -1,0 +1,94 @@
+//! Backup targets of any size and kind, and their health.
+
+use std::time::Duration;
+
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::http_mock::{Mock, Reply};
+use kuorum_tests::plugin_command::{ask, backup, plugin};
+use kuorum_tests::plugin_file::golden_path;
+use kuorum_tests::random::count;
+use kuorum_tests::subject::Subject;
+use kuorum_tests::webdav::WebDav;
+use serde_json::json;
+
+use crate::deployed::{CONFIG, bucket};
+use crate::outside::kuorum;
+use crate::{POLL, block_on, inspected, load, put};
+
+const WEBDAV: &str = "builtin:backup-webdav";
+
+/// `make webdav-test` runs this with 1 GB.
+#[test]
+fn a_lost_cluster_comes_back_from_a_webdav_server() {
+    let megabytes: usize = count("KUORUM_WEBDAV_MB", 6);
+    let server = WebDav::started();
+    let (credentials, grant) = (server.credentials(), format!("store={}/backups", server.url()));
+    let known = ["--config-json", r#"{"folder": "a"}"#, "--http", &grant, "--credentials", "store=dav"];
+    block_on(async {
+        let flag = format!("--plugin-credentials={}", credentials.display());
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag, "--quota-backend-bytes=8589934592"]).await;
+        for key in 0..megabytes {
+            put(&cluster, 0, &key.to_string(), vec![key.to_le_bytes()[0]; 1_000_000]).await.unwrap();
+        }
+        load(&cluster, 0, WEBDAV.as_ref(), &known).json();
+        ask(&cluster.members[0], &["activate", "backup-webdav"]).json();
+        let memory_bytes =
+            inspected(&cluster, 0, "backup-webdav")["current"]["here"]["limits"]["memory_bytes"].as_u64();
+        assert!(memory_bytes.unwrap() < 64 << 20);
+        put(&cluster, 0, "last", "1").await.unwrap();
+        kuorum(&["backup", "now", "--endpoints", &cluster.members[0].endpoint()]);
+    });
+    let files = std::fs::read_dir(server.files().join("backups/a")).unwrap();
+    let largest = files.map(|file| file.unwrap().metadata().unwrap().len()).max().unwrap();
+    assert!(largest > megabytes as u64 * 1_000_000, "{largest}");
+
+    let home = tempfile::tempdir().unwrap();
+    let data_dir = format!("--data-dir={}/new.etcd", home.path().display());
+    let words = ["snapshot", "restore", "--from", WEBDAV, &data_dir, "-w", "json", "--credentials-file"];
+    let restored = kuorum(&[&words[..], &[credentials.to_str().unwrap()], &known].concat());
+    assert!(restored.contains(&format!("\"totalKey\":{}", megabytes + 1)), "{restored}");
+    eprintln!("a backup of {largest} bytes went to the server and came back");
+}
+
+#[test]
+fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
+    let bucket = bucket();
+    let s3 = Mock::start(move |asked| if asked.method == "POST" { Reply::new(403, "") } else { bucket(asked) });
+    let (component, grant) = (golden_path("backup-s3"), format!("--http=store={}", s3.url()));
+    let words = ["test", component.to_str().unwrap(), "--config-json", CONFIG, &grant, "--output=json"];
+    let tested = plugin(&words).json();
+    assert_eq!((&tested["passed"], &tested["large_backup"]["passed"]), (&json!(true), &json!(false)), "{tested}");
+    assert!(tested["warnings"][0].as_str().unwrap().starts_with("it holds backups of only about"), "{tested}");
+    assert_eq!(plugin(&[&words[..], &["--backup-bytes=40000000"]].concat()).code, 1);
+}
+
+#[test]
+fn every_member_shows_a_failed_backup_until_one_succeeds() {
+    block_on(async {
+        let archive = tempfile::tempdir().unwrap();
+        let flag = format!("--plugin-dirs=archive={}", archive.path().display());
+        let cluster = Cluster::started(&Subject::kuorum(), 2, &[&flag]).await;
+        // A file is in the way of the plugin's folder.
+        std::fs::write(archive.path().join("a"), "").unwrap();
+        let known = ["--files", "backups=archive", "--config-json", r#"{"folder": "a"}"#];
+        load(&cluster, 0, &golden_path("backup-dir"), &known).json();
+        ask(&cluster.members[0], &["activate", "backup-dir"]).json();
+        let [first, second] = [0, 1].map(|member| cluster.members[member].endpoint());
+        assert_eq!(backup(&["now", "--endpoints", &first]).code, 1);
+        let failures = |asked| inspected(&cluster, asked, "backup-dir")["backup_failures"].as_array().cloned().unwrap();
+        let id = json!(format!("{:x}", cluster.ids().await[0]));
+        // A new cluster takes a moment to reach its feature level.
+        let deadline = Deadline::after(Duration::from_secs(30));
+        while !failures(1).iter().any(|failure| failure["id"] == id) {
+            assert!(!deadline.has_passed(), "{:?}", failures(1));
+            tokio::time::sleep(POLL).await;
+        }
+        let listed = plugin(&["list", "--endpoints", &second]).out;
+        assert!(listed.contains("backups failing since 20"), "{listed}");
+
+        std::fs::remove_file(archive.path().join("a")).unwrap();
+        kuorum(&["backup", "now", "--endpoints", &second]);
+        assert!(failures(0).is_empty(), "{:?}", failures(0));
+    });
+}

@@ -10,7 +10,10 @@ KUORUM_BIN ?= $(TARGET)/debug/kuorum
 # Every command of `make test` selects the whole workspace. Cargo then compiles each dependency once, because its features
 # depend on the selected packages.
 CARGO_TEST := $(CARGO) test --workspace
-TEST_NAMES := $(basename $(notdir $(wildcard node/tests/*.rs proto/tests/*.rs plugins/*/tests/*.rs)))
+# This plugin is a workspace of its own.
+RULES := plugins/admission-rules
+RULES_FLAGS := --manifest-path $(RULES)/Cargo.toml --target-dir $(TARGET) --locked
+TEST_NAMES := $(basename $(notdir $(filter-out $(RULES)/%,$(wildcard node/tests/*.rs proto/tests/*.rs plugins/*/tests/*.rs))))
 SUITES := bad_input cluster crash plugin wire
 
 # A kill round is about a second; the full run is what a release asks for.
@@ -97,6 +100,8 @@ lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
+	$(CARGO) fmt --manifest-path $(RULES)/Cargo.toml --check
+	$(CARGO) clippy $(RULES_FLAGS) --all-targets -- -D warnings
 
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
@@ -119,6 +124,7 @@ compile:
 unit:
 	$(CARGO_TEST) --lib --bins $(TEST_NAMES:%=--test %)
 	$(CARGO_TEST) --doc
+	$(CARGO) test $(RULES_FLAGS)
 
 # More simulation seeds than the unit tests run; about 10 ms each. Stops at the first seed that violates an invariant and says
 # how to replay it.

@@ -1,0 +1,194 @@
+//! Parses a value within the [budget], for CEL or for a schema.
+//!
+//! A repeated member name is refused. Parsers disagree on which one counts, so a rule might check another than a reader uses.
+
+use std::{borrow::Cow, collections::HashMap, fmt, marker::PhantomData};
+
+use cel::common::{
+    types::{CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt},
+    value::Val,
+};
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+
+use crate::{budget, text};
+
+/// Nested arrays and objects. All code that walks a value is recursive.
+const DEPTH_MAX: usize = 100;
+/// The cost of an element or of a member's name, with its share of a growing container. Text comes on top.
+const NODE_FUEL: u64 = 1_000;
+const NODE_BYTES: u64 = 56;
+const FUEL_PER_BYTE: u64 = 60;
+
+/// A value as CEL sees it. Its strings borrow from the JSON text.
+pub(crate) type CelValue<'v> = Box<dyn Val + 'v>;
+
+/// A representation of JSON values.
+pub(crate) trait Tree<'v>: Sized {
+    type Members: Default;
+    /// The memory of an object with one member.
+    const OBJECT_BYTES: u64;
+
+    /// Null, a boolean or a number.
+    fn scalar(scalar: Value) -> Self;
+    fn string(text: Cow<'v, str>) -> Self;
+    fn array(elements: Vec<Self>) -> Self;
+    fn object(members: Self::Members) -> Self;
+    /// Returns whether the name is new.
+    fn insert(members: &mut Self::Members, name: Cow<'v, str>, member: Self) -> bool;
+}
+
+/// The error is a reason for a denial.
+pub(crate) fn parse<'v, T: Tree<'v>>(json: &'v [u8]) -> Result<T, String> {
+    budget::spend(FUEL_PER_BYTE * json.len() as u64)?;
+    budget::hold(2 * json.len() as u64)?;
+    let mut reader = serde_json::Deserializer::from_slice(json);
+    let tree = Node { depth: 0, tree: PhantomData }.deserialize(&mut reader);
+    tree.and_then(|tree| reader.end().map(|()| tree)).map_err(|error| match error.is_data() {
+        true => error.to_string(),
+        false => format!("the value is not JSON: {error}"),
+    })
+}
+
+struct Node<T> {
+    depth: usize,
+    tree: PhantomData<T>,
+}
+
+impl<T> Node<T> {
+    fn child<E: Error>(&self) -> Result<Self, E> {
+        if self.depth == DEPTH_MAX {
+            return Err(E::custom(format_args!("the value is nested more than {DEPTH_MAX} deep")));
+        }
+        Ok(Self { depth: self.depth + 1, tree: PhantomData })
+    }
+}
+
+fn pay<E: Error>(bytes: u64) -> Result<(), E> {
+    budget::spend(NODE_FUEL).and_then(|()| budget::hold(bytes)).map_err(E::custom)
+}
+
+impl<'v, T: Tree<'v>> DeserializeSeed<'v> for Node<T> {
+    type Value = T;
+
+    fn deserialize<D: Deserializer<'v>>(self, reader: D) -> Result<T, D::Error> {
+        pay(NODE_BYTES)?;
+        reader.deserialize_any(self)
+    }
+}
+
+impl<'v, T: Tree<'v>> Visitor<'v> for Node<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<T, E> {
+        Ok(T::scalar(Value::Null))
+    }
+
+    fn visit_bool<E>(self, boolean: bool) -> Result<T, E> {
+        Ok(T::scalar(boolean.into()))
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<T, E> {
+        Ok(T::scalar(number.into()))
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<T, E> {
+        Ok(T::scalar(number.into()))
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<T, E> {
+        Ok(T::scalar(number.into()))
+    }
+
+    fn visit_borrowed_str<E>(self, text: &'v str) -> Result<T, E> {
+        Ok(T::string(Cow::Borrowed(text)))
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<T, E> {
+        Ok(T::string(Cow::Owned(text.to_owned())))
+    }
+
+    fn visit_seq<A: SeqAccess<'v>>(self, mut reader: A) -> Result<T, A::Error> {
+        pay(NODE_BYTES)?;
+        let mut elements = Vec::new();
+        while let Some(element) = reader.next_element_seed(self.child()?)? {
+            elements.push(element);
+        }
+        Ok(T::array(elements))
+    }
+
+    fn visit_map<A: MapAccess<'v>>(self, mut reader: A) -> Result<T, A::Error> {
+        pay(T::OBJECT_BYTES)?;
+        let mut members = T::Members::default();
+        while let Some(Name(name)) = reader.next_key()? {
+            pay(NODE_BYTES)?;
+            let member = reader.next_value_seed(self.child()?)?;
+            if !T::insert(&mut members, name.clone(), member) {
+                return Err(A::Error::custom(format_args!("the value repeats {}", text::quote(name.as_bytes()))));
+            }
+        }
+        Ok(T::object(members))
+    }
+}
+
+#[derive(serde::Deserialize)]
+struct Name<'v>(#[serde(borrow)] Cow<'v, str>);
+
+impl<'v> Tree<'v> for Value {
+    type Members = Map<String, Value>;
+    const OBJECT_BYTES: u64 = 400;
+
+    fn scalar(scalar: Value) -> Self {
+        scalar
+    }
+
+    fn string(text: Cow<'v, str>) -> Self {
+        text.into()
+    }
+
+    fn array(elements: Vec<Self>) -> Self {
+        Self::Array(elements)
+    }
+
+    fn object(members: Self::Members) -> Self {
+        Self::Object(members)
+    }
+
+    fn insert(members: &mut Self::Members, name: Cow<'v, str>, member: Self) -> bool {
+        members.insert(name.into_owned(), member).is_none()
+    }
+}
+
+impl<'v> Tree<'v> for CelValue<'v> {
+    type Members = HashMap<CelMapKey<'v>, Self>;
+    const OBJECT_BYTES: u64 = 120;
+
+    /// An integer is an `int` where it fits, so that `value.replicas + 1` needs no conversion.
+    fn scalar(scalar: Value) -> Self {
+        let int = scalar.as_i64().map(|int| Box::new(CelInt::from(int)) as Self);
+        int.or_else(|| Some(Box::new(CelUInt::from(scalar.as_u64()?))))
+            .or_else(|| Some(Box::new(CelDouble::from(scalar.as_f64()?))))
+            .or_else(|| Some(Box::new(CelBool::from(scalar.as_bool()?))))
+            .unwrap_or_else(|| Box::new(CelNull))
+    }
+
+    fn string(text: Cow<'v, str>) -> Self {
+        Box::new(CelString::from(text))
+    }
+
+    fn array(elements: Vec<Self>) -> Self {
+        Box::new(CelList::from(elements))
+    }
+
+    fn object(members: Self::Members) -> Self {
+        Box::new(CelMap::from(members))
+    }
+
+    fn insert(members: &mut Self::Members, name: Cow<'v, str>, member: Self) -> bool {
+        members.insert(CelMapKey::String(name.into()), member).is_none()
+    }
+}

@@ -11,6 +11,7 @@
 //! | `followed` | an operator's view of plugins at work |
 //! | `admission`, `compaction`, `quota` | the decisions of plugins |
 //! | `deletes` | plugins that refuse deletes |
+//! | `rules` | the included plugin `admission-rules` |
 //! | `backups` | the decisions of plugins about backups |
 //! | `restored` | plugins and the quota after a restore |
 //! | `simulated` | plugins on a virtual clock, compared with a real member |
@@ -54,6 +55,7 @@ mod quota;
 mod recorded;
 mod registry;
 mod reloads;
+mod rules;
 mod restored;
 mod signed;
 mod simulated;

@@ -37,6 +37,12 @@ async fn raft_index(cluster: &Cluster) -> u64 {
     cluster.client(0).maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_index
 }
 
+/// The error of a command that failed. Warnings about the golden component's manifest come before it.
+fn last_error(printed: &Printed) -> &str {
+    assert_eq!(printed.code, 1, "{printed:?}");
+    printed.err.lines().last().unwrap()
+}
+
 fn actions(printed: &Printed) -> Vec<Value> {
     printed.json()["plugins"].as_array().unwrap().iter().map(|plugin| plugin["action"].clone()).collect()
 }
@@ -52,8 +58,7 @@ fn a_file_is_applied_once_and_a_configuration_changes_alone() {
         load(&cluster, 0, &golden_path("c-guard"), &[]).json();
         let before = raft_index(&cluster).await;
         assert!(
-            apply("/a/", "burn", &["--dry-run"])
-                .refusal()
+            last_error(&apply("/a/", "burn", &["--dry-run"]))
                 .contains("line 2: plugin admission-guard: the plugin does not take")
         );
         assert_eq!(actions(&apply("/a/", "put", &["--dry-run"])), ["create", "unnamed"]);
@@ -65,7 +70,7 @@ fn a_file_is_applied_once_and_a_configuration_changes_alone() {
         let before = raft_index(&cluster).await;
         assert_eq!(actions(&apply("/a/", "put", &[])), ["unchanged"]);
         assert_eq!(raft_index(&cluster).await, before);
-        assert!(apply("/b/", "put", &["--expected-epoch=0"]).refusal().contains("the policy epoch is 1, not 0"));
+        assert!(last_error(&apply("/b/", "put", &["--expected-epoch=0"])).contains("the policy epoch is 1, not 0"));
 
         let configure = |text| ask(member, &["configure", GUARD, "--config-json", text]);
         assert!(configure(r#"{"protected": 1}"#).refusal().contains("does not take its configuration"));

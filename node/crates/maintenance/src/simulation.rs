@@ -41,7 +41,7 @@ use self::store::StoreModel;
 /// The kinds of plugins that can be simulated.
 pub const KINDS: [PolicyKind; 3] = [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::BackupSchedule];
 
-/// The work of one run, in fuel. An optimized build needs about 20 seconds for it.
+/// The work of one run, in fuel. A plugin that only loops needs about 40 seconds for it.
 const WORK_MAX: u64 = 40_000_000_000;
 /// The cost of one step of the clock, in fuel that takes as long.
 const STEP_FUEL: u64 = 300;

@@ -24,8 +24,8 @@ const USES_MAX: u32 = 256;
 /// The fuel that a plugin is taken to use in a millisecond, as in `limits::FUEL_DEFAULT`.
 const FUEL_PER_MS: u64 = 2_000_000;
 /// After N times this many consecutive faults, N calls are skipped between two real ones, up to the bound.
-const SKIP_DIVISOR: u32 = 16;
-const SKIPPED_MAX: u32 = 60;
+const SKIP_DIVISOR: u32 = 8;
+const SKIPPED_MAX: u32 = 360;
 /// The cost of the host's work, in fuel that takes as long: a call, an instance, a timeline mark and a listed backup.
 const CALL_FUEL: u64 = 4_000;
 const INSTANCE_FUEL: u64 = 150_000;

@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// The start of both clocks: 2024-01-01T00:00:00Z. It is in the past, since the member's child processes have the true time.
 const START_S: u64 = 1_704_067_200;
-/// The member is looked at every 31 minutes, and gets one write 10 minutes after each look. Every decision of the two plugins
+/// The member is looked at every 31 minutes, and gets one write 10 minutes after each look. Every decision of a plugin
 /// is minutes away from both, so a slow machine changes none.
 const ROUND_S: u64 = 31 * 60;
 const WRITE_S: u64 = 10 * 60;
@@ -29,6 +29,7 @@ const ROUNDS: u64 = 7;
 const LOAD: &str = r#"
     start = 2024-01-01
     members = 1
+    auto_compaction_retention = 0
     writes_per_second = 0
     [[phase]]
     from = "10m"
@@ -135,17 +136,17 @@ struct Decided {
 }
 
 impl Decided {
-    fn simulated([compacts, backs_up]: &[Value; 2], seconds: u64) -> Self {
-        let compactions = events(compacts, "compaction").filter(|event| is_by(&event["at_ms"], seconds));
-        let backups = backs_up["backups"].as_array().unwrap().iter();
+    fn simulated(report: &Value, seconds: u64) -> Self {
+        let compactions = events(report, "compaction").filter(|event| is_by(&event["at_ms"], seconds));
+        let backups = report["backups"].as_array().unwrap().iter();
+        let verified =
+            backups.clone().filter(|backup| backup["verified"] == true && is_by(&backup["taken_ms"], seconds));
         let backups =
             backups.filter(|backup| is_by(&backup["taken_ms"], seconds) && !is_by(&backup["deleted_ms"], seconds));
         Self {
             compactions: compactions.map(|event| event["revision"].as_i64().unwrap()).collect(),
             backups: without_times(backups.map(|backup| backup["id"].as_str().unwrap().to_owned())),
-            full_backups_verified: events(backs_up, "full-backup")
-                .filter(|event| is_by(&event["at_ms"], seconds))
-                .count(),
+            full_backups_verified: verified.count(),
         }
     }
 
@@ -191,66 +192,66 @@ async fn write(cluster: &Cluster) {
     }
 }
 
-#[test]
-fn a_real_member_compacts_backs_up_and_holds_back_as_simulated() {
+/// The last thing that the simulation held back in the minute up to a time, as `tail` says it.
+fn held_back(report: &Value, seconds: u64) -> String {
+    let recent = |event: &&Value| is_by(&event["at_ms"], seconds) && !is_by(&event["at_ms"], seconds - 60);
+    let last = events(report, "held-back").filter(recent).last();
+    last.map_or(String::new(), |event| format!("; held back: {}", event["text"].as_str().unwrap()))
+}
+
+/// Runs a plugin in the simulation and on a member, and compares both at every stop. Returns what was decided in the end.
+async fn compare((name, config): (&str, &str)) -> Decided {
     let home = tempfile::tempdir().unwrap();
     let [described, backups]: [PathBuf; 2] = ["load.toml", "backups"].map(|name| home.path().join(name));
     std::fs::write(&described, LOAD).unwrap();
     std::fs::create_dir(&backups).unwrap();
-    let reports = [COMPACTS, BACKS_UP].map(|(name, config)| {
-        let words = ["--for", "4h", "--load", described.to_str().unwrap(), "--config-json", config, "--output", "json"];
-        simulate(name, &words).json()
-    });
-    let last = Decided::simulated(&reports, ROUNDS * ROUND_S);
-    assert_eq!(
-        (&last.compactions[..], last.backups.len(), last.full_backups_verified),
-        (&[2, 3, 4, 6, 7, 8][..], 5, 4)
-    );
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", backups.display())]);
-        let clock = ShortenedClock::of(&mut cluster.members[0]);
-        cluster.start().await;
-        let member = &cluster.members[0];
-        let tails = [COMPACTS, BACKS_UP].map(|(name, config)| {
-            load(&cluster, 0, &golden_path(name), &["--config-json", config]).json();
-            let tail = Tail::of(member, name);
-            ask(member, &["activate", name]).json();
-            tail
-        });
-        let agree = async |seconds| {
-            let (simulated, deadline) = (Decided::simulated(&reports, seconds), Deadline::after(DONE_WITHIN));
-            while Decided::real(member, &backups) != simulated && !deadline.has_passed() {
-                tokio::time::sleep(POLL).await;
-            }
-            assert_eq!(Decided::real(member, &backups), simulated, "after {seconds} s\n{}", member.log_tail());
-        };
-        // The last thing that the simulation held back in the minute up to a time.
-        let held_back = |report: &Value, seconds: u64| {
-            let recent = |event: &&Value| is_by(&event["at_ms"], seconds) && !is_by(&event["at_ms"], seconds - 60);
-            let last = events(report, "held-back").filter(recent).last();
-            last.map_or(String::new(), |event| format!("; held back: {}", event["text"].as_str().unwrap()))
-        };
-        agree(0).await;
-        for round in 0..ROUNDS {
-            let (write_s, look_s) = (round * ROUND_S + WRITE_S, (round + 1) * ROUND_S);
-            clock.jump_to(write_s);
-            // A write must not overtake the answer to the jump.
-            await_plan(&tails[0], write_s, "");
-            agree(write_s).await;
-            write(&cluster).await;
-            clock.jump_to(write_s);
-            await_plan(&tails[0], write_s, &held_back(&reports[0], write_s + 30));
-            // A member does not verify a backup during which it compacts, so compactions get a stop of their own.
-            clock.jump_to(write_s + 180);
-            agree(write_s + 180).await;
-            clock.jump_to(look_s);
-            agree(look_s).await;
-            await_plan(&tails[0], look_s, "");
-            await_plan(&tails[1], look_s, &held_back(&reports[1], look_s));
+    let words = ["--for", "4h", "--load", described.to_str().unwrap(), "--config-json", config, "--output", "json"];
+    let report = simulate(name, &words).json();
+    assert!(events(&report, "held-back").count() > 0, "no guard rail is compared");
+
+    let (backs_up, target) = (name == BACKS_UP.0, format!("--backup-dir={}", backups.display()));
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, backs_up.then_some(target.as_str()).as_slice());
+    let clock = ShortenedClock::of(&mut cluster.members[0]);
+    cluster.start().await;
+    let member = &cluster.members[0];
+    load(&cluster, 0, &golden_path(name), &["--config-json", config]).json();
+    let tail = Tail::of(member, name);
+    ask(member, &["activate", name]).json();
+    let agree = async |seconds| {
+        let (simulated, deadline) = (Decided::simulated(&report, seconds), Deadline::after(DONE_WITHIN));
+        while Decided::real(member, &backups) != simulated && !deadline.has_passed() {
+            tokio::time::sleep(POLL).await;
         }
-        agree(ROUNDS * ROUND_S).await;
-    });
-    assert!(reports.iter().all(|report| events(report, "held-back").count() > 0));
+        assert_eq!(Decided::real(member, &backups), simulated, "after {seconds} s\n{}", member.log_tail());
+        simulated
+    };
+    agree(0).await;
+    for round in 0..ROUNDS {
+        let (write_s, look_s) = (round * ROUND_S + WRITE_S, (round + 1) * ROUND_S);
+        clock.jump_to(write_s);
+        agree(write_s).await;
+        write(&cluster).await;
+        if !backs_up {
+            clock.jump_to(write_s);
+            await_plan(&tail, write_s, &held_back(&report, write_s + 30));
+        }
+        clock.jump_to(look_s);
+        agree(look_s).await;
+        await_plan(&tail, look_s, &held_back(&report, look_s));
+    }
+    agree(ROUNDS * ROUND_S).await
+}
+
+#[test]
+fn a_real_member_compacts_as_simulated() {
+    // Revision 5 is written while the window is closed, and goes with the next.
+    assert_eq!(block_on(compare(COMPACTS)).compactions, [2, 3, 4, 6, 7, 8]);
+}
+
+#[test]
+fn a_real_member_backs_up_and_deletes_as_simulated() {
+    // The plugin keeps three backups, and the host their bases too.
+    assert_eq!(block_on(compare(BACKS_UP)).backups, ["r3-full", "r5-full", "r5-increment", "r7-full", "r7-increment"]);
 }
 
 #[test]

@@ -158,7 +158,10 @@ impl<'a> BackupJob<'a> {
             None if has_gap => self.add(cluster, None, "a gap: the changes since the last backup exceed the spool", ""),
             None => self.add(cluster, None, cause, &plan.reason),
         };
-        self.backups[taken].is_verified = true;
+        let taken = &mut self.backups[taken];
+        // At the compacted revision a member has only the hash from before the compaction, and so verifies no full backup.
+        taken.is_verified = taken.base.is_some() || taken.revision > cluster.store.compacted.0;
+        cluster.report.backups[self.reported[&taken.id]].verified = taken.is_verified;
         self.newest = tip(&self.backups).map(|tip| (tip.clone(), cluster.store.written_bytes));
         self.refresh(cluster);
     }
@@ -197,6 +200,7 @@ impl<'a> BackupJob<'a> {
             base: base.clone(),
             revision,
             bytes,
+            verified: false,
             covers_from_ms,
             taken_ms,
             deleted_ms,

@@ -126,6 +126,8 @@ pub struct SimulatedBackup {
     pub base: Option<String>,
     pub revision: i64,
     pub bytes: u64,
+    /// Whether it was verified when it was taken.
+    pub verified: bool,
     /// The earliest moment that it restores. An increment restores every moment since its base.
     pub covers_from_ms: u64,
     pub taken_ms: u64,

@@ -55,9 +55,11 @@ impl BackupRunner {
     /// This member's HashKV at a revision. `None` if a compaction prevents it.
     pub(super) fn hash(&self, revision: i64) -> Option<MemberHash> {
         let store = self.deps.store.get();
-        let hash = store.hash_once(revision).ok()??;
-        if hash.compact_revision != store.compacted().0 {
-            // The hash is from before the last compaction, so a restored store could not reproduce it.
+        // A restored store could not reproduce a hash from before the last compaction.
+        let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
+        // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
+        let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
+        if revision > 0 && hash.hash_revision != revision {
             return None;
         }
         let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));

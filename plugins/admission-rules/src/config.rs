@@ -78,6 +78,7 @@ struct WrittenRule {
 struct WrittenSchema {
     name: Option<String>,
     prefix: Prefix,
+    #[serde(deserialize_with = "crate::json::without_repeats")]
     schema: Value,
     message: Option<String>,
     #[serde(default)]

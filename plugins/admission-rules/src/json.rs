@@ -50,6 +50,13 @@ pub(crate) fn parse<'v, T: Tree<'v>>(json: &'v [u8]) -> Result<T, String> {
     })
 }
 
+/// Reads JSON in a configuration. Of two equal keywords in a schema, serde would drop the first.
+pub(crate) fn without_repeats<'v, D: Deserializer<'v>>(reader: D) -> Result<Value, D::Error> {
+    // A configuration is far smaller than the largest request.
+    budget::start(0, u64::from(u32::MAX));
+    Node { depth: 0, tree: PhantomData }.deserialize(reader)
+}
+
 struct Node<T> {
     depth: usize,
     tree: PhantomData<T>,

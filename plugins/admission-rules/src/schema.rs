@@ -1,5 +1,6 @@
 //! JSON Schemas.
 
+mod draft;
 mod outline;
 
 use std::cmp::Ordering;

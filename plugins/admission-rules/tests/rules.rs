@@ -336,6 +336,27 @@ fn a_mistake_in_a_schema_has_its_place() {
 }
 
 #[test]
+fn a_keyword_that_would_be_ignored_is_a_mistake() {
+    let draft = |number: u8| format!("http://json-schema.org/draft-0{number}/schema#");
+    for (schema, expected) in [
+        (json!({"$schema": draft(4), "properties": {"a": {"const": 1}}}), "at /properties/a/const: the draft of"),
+        (json!({"$schema": draft(7), "unevaluatedProperties": false}), "ignores this keyword"),
+        (
+            json!({"$schema": draft(7), "definitions": {"a": {}}, "$ref": "#/definitions/a", "maximum": 1}),
+            "beside $ref",
+        ),
+        (json!({"prefixItems": [{}], "additionalItems": false}), "use items"),
+        (json!({"then": {"required": ["a"]}}), "without if"),
+        (json!({"minContains": 1}), "without contains"),
+    ] {
+        check_mistake(json!({"schemas": [{"prefix": "", "schema": schema}]}), expected);
+    }
+    schema(json!({"$schema": draft(7), "definitions": {"a": {}}, "$ref": "#/definitions/a", "description": "a"}));
+    let repeated = r#"{"schemas": [{"prefix": "", "schema": {"required": ["a"], "required": ["b"]}}]}"#;
+    assert!(testing::config_errors::<Rules>(repeated)[0].contains(r#"repeats "required""#));
+}
+
+#[test]
 fn a_mistake_in_a_field_is_named() {
     for (rule, expected) in [
         (json!({"expr": "true"}), "rules[0].expr: unknown field `expr`"),

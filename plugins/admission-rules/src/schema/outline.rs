@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use super::place;
+use super::{draft::Draft, place};
 use crate::{
     budget::{self, Exceeded},
     pattern::{MatchCost, Pattern},
@@ -70,9 +70,9 @@ struct Depth {
 
 impl Outline {
     pub(super) fn of(schema: &Value) -> Result<Self, String> {
-        let mut reader = Reader::default();
+        let mut reader = Reader { draft: Draft::of(schema), ..Reader::default() };
         reader.subschema(schema, String::new(), 0)?;
-        let Reader { mut subschemas, indexes, references } = reader;
+        let Reader { mut subschemas, indexes, references, .. } = reader;
         for (from, pointer, target) in references {
             let to = percent_decode_str(&target[1..]).decode_utf8().ok().and_then(|it| indexes.get(it.as_ref()));
             subschemas[from]
@@ -140,6 +140,7 @@ fn pay_for_hash(value: &Value) -> Result<(), Exceeded> {
 /// Reads a schema's text. It skips keywords of the wrong type, which boon reports.
 #[derive(Default)]
 struct Reader<'a> {
+    draft: Draft,
     subschemas: Vec<Subschema>,
     /// By JSON pointer.
     indexes: BTreeMap<String, usize>,
@@ -162,11 +163,16 @@ impl<'a> Reader<'a> {
             let pointer = child(&pointer, keyword);
             let refuse = |why: String| format!("{}: {why}", place(&pointer));
             match (keyword.as_str(), argument.as_str()) {
-                ("$ref", Some(target)) if target.starts_with('#') => self.references.push((index, pointer, target)),
+                ("$ref", Some(target)) if target.starts_with('#') => {
+                    self.references.push((index, pointer.clone(), target))
+                }
                 ("$ref", _) => return Err(refuse("only references within the schema work, such as #/$defs/a".into())),
                 ("$schema" | "$id" | "id", _) if nesting == 0 => {}
                 _ if self.applicator(&mut it, (keyword, argument), &pointer, nesting + 1)? => {}
                 _ => assertion(&mut it, keyword, argument).map_err(refuse)?,
+            }
+            if let Some(siblings) = schema.as_object().filter(|_| constrains(keyword)) {
+                self.draft.check(keyword, siblings).map_err(|why| format!("{}: {why}", place(&pointer)))?;
             }
         }
         self.subschemas[index] = it;
@@ -219,7 +225,6 @@ impl<'a> Reader<'a> {
 }
 
 fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), String> {
-    let has = |words: &str, word: &str| words.split(' ').any(|known| known == word);
     match (keyword, argument.as_str().unwrap_or_default()) {
         ("pattern", source) => it.pattern = Some(Pattern::compile(source)?.cost),
         ("uniqueItems", _) => it.has_unique_items = true,
@@ -238,6 +243,17 @@ fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), 
         _ => return Err("unknown keyword: correct it, or begin it with x- to have it ignored".into()),
     }
     Ok(())
+}
+
+fn constrains(keyword: &str) -> bool {
+    !(keyword.starts_with('$')
+        || keyword.starts_with("x-")
+        || has(ANNOTATIONS, keyword)
+        || has("id definitions", keyword))
+}
+
+fn has(words: &str, word: &str) -> bool {
+    words.split(' ').any(|known| known == word)
 }
 
 fn child(pointer: &str, name: &str) -> String {

@@ -83,7 +83,7 @@ impl Guard {
         let message = if range == ALL_KEYS {
             "a delete of all keys is refused: range_deletes forbids it".to_owned()
         } else {
-            format!("the range from {} on is wider than a transaction may delete", quote(range.key))
+            format!("the range from {} on is wider than range_deletes allows", quote(range.key))
         };
         Some(Objection { reason: "range-delete", code: Code::PermissionDenied, message })
     }

@@ -46,7 +46,7 @@ fn a_range_outside_the_allowed_prefixes_is_not_deleted() {
     let mut guard = guard(r#"{"range_deletes": {"allowed_within": ["/tmp/"]}}"#);
     check(&mut guard, &request(vec![delete("/tmp/a", Some("/tmp/b"))]), Ok(()));
     check(&mut guard, &request(vec![delete("/etc/a", None)]), Ok(()));
-    let refused = "the range from \"/tmp/a\" on is wider than a transaction may delete";
+    let refused = "the range from \"/tmp/a\" on is wider than range_deletes allows";
     check(&mut guard, &request(vec![delete("/tmp/a", Some("\0"))]), Err((Code::PermissionDenied, refused)));
     assert_eq!(testing::metrics::counter(r#"refusals{reason="range-delete"}"#), 1);
 }

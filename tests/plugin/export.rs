@@ -26,7 +26,9 @@ fn each_revision_comes_back_byte_for_byte() {
         }
         assert!(export(&["--revision", "4"]).refusal().ends_with("has no revision 4; the cluster keeps 2, 3, 1"));
         assert!(export(&["--signature-out", "unused"]).refusal().contains("revision 2 of guard is not signed"));
-        assert!(export(&["--config-out", out.to_str().unwrap()]).refusal().contains("is named twice"));
+        let (dir, file) = (out.parent().unwrap(), out.file_name().unwrap());
+        let respelled = dir.join("..").join(dir.file_name().unwrap()).join(file);
+        assert!(export(&["--config-out", respelled.to_str().unwrap()]).refusal().contains("is named twice"));
         assert!(!out.exists());
         for (words, revision) in [(&[][..], 2), (&["--revision", "1"], 1), (&["--revision", "3"], 3)] {
             assert_eq!(export(words).json()["revision"], revision);

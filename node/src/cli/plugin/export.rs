@@ -62,7 +62,17 @@ async fn download(connection: &mut MemberConnection, export: &ExportArgs) -> Res
     if export.signature_out.is_some() && revision.signature.is_empty() {
         bail!("revision {} of {name} is not signed: leave out --signature-out", revision.number);
     }
-    let request = PluginExportRequest { name: name.clone(), revision: revision.number };
+    let component = component_of(connection, name, &revision).await?;
+    Ok((revision, component))
+}
+
+/// Downloads the component of a revision, and checks its digest.
+pub(super) async fn component_of(
+    connection: &mut MemberConnection,
+    name: &str,
+    revision: &PluginRevision,
+) -> Result<Bytes> {
+    let request = PluginExportRequest { name: name.to_owned(), revision: revision.number };
     let mut chunks = connection.call(async |client| client.export(request).await).await?;
     let _token = connection.keep_token_alive();
     let mut component = BytesMut::new();
@@ -78,7 +88,7 @@ async fn download(connection: &mut MemberConnection, export: &ExportArgs) -> Res
             revision.number
         );
     }
-    Ok((revision, component.freeze()))
+    Ok(component.freeze())
 }
 
 fn choose(plugin: Plugin, wanted: Option<u64>) -> Result<PluginRevision> {
@@ -88,6 +98,13 @@ fn choose(plugin: Plugin, wanted: Option<u64>) -> Result<PluginRevision> {
         let kept: Vec<String> = kept.iter().map(|revision| revision.number.to_string()).collect();
         format!("plugin {} has no revision {}; the cluster keeps {}", plugin.name, wanted.unwrap_or(0), kept.join(", "))
     })
+}
+
+/// One path for all spellings of a file, which need not exist yet.
+fn place_of(file: &Path) -> PathBuf {
+    let whole = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let in_parent = || Some(fs::canonicalize(whole.parent()?).ok()?.join(whole.file_name()?));
+    fs::canonicalize(&whole).ok().or_else(in_parent).unwrap_or(whole)
 }
 
 /// Writes the files, and reports them. A built-in plugin has no revision.
@@ -108,8 +125,8 @@ fn write(
         files.extend(export.signature_out.iter().map(|file| (file, &revision.signature[..])));
         files.extend(export.config_out.iter().map(|file| (file, revision.config.as_bytes())));
     }
-    if let Some((twice, _)) = files.iter().find(|(file, _)| files.iter().filter(|(other, _)| other == file).count() > 1)
-    {
+    let places: Vec<PathBuf> = files.iter().map(|(file, _)| place_of(file)).collect();
+    if let Some(twice) = places.iter().find(|place| places.iter().filter(|other| other == place).count() > 1) {
         bail!("{} is named twice: give each part a file of its own", twice.display());
     }
     for (file, content) in &files {

@@ -40,7 +40,7 @@ impl BackupSchedule for Retention {
         let chains = Chains::of(&input.existing);
         let (action, reason) = match chains.newest() {
             None => (Action::Full, "there is no full backup"),
-            // Users, roles and leases change without a write, so an idle store gets its full backups too.
+            // The rules count only periods that have a backup, so an idle store gets its full backups too.
             Some((full, _)) if is_due(full.taken_ms, full_ms) => (Action::Full, "a full backup is due"),
             Some((_, tip)) if increment_ms.is_some_and(|increment_ms| is_due(tip.taken_ms, increment_ms)) => {
                 match input.writes_since_last {

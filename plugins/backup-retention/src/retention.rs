@@ -88,10 +88,14 @@ impl<'a> Chains<'a> {
         }
         let oldest_kept = is_kept.iter().position(|is_kept| *is_kept).unwrap_or(0);
         let oldest_hourly = hourly.iter().copied().min().unwrap_or(usize::MAX);
+        let hour_of = |link: &Link<'_>| slot(link.backup.taken_ms, HOUR_MS).0;
+        let first_hour = hourly.iter().map(|position| hour_of(&self.0[*position])).min().unwrap_or(u64::MAX);
+        let has_increments = config.incremental_interval_minutes > 0;
         for (position, link) in self.0.iter().enumerate() {
+            let is_recent = position > oldest_hourly || hour_of(link) >= first_hour;
             is_kept[position] |= match link.full {
-                // Within the hourly rule a chain is kept to its end, so that every moment can be restored.
-                Some(_) => position > oldest_hourly && link.base.is_some_and(|base| is_kept[base]),
+                // Within the hourly rule every chain is kept to its end, so that every moment can be restored.
+                Some(_) => is_recent && link.base.map_or(has_increments, |base| is_kept[base]),
                 // The missing base may come back, for example from an operator's copy.
                 None => position >= oldest_kept,
             };

@@ -82,6 +82,15 @@ fn the_newest_backup_stays_after_the_clock_was_set_back() {
 }
 
 #[test]
+fn several_full_backups_in_a_recent_hour_stay_unless_increments_are_off() {
+    let at = |minute: u64| Backup { taken_ms: START_MS + minute * 60_000, ..backup(minute, None) };
+    let existing = [at(0), at(20), at(40), at(60), at(80)];
+    assert_eq!(plan("{}", 1, &existing, 0).delete, [""; 0]);
+    assert_eq!(plan(r#"{"hourly": 1}"#, 1, &existing, 0).delete, [id(40), id(20), id(0)]);
+    assert_eq!(plan(r#"{"incremental_interval_minutes": 0}"#, 1, &existing, 0).delete, [id(60), id(20), id(0)]);
+}
+
+#[test]
 fn an_increment_builds_on_the_newest_chain_and_needs_a_write() {
     // The end of the first chain is dated after the second full backup.
     let end = Backup { id: id(24) + "b", ..backup(24, Some(0)) };

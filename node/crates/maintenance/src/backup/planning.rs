@@ -4,7 +4,7 @@
 //! says when to call it again, within bounds, and its plan holds until then. If the enforced plugin fails, the native schedule
 //! takes over but deletes nothing, since the plugin may want to keep those backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
@@ -21,6 +21,9 @@ use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 
 use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey, tail};
+
+/// The ids of deleted backups in one line of `plugin tail`.
+const SHOWN_IDS_MAX: usize = 64;
 
 pub(super) struct BackupPlanner {
     pub(super) schedule: BuiltinBackupSchedule,
@@ -100,7 +103,9 @@ impl PlanInput<'_> {
         // A plugin uses the wall clock. Given a backup dated in the future, it would wait for that date.
         let dated = self.backups.iter().filter(|backup| !backup.is_misdated(ctx.now_ms));
         let existing: Vec<backups::Backup<'_>> = dated.map(to_input).collect();
-        call(&backups::Input { ctx, db_bytes, writes_since_last: ctx.revision.abs_diff(newest), existing: &existing })
+        // Users, leases and policies change without a new revision.
+        let writes_since_last = ctx.revision.abs_diff(newest).max(u64::from(self.has_changes));
+        call(&backups::Input { ctx, db_bytes, writes_since_last, existing: &existing })
     }
 }
 
@@ -166,8 +171,8 @@ impl BackupPlanner {
         }
         match outcome {
             Ok((plan, spent)) => {
-                let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
-                let text = tail::with_held_back(&text, state.held_back(plan, unix_ms(), cpu_ms));
+                let text =
+                    tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, unix_ms(), cpu_ms));
                 broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, *spent)));
             }
             Err(reason) => broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(reason)),
@@ -192,6 +197,18 @@ impl BackupPlanner {
     }
 }
 
+/// A plan as `plugin tail` shows it, with the backups that it deletes.
+fn describe(plan: &BackupPlan, backups: &[ExistingBackup]) -> String {
+    let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
+    let deleted: BTreeSet<&str> = plan.delete.iter().map(String::as_str).collect();
+    let ids: Vec<&str> = backups.iter().map(|backup| backup.id.as_str()).filter(|id| deleted.contains(id)).collect();
+    match ids.len() {
+        0 => text,
+        1..=SHOWN_IDS_MAX => format!("{text}; deletes {}", ids.join(" ")),
+        count => format!("{text}; deletes {} and {} more", ids[..SHOWN_IDS_MAX].join(" "), count - SHOWN_IDS_MAX),
+    }
+}
+
 fn to_input(backup: &ExistingBackup) -> backups::Backup<'_> {
     backups::Backup {
         id: &backup.id,
@@ -210,4 +227,44 @@ pub(crate) fn plan_of(plan: backups::Plan) -> BackupPlan {
         backups::Action::None => BackupAction::Nothing,
     };
     BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn full(id: &str) -> ExistingBackup {
+        let id = id.to_owned();
+        ExistingBackup { id, base: None, revision: 7, index: 9, history: 0, taken_ms: 0, bytes: 1, is_verified: true }
+    }
+
+    #[test]
+    fn a_change_without_a_revision_counts_as_a_write() {
+        let (retention, backups) = (&RetentionClock::default(), &[full("a")]);
+        let writes = |revision, has_changes| {
+            let ctx = Ctx {
+                now_ms: 1,
+                seed: 0,
+                revision,
+                compact_revision: -1,
+                raft_term: 1,
+                raft_index: 9,
+                member: 1,
+                leader: true,
+                policy_epoch: 1,
+                deadline_ms: 0,
+            };
+            let ages = BackupAges { full_ms: 0, tip_ms: 0 };
+            let state = PlanInput { now_ms: 0, retention, ages, has_changes, is_urgent: false, backups };
+            state.with_input(ctx, 0, |input| input.writes_since_last)
+        };
+        assert_eq!([writes(7, false), writes(7, true), writes(10, true)], [0, 1, 3]);
+    }
+
+    #[test]
+    fn tail_names_the_backups_that_a_plan_deletes() {
+        let delete = vec!["b".to_owned(), "\x1b no such".to_owned()];
+        let plan = BackupPlan { action: BackupAction::Nothing, delete, next_call_in_ms: 0, reason: "old".to_owned() };
+        assert!(describe(&plan, &[full("a"), full("b")]).ends_with("delete 2: old; deletes b"));
+    }
 }

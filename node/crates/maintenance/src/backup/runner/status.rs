@@ -18,7 +18,7 @@ impl BackupRunner {
         let Some(mut chosen) = self.deps.targets.choose() else {
             let reason = match self.deps.targets.is_configured() {
                 true => "the backup-target plugin is not ready on this member: see kuorum plugin list",
-                false => "this member takes no backups: start it with --backup-dir",
+                false => "this member takes no backups: start it with --backup-dir, or activate a backup-target plugin",
             };
             return (request.done)(Err(reason.to_owned()));
         };

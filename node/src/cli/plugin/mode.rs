@@ -1,6 +1,7 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginListRequest, PluginListResponse, PluginMode, PluginRemoveRequest,
     PluginRevision, PluginRollbackRequest, PluginSetModeRequest,
@@ -31,7 +32,27 @@ pub(super) async fn set(
         allow_missing_members: *allow_missing_members,
     };
     let response = connection.call(async |client| client.set_mode(request).await).await?;
+    if mode == PluginMode::Off {
+        warn_of_native_retention(connection, name).await;
+    }
     show(output, response)
+}
+
+/// Warns if the plugin that was switched off is a backup schedule, and no other takes its place.
+pub(super) async fn warn_of_native_retention(connection: &mut MemberConnection, name: &str) {
+    let request = PluginListRequest { serializable: true };
+    // The change is made, so a failure here is no error.
+    let Ok(list) = connection.call(async |client| client.list(request).await).await else { return };
+    let is_schedule = |name: &str| {
+        let mut standings = list.standings.iter().filter(|standing| standing.name == name);
+        standings.any(|standing| standing.kinds.iter().any(|kind| kind == PolicyKind::BackupSchedule.as_str()))
+    };
+    let is_enforced = |plugin: &Plugin| plugin.current.as_ref().is_some_and(|it| it.mode() == PluginMode::Enforce);
+    if is_schedule(name) && !list.plugins.iter().any(|plugin| is_enforced(plugin) && is_schedule(&plugin.name)) {
+        output::say(
+            "warning: no backup schedule is enforced, so members delete backups older than their --backup-keep",
+        );
+    }
 }
 
 pub(super) async fn roll_back(

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb::StatusRequest;
+use kuorum_proto::etcdserverpb::{AlarmRequest, StatusRequest};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, ask, quota};
@@ -86,6 +86,13 @@ fn a_file_is_applied_once_and_a_configuration_changes_alone() {
         assert_eq!(actions(&apply("/b/", "put", &[])), ["unchanged"], "only the spelling of the JSON differs");
         ask(member, &["rollback", GUARD]).json();
         assert!(is_guarded(&cluster, 0, "/a/1").await);
+
+        let unasked = configure(r#"{"protected": [{"prefix": "/x/", "refuse": ["delete"]}]}"#);
+        assert!(unasked.code == 0 && unasked.err.contains("plain-delete"), "{unasked:?}");
+        let header = cluster.client(0).maintenance.status(StatusRequest {}).await.unwrap().into_inner().header;
+        let raise = AlarmRequest { action: 1, member_id: header.unwrap().member_id, alarm: 1 };
+        cluster.client(0).maintenance.alarm(raise).await.unwrap();
+        assert!(apply("/c/", "put", &[]).err.contains("`etcdctl alarm disarm`"));
     });
 }
 

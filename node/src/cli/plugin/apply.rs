@@ -35,6 +35,9 @@ use super::connection::MemberConnection;
 use super::local_host::init_logging;
 use super::output;
 
+const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there is space or a \
+                            higher quota, run `etcdctl alarm disarm`";
+
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {
     /// The policy file, in TOML. Paths in it are relative to it. With -, standard input is read.
@@ -69,6 +72,10 @@ impl RolloutFlags {
         let state = rollout::read_state(connection).await?;
         match self.expected_epoch.filter(|expected| *expected != state.epoch) {
             Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
+            None if state.is_full => {
+                output::say(ALARM_RAISED);
+                Ok(state)
+            }
             None => Ok(state),
         }
     }

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, anyhow, bail};
 use clap::{ArgGroup, Args};
+use kuorum_plugin_host::Manifest;
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginRevision};
 use kuorum_state::policy::plugins::PluginChangeError;
 use serde_json::json;
@@ -12,7 +13,7 @@ use super::rollout::{self, NotPrepared, Rollout};
 use super::{RolloutFlags, diff};
 use crate::cli::plugin::arguments::{ConfigFlags, OutputFormat};
 use crate::cli::plugin::connection::MemberConnection;
-use crate::cli::plugin::output;
+use crate::cli::plugin::{export, output, unasked};
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("new").args(["config", "config_json"]).required(true)))]
@@ -61,6 +62,12 @@ pub(in crate::cli::plugin) async fn configure(
     let state = rollout::read_state(connection).await?;
     let plugin = state.get(name).ok_or_else(missing)?;
     let (now, epoch) = (plan::leading_revision(plugin).ok_or_else(missing)?, state.epoch);
+    // A member of an older build exports nothing. The change is made all the same.
+    if let Ok(component) = export::component_of(connection, name, now).await
+        && let Ok(manifest) = Manifest::of_file(&component)
+    {
+        unasked::warn(&component, &manifest, &now.config);
+    }
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
         (true, PluginMode::Enforce) => format!("is enforced; `kuorum plugin rollback {name}` undoes that"),

@@ -25,6 +25,8 @@ pub(super) struct ClusterState {
     pub(super) quota_bytes: u64,
     /// The size of the largest member's database.
     pub(super) db_bytes: u64,
+    /// Whether the alarm NOSPACE is raised.
+    pub(super) is_full: bool,
 }
 
 /// The treatment of plugins that the policies do not name.

@@ -16,6 +16,7 @@ use super::{RolloutFlags, diff};
 use crate::cli::plugin::arguments::OutputFormat;
 use crate::cli::plugin::connection::MemberConnection;
 use crate::cli::plugin::load;
+use crate::cli::plugin::mode::warn_of_native_retention;
 
 const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
 
@@ -46,6 +47,7 @@ pub(super) async fn read_state(connection: &mut MemberConnection) -> Result<Clus
         quota: QuotaSize { bytes: quota.is_set.then_some(quota.quota_bytes) },
         quota_bytes: quota.quota_bytes,
         db_bytes: quota.members.iter().map(|member| member.db_bytes).max().unwrap_or(0),
+        is_full: !quota.full_members.is_empty(),
     })
 }
 
@@ -132,7 +134,11 @@ impl Rollout<'_> {
                     expected_policy_epoch: Some(epoch),
                     allow_missing_members: self.flags.allow_missing_members,
                 };
-                return Ok(connection.call(async |client| client.set_mode(request).await).await?.policy_epoch);
+                let changed = connection.call(async |client| client.set_mode(request).await).await?;
+                if mode != PluginMode::Enforce && changed.policy_epoch != epoch {
+                    warn_of_native_retention(connection, name).await;
+                }
+                return Ok(changed.policy_epoch);
             }
             Step::DropCandidate { name, current } => {
                 (self.before_step)(&format!("dropping the candidate of {name}"))?;

@@ -59,9 +59,11 @@ impl EpochTicker {
     /// resumes after network or disk I/O.
     #[inline]
     pub(super) fn wake(&self) {
-        // Both accesses are sequentially consistent. So either the thread sees the call before it parks, or the call sees that
-        // it is parked.
-        self.in_use.store(true, Ordering::SeqCst);
+        // All accesses are sequentially consistent. So either the thread sees the call before it parks, or the call sees that
+        // it is parked. Only the first call of a tick writes, so that I/O workers share the cache line.
+        if !self.in_use.load(Ordering::SeqCst) {
+            self.in_use.store(true, Ordering::SeqCst);
+        }
         if !self.ticking.load(Ordering::SeqCst) {
             self.resume();
         }

@@ -1,8 +1,8 @@
 //! The identity and per-connection load of a client. Every handler gets one `Caller` with each request.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -45,6 +45,8 @@ struct ConnectionLoad {
     passwords: AtomicU64,
     /// Bytes of large writes that are queued or in flight.
     written_bytes: AtomicUsize,
+    /// The peer's address for plugins, formatted once.
+    peer_text: OnceLock<String>,
 }
 
 /// Counts a large write against its connection until dropped.
@@ -70,8 +72,8 @@ impl Caller {
     /// A caller with neither a user name nor a certificate.
     pub(crate) fn anonymous(peer: SocketAddr) -> Self {
         let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
-        let load =
-            ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes: AtomicUsize::new(0) };
+        let (written_bytes, peer_text) = (AtomicUsize::new(0), OnceLock::new());
+        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes, peer_text };
         Self {
             peer,
             user: None,
@@ -103,6 +105,10 @@ impl Caller {
     /// The same caller without its token. It passes every permission check.
     pub(super) fn with_cluster_rights(&self, user: Option<String>, roles: Vec<String>) -> Arc<Self> {
         Arc::new(Self { user, roles, token: None, has_cluster_rights: true, ..self.clone() })
+    }
+
+    pub(super) fn peer_text(&self) -> &str {
+        self.load.peer_text.get_or_init(|| self.peer.to_string())
     }
 
     pub(super) fn has_cluster_rights(&self) -> bool {

@@ -5,7 +5,6 @@
 //! them. A denial is based on local state, so it is returned only after a read barrier shows that state to be current.
 
 use std::cell::Cell;
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -36,8 +35,6 @@ use super::{Node, Result, full_disk, quota, reads, refusal_of, users};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const ATTEMPTS_MAX: usize = 16;
-/// The length of an IPv6 address with scope and port.
-const PEER_BYTES_MAX: usize = 64;
 /// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this limit too.
 const RETAINED_BYTES_MAX: usize = 32 << 20;
 /// Operations of one write that plugins may be called for. A nested transaction may have a hundred thousand.
@@ -324,6 +321,10 @@ impl AdmissionCheck<'_> {
     }
 
     fn retained<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>) -> Result<RetainedValues> {
+        let mut puts = puts.into_iter().peekable();
+        if puts.peek().is_none() {
+            return Ok(RetainedValues::default());
+        }
         let is_in_pool = self.site.is_slow_pool();
         let mut meter = if is_in_pool {
             ReadBudget { bytes: RETAINED_BYTES_MAX, ..ReadBudget::UNBOUNDED }
@@ -354,7 +355,7 @@ impl AdmissionCheck<'_> {
                 kv
             }))
         };
-        RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
+        RetainedValues::of_puts(puts.filter(is_needed), newest)
     }
 
     fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Premises> {
@@ -369,9 +370,6 @@ impl AdmissionCheck<'_> {
         if table.as_ref().is_some_and(|table| table.is_too_slow(ops, site)) {
             return Err(Refusal::SlowPolicy);
         }
-        // Preallocated for the longest address.
-        let mut peer = String::with_capacity(PEER_BYTES_MAX);
-        write!(peer, "{}", caller.peer).expect("a string takes what is written to it");
         let roles: Vec<&str> = caller.roles.iter().map(String::as_str).collect();
         let (store, raft) = (node.store.get(), node.consensus.status());
         let (db_bytes, quota_bytes) = node.admitter.space();
@@ -384,7 +382,7 @@ impl AdmissionCheck<'_> {
                 &node.plugins,
                 rand::random(),
             ),
-            peer: &peer,
+            peer: caller.peer_text(),
             user: caller.user.as_deref(),
             roles: &roles,
             cert_cn: caller.certificate.as_deref().filter(|name| !name.is_empty()),

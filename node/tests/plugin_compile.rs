@@ -42,7 +42,7 @@ fn an_error_is_one_line() {
     for (file, part) in [
         (b"no component".to_vec(), "the file is no wasm component"),
         (truncated, "the file is corrupt or truncated"),
-        (module, "a core module that can't be made a component"),
+        (module, "the module imports time from env, which this host does not have"),
     ] {
         let output = compile(&file);
         let stderr = String::from_utf8(output.stderr).unwrap();

@@ -40,7 +40,7 @@ fn the_front_page_tells_the_truth() {
     let page = "README.md";
     let front = std::fs::read_to_string(workspace().join(page)).expect("there is a front page");
     let steps = blocks(&front);
-    assert!(steps.len() > 5, "the front page has {} commands", steps.len());
+    assert!(steps.len() > 7, "the front page has {} commands", steps.len());
     let run = front.lines().filter(|line| line.starts_with("```"));
     assert!(run.eq(front.lines().filter(|line| ["```", "```sh", "```text"].contains(line))), "a block is not run");
     let home = tempfile::tempdir().unwrap();

@@ -200,9 +200,12 @@ fn another_world_is_refused() {
     let compaction = r#"(export "kuorum:policy/compaction@0.1.0" (instance $i))"#;
     let wasi = r#"(import "wasi:cli/environment@0.2.0" (instance (export "f" (func))))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
-    let expected =
-        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI";
-    assert!(refusal.starts_with(expected), "{refusal}");
+    assert_eq!(
+        refusal,
+        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI, for \
+         wasm32-unknown-unknown as `kuorum plugin build` does. A call's ctx has the time and a random seed, and the SDK's \
+         host module has logging and files"
+    );
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");
     // A type import needs nothing from the host.

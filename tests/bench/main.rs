@@ -5,11 +5,14 @@
 //!
 //! - [`stages`] has the rows of the table, their data and their order. [`clusters`] has the rows for three members, and
 //!   [`plugins`] those for plugins. [`upkeep`] has compaction, defragmentation, snapshot and restart of a large store.
+//!   [`large_values`] has values of the size of Kubernetes' pods, and [`disk`] measures what they cost on disk.
 //! - [`workloads`] and [`watchers`] make the requests of the clients.
 //! - [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
 
 mod clusters;
+mod disk;
+mod large_values;
 mod load;
 mod plugins;
 mod profile;
@@ -34,7 +37,7 @@ use workloads::TXN_BYTES_MAX;
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME] [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
-             [--upkeep-clients NUMBER] [--tls] [--kuorum-alone] [--profile]";
+             [--upkeep-clients NUMBER] [--pods NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -72,6 +75,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         upkeep_keys: 200_000,
         upkeep_value_bytes: 1_024,
         upkeep_clients: 100,
+        pods: 200_000,
         seed: 1,
         only: None,
         kuorum_alone: false,
@@ -85,7 +89,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--quick" => {
                 (plan.warm_up, plan.measured) = (Duration::from_millis(200), Duration::from_millis(600));
                 (plan.read_keys, plan.large_keys, plan.old_revisions) = (20_000, 50_000, 50_000);
-                (plan.missed_entries, plan.upkeep_keys) = (20_000, 20_000);
+                (plan.missed_entries, plan.upkeep_keys, plan.pods) = (20_000, 20_000, 20_000);
             }
             "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
             "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
@@ -97,6 +101,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--upkeep-clients" => plan.upkeep_clients = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
             "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
+            "--pods" => plan.pods = number::<std::num::NonZeroU64>(&value()?)?.get(),
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),
         }

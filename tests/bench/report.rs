@@ -19,6 +19,12 @@ pub(crate) struct Measure {
     pub(crate) pause_ms: Option<f64>,
     pub(crate) cpu_us: Option<f64>,
     pub(crate) resident_mib: Option<f64>,
+    /// Bytes written to disk for each byte that was put.
+    pub(crate) written: Option<f64>,
+    /// The peak size of the data directories.
+    pub(crate) disk_mib: Option<f64>,
+    /// The longest write and sync of a bare loop that writes as fast as the server did.
+    pub(crate) bare_ms: Option<f64>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts of a benchmark stay far below 2^53")]
@@ -34,6 +40,7 @@ impl Measure {
             pause_ms: Some(run.pause.as_secs_f64() * 1e3),
             cpu_us: Some(run.taken.cpu.as_secs_f64() * 1e6 / calls),
             resident_mib: Some(mebibytes(run.resident_bytes)),
+            ..Measure::default()
         }
     }
 
@@ -50,20 +57,23 @@ impl Measure {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a process has less than 2^53 bytes")]
-fn mebibytes(bytes: u64) -> f64 {
+pub(crate) fn mebibytes(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
 type Column = (&'static str, fn(&Measure) -> Option<f64>);
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 10] = [
     ("/s", |measure| measure.per_second),
     ("p50 ms", |measure| measure.p50_ms),
     ("p99 ms", |measure| measure.p99_ms),
     ("max ms", |measure| measure.max_ms),
     ("pause ms", |measure| measure.pause_ms),
+    ("bare ms", |measure| measure.bare_ms),
     ("CPU us", |measure| measure.cpu_us),
     ("RSS MiB", |measure| measure.resident_mib),
+    ("disk MiB", |measure| measure.disk_mib),
+    ("written/put", |measure| measure.written),
 ];
 
 struct Entry {

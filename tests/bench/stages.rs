@@ -11,6 +11,7 @@ use kuorum_tests::process::{Process, resident_bytes};
 use kuorum_tests::subject::Subject;
 
 use super::clusters;
+use super::large_values;
 use super::load::{self, Endpoint, Length, Run, Target, Workload, block_on};
 use super::plugins;
 use super::profile::Recording;
@@ -45,6 +46,8 @@ pub(crate) struct Plan {
     pub(crate) upkeep_value_bytes: usize,
     /// The number of clients that put during maintenance.
     pub(crate) upkeep_clients: usize,
+    /// The number of keys in the row "pods".
+    pub(crate) pods: u64,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains this text.
     pub(crate) only: Option<String>,
@@ -66,7 +69,7 @@ impl Plan {
     }
 
     /// Runs `row` on a member. Draws a flame graph meanwhile if the plan says so.
-    fn profiled<T>(&self, row: &str, member: &Member, run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    pub(crate) fn profiled<T>(&self, row: &str, member: &Member, run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
         if !self.profile {
             return run();
         }
@@ -117,6 +120,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     clusters::run(plan, report)?;
+    large_values::run(plan, report)?;
     plugins::run(plan, report)?;
     upkeep::run(plan, report)?;
     upkeep::run_backup(plan, report)
@@ -285,7 +289,7 @@ fn measure_compaction(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 /// Asks for a compaction at the current revision. Does not wait for its end on disk.
-fn compact(member: &Member) -> Result<(), String> {
+pub(crate) fn compact(member: &Member) -> Result<(), String> {
     block_on(async {
         let mut client = member.client();
         let count = kuorum_proto::etcdserverpb::RangeRequest { key: "x".into(), ..Default::default() };

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::load::{Connection, Endpoint, LONG_PAUSE, Run, block_on, new_histogram};
 use super::workloads::{Keys, PUT, Source};
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The number of watchers on one stream. Many share one, as in etcd's benchmark.
 const WATCHERS_PER_STREAM: usize = 10;
 /// The number of streams on one connection.
@@ -276,6 +276,11 @@ impl<'a> Fields<'a> {
         }
         None
     }
+}
+
+/// The number of events in a WatchResponse.
+pub(crate) fn count_events(message: &[u8]) -> u64 {
+    Fields(message).map_while(Result::ok).filter(|(number, _)| *number == FIELD_EVENTS).count() as u64
 }
 
 fn bytes_of(message: &[u8], wanted: u64) -> Result<&[u8], String> {

@@ -1,4 +1,4 @@
-//! The CPU time and memory of a server process, from /proc.
+//! The CPU time, memory and disk writes of a server process, from /proc.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -44,6 +44,16 @@ pub fn peak_bytes(process: Process) -> u64 {
     process.status_bytes("VmHWM:")
 }
 
+/// The bytes that the processes have written to disks, without those that were deleted while still in the page cache.
+fn written_bytes(processes: &[Process]) -> u64 {
+    let of = |process: &Process| {
+        let counters = fs::read_to_string(format!("/proc/{}/io", process.0)).unwrap_or_default();
+        let counter = |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        counter("write_bytes: ").unwrap_or(0).saturating_sub(counter("cancelled_write_bytes: ").unwrap_or(0))
+    };
+    processes.iter().map(of).sum()
+}
+
 /// The memory of all processes of a server.
 pub fn resident_bytes(processes: &[Process]) -> u64 {
     processes.iter().map(|process| process.resident_bytes()).sum()
@@ -56,6 +66,7 @@ fn cpu(processes: &[Process]) -> Duration {
 /// The start of a measurement. A server is one process or all members of a cluster.
 pub struct Mark {
     cpu: Duration,
+    written_bytes: u64,
     at: Instant,
 }
 
@@ -65,14 +76,15 @@ pub struct Taken {
     /// The CPU time of all processes together.
     pub cpu: Duration,
     pub time: Duration,
+    pub written_bytes: u64,
 }
 
 impl Mark {
     pub fn new(processes: &[Process]) -> Mark {
-        Mark { cpu: cpu(processes), at: now() }
+        Mark { cpu: cpu(processes), written_bytes: written_bytes(processes), at: now() }
     }
 
     pub fn taken(&self, processes: &[Process]) -> Taken {
-        Taken { cpu: cpu(processes).saturating_sub(self.cpu), time: now() - self.at }
+        Taken { cpu: cpu(processes).saturating_sub(self.cpu), time: now() - self.at, written_bytes: written_bytes(processes).saturating_sub(self.written_bytes) }
     }
 }

@@ -1,0 +1,157 @@
+//! Benchmark rows with incompressible values of the size of Kubernetes' pods.
+//!
+//! These rows write gigabytes, so each turn has new servers, and only one is on the disk at a time. Memory and disk are peaks.
+//! After each turn, a bare loop writes as many bytes in the same time, to show the disk's own pauses.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
+use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::http2::Said;
+use kuorum_tests::member::Member;
+use kuorum_tests::process::peak_bytes;
+use prost::Message as _;
+
+use super::disk;
+use super::load::{self, Connection, Endpoint, Length, Run, Target, block_on};
+use super::report::{Measure, Report, mebibytes};
+use super::stages::{Plan, Row, compact, in_row, process, thousands};
+use super::watchers::{WATCH, count_events};
+use super::workloads::{Fill, Keys, Puts, Source, Updates};
+
+const VALUE_BYTES: usize = 15_000;
+const KEYS: Keys = Keys { prefix: "/registry/pods/", count: 10_000 };
+const POD_CLIENTS: usize = 100;
+/// The length of the row "pods", and the time between its compactions, in turns of other rows.
+const POD_TURNS: u32 = 15;
+const COMPACTION_TURNS: u32 = 3;
+/// A quota that fits all that is written, on either server.
+const QUOTA: &str = "--quota-backend-bytes=100000000000";
+const POLL: Duration = Duration::from_millis(200);
+
+/// Runs all wanted rows.
+///
+/// # Errors
+/// A sentence naming the row and what went wrong in it.
+pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
+    for (members, clients, named) in [(1, 100, "1 member"), (3, 99, "3 members")] {
+        let name = |what| format!("15 KB: {what}, {named}, {clients} clients");
+        let puts = Row::new(&name("put"), clients, |source| Puts { source, left: u64::MAX });
+        let updates = Row::new(&name("txn compare+put"), clients, move |source| Updates::new(source, clients));
+        for row in [puts, updates] {
+            measure(plan, (&row.name, members), report, |members, _| {
+                let mut workload = (row.workload)(Source::with_values_of(VALUE_BYTES, KEYS, plan.seed));
+                let run = || load::run(&Target::of(members), clients, workload.as_mut(), plan.length());
+                plan.profiled(&row.name, &members[0], run)
+            })?;
+        }
+    }
+    let name = format!("pods: {} keys, compacted and watched", thousands(plan.pods));
+    measure(plan, (&name, 1), report, |members, report| pods(plan, &members[0], report))
+}
+
+/// Measures the turns of one row on clusters of `count` members.
+#[expect(clippy::cast_precision_loss, reason = "counts of a benchmark stay far below 2^53")]
+fn measure(
+    plan: &Plan,
+    (row, count): (&str, usize),
+    report: &mut Report,
+    turn: impl Fn(&[Member], &mut Report) -> Result<Run, String>,
+) -> Result<(), String> {
+    if !plan.wants(row) {
+        return Ok(());
+    }
+    for subject in (0..plan.alternations).flat_map(|_| plan.subjects()) {
+        let cluster = block_on(async { Ok(Cluster::started(&subject, count, &[QUOTA]).await) })?;
+        let members = &cluster.members[..];
+        let disk_peak = |is_over: &AtomicBool| {
+            let used_bytes = || members.iter().map(|member| disk::used_bytes(member.data_dir())).sum::<u64>();
+            Ok(polls(is_over).map(|()| used_bytes()).max().unwrap_or(0))
+        };
+        let (run, disk_bytes) = beside(disk_peak, || turn(members, report)).map_err(in_row(row, &members[0]))?;
+        let resident_bytes = members.iter().map(|member| peak_bytes(process(member))).sum();
+        drop(cluster);
+        let bare = disk::bare_pause(run.taken.written_bytes, run.taken.time);
+        let measure = Measure {
+            written: Some(run.taken.written_bytes as f64 / (run.calls as f64 * VALUE_BYTES as f64)),
+            disk_mib: Some(mebibytes(disk_bytes)),
+            bare_ms: Some(bare.map_err(|error| format!("{row}: the bare loop: {error}"))?.as_secs_f64() * 1e3),
+            ..Measure::of(&Run { resident_bytes, ..run })
+        };
+        report.add(row, subject.name, measure);
+    }
+    report.print_row(row);
+    Ok(())
+}
+
+/// Fills the store, and then overwrites random keys, with periodic compactions and a watcher that wants previous values.
+fn pods(plan: &Plan, member: &Member, report: &mut Report) -> Result<Run, String> {
+    let (keys, target) = (Keys { count: plan.pods, ..KEYS }, Target::of([member]));
+    let source = || Source::with_values_of(VALUE_BYTES, keys, plan.seed);
+    load::run(&target, POD_CLIENTS, &mut Fill::new(source()), Length::Whole)?;
+    let compactions = |is_over: &AtomicBool| {
+        let interval = || Deadline::after(plan.measured * COMPACTION_TURNS);
+        let mut next = interval();
+        for () in polls(is_over) {
+            if next.has_passed() {
+                next = interval();
+                compact(member)?;
+            }
+        }
+        Ok(())
+    };
+    let length = Length::Time { warm_up: Duration::ZERO, measured: plan.measured * POD_TURNS };
+    let puts = || load::run(&target, POD_CLIENTS, &mut Puts { source: source(), left: u64::MAX }, length);
+    let watcher = |is_over: &AtomicBool| block_on(watch(&target.endpoints[0], keys, is_over));
+    let ((run, ()), events) = beside(watcher, || beside(compactions, puts))?;
+    let percent = (100 * events / run.calls.max(1)).min(100);
+    report.say(format!("pods: the watcher of {} got {percent} % of the events.", member.subject.name));
+    Ok(run)
+}
+
+/// Counts the events of the keys. Like an API server, it watches anew when a compaction has overtaken it.
+async fn watch(endpoint: &Endpoint, keys: Keys, is_over: &AtomicBool) -> Result<u64, String> {
+    let (key, range_end) = (keys.prefix.into(), keys.end());
+    let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
+    let mut connection = Connection::open(endpoint).await?;
+    let (stream, mut events) = (connection.wire.call(WATCH, &request, false), 0);
+    while !is_over.load(Ordering::Acquire) {
+        connection.flush().await?;
+        tokio::time::timeout(POLL, connection.read()).await.unwrap_or(Ok(()))?;
+        let mut is_canceled = false;
+        connection.wire.hear(|said| match said {
+            Said::Message { message, .. } => match count_events(message) {
+                0 => is_canceled |= WatchResponse::decode(message).is_ok_and(|response| response.canceled),
+                count => events += count,
+            },
+            Said::End { .. } => is_canceled = true,
+        })?;
+        if is_canceled {
+            connection.wire.send(stream, &request, false);
+        }
+    }
+    Ok(events)
+}
+
+/// Runs `side` on a thread of its own for as long as `main` runs. The flag tells it when to return.
+fn beside<M, S: Send>(
+    side: impl FnOnce(&AtomicBool) -> Result<S, String> + Send,
+    main: impl FnOnce() -> Result<M, String>,
+) -> Result<(M, S), String> {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let side = scope.spawn(|| side(&is_over));
+        let main = main();
+        is_over.store(true, Ordering::Release);
+        Ok((main?, side.join().expect("a side job does not panic")?))
+    })
+}
+
+/// Yields after each [`POLL`], until the flag is set.
+fn polls(is_over: &AtomicBool) -> impl Iterator<Item = ()> {
+    std::iter::repeat_with(|| std::thread::sleep(POLL)).take_while(|()| !is_over.load(Ordering::Acquire))
+}

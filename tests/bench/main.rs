@@ -35,7 +35,7 @@ use stages::Plan;
 use workloads::TXN_BYTES_MAX;
 
 const USAGE: &str =
-    "usage: bench [--quick] [--row PART_OF_A_NAME] [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
+    "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
              [--upkeep-clients NUMBER] [--pods NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
@@ -77,7 +77,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         upkeep_clients: 100,
         pods: 200_000,
         seed: 1,
-        only: None,
+        only: Vec::new(),
         kuorum_alone: false,
         profile: false,
         secured: None,
@@ -94,7 +94,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
             "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
             "--tls" => plan.secured = Some(Secured::by(&Authority::new(certificates, "bench"))),
-            "--row" => plan.only = Some(value()?),
+            "--row" => plan.only.push(value()?),
             "--seed" => plan.seed = number(&value()?)?,
             "--large-keys" => plan.large_keys = number(&value()?)?,
             "--missed-entries" => plan.missed_entries = number(&value()?)?,

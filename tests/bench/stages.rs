@@ -49,8 +49,8 @@ pub(crate) struct Plan {
     /// The number of keys in the row "pods".
     pub(crate) pods: u64,
     pub(crate) seed: u64,
-    /// Runs only rows whose name contains this text.
-    pub(crate) only: Option<String>,
+    /// Runs only rows whose name contains one of these texts, if there are any. `^` and `$` stand for the ends of a name.
+    pub(crate) only: Vec<String>,
     /// Leaves out etcd.
     pub(crate) kuorum_alone: bool,
     /// Draws a flame graph of each row that runs for a fixed time.
@@ -61,7 +61,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn wants(&self, row: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| row.contains(only.as_str()))
+        self.only.is_empty() || self.only.iter().any(|only| format!("^{row}$").contains(only.as_str()))
     }
 
     pub(crate) fn length(&self) -> Length {
@@ -69,7 +69,12 @@ impl Plan {
     }
 
     /// Runs `row` on a member. Draws a flame graph meanwhile if the plan says so.
-    pub(crate) fn profiled<T>(&self, row: &str, member: &Member, run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    pub(crate) fn profiled<T>(
+        &self,
+        row: &str,
+        member: &Member,
+        run: impl FnOnce() -> Result<T, String>,
+    ) -> Result<T, String> {
         if !self.profile {
             return run();
         }

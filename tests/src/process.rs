@@ -85,6 +85,10 @@ impl Mark {
     }
 
     pub fn taken(&self, processes: &[Process]) -> Taken {
-        Taken { cpu: cpu(processes).saturating_sub(self.cpu), time: now() - self.at, written_bytes: written_bytes(processes).saturating_sub(self.written_bytes) }
+        Taken {
+            cpu: cpu(processes).saturating_sub(self.cpu),
+            time: now() - self.at,
+            written_bytes: written_bytes(processes).saturating_sub(self.written_bytes),
+        }
     }
 }

@@ -78,7 +78,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
             return Ok(None);
         }
         if self.length()?.is_none_or(|length| self.buffered().len() < HEADER_BYTES + length) {
-            self.receive_rest().await?;
+            Box::pin(self.receive_rest()).await?;
         }
         self.take().await.map(Some)
     }

@@ -6,6 +6,7 @@
 mod keep_alive;
 mod streams;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -212,7 +213,7 @@ where
     Box::pin(async move {
         let begun = Instant::now();
         let mut recorder = None;
-        let exchanged = within(call.deadline, exchange(&call, messages, decode, handler, &mut recorder)).await;
+        let exchanged = within(call.deadline, pin!(exchange(&call, messages, decode, handler, &mut recorder))).await;
         let (response, code) = match exchanged {
             Ok(response) => (response, Code::Ok),
             Err(error) => {
@@ -282,7 +283,7 @@ async fn encoded<A: reply::UnaryResponse + Send + 'static>(
     if is_full && response.is_counted { Err(Refusal::Timeout) } else { Ok(response) }
 }
 
-/// Cancels the work at the deadline.
+/// Cancels the work at the deadline. Large work should be pinned first, since this future holds it three times over.
 async fn within<T>(deadline: Option<Instant>, work: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
     match deadline {
         None => work.await,

@@ -25,11 +25,12 @@ const RETRY_PAUSE: Duration = Duration::from_mins(1);
 /// refused client finds it raised.
 pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Result<T> {
     match checked {
-        Err(Refusal::NoSpace) => raise_alarm(node).await?,
+        Err(Refusal::NoSpace) => Box::pin(raise_alarm(node)).await?,
         Err(Refusal::DiskFull)
-            if node.admitter.may_query_peers() && VoterDisks::collect(node, true).await.lacks_quorum(false) =>
+            if node.admitter.may_query_peers()
+                && Box::pin(VoterDisks::collect(node, true)).await.lacks_quorum(false) =>
         {
-            raise_alarm(node).await?;
+            Box::pin(raise_alarm(node)).await?;
         }
         _ => {}
     }

@@ -150,7 +150,7 @@ async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, result: ProposalR
             return if is_full && response.is_counted { Err(Refusal::Timeout) } else { Ok(response) };
         }
     };
-    match reads::read(&Arc::clone(&node), caller, DeferredRead { node, deferred }).await {
+    match Box::pin(reads::read(&Arc::clone(&node), caller, DeferredRead { node, deferred })).await {
         Ok(response) => response,
         Err(Refusal::ResponseTooLarge) => Err(Refusal::WriteResponseTooLarge),
         Err(Refusal::BudgetExhausted | Refusal::TooManyRequests) => Err(Refusal::Timeout),

@@ -80,7 +80,8 @@ impl AdmissionPool {
     }
 }
 
-/// Proposes a write that the policies allow. Repeats the check if they change meanwhile.
+/// Proposes a write that the policies allow. Repeats the check if they change meanwhile. Rare steps are boxed, here and below, since
+/// every write allocates and moves this future.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
     let mut retries = AdmissionRetries::new(node);
     loop {
@@ -93,7 +94,7 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 }
                 return Err(Refusal::OverLimit(over));
             }
-            Err(refusal) => retries.on_refusal(node, refusal, epoch).await?,
+            Err(refusal) => Box::pin(retries.on_refusal(node, refusal, epoch)).await?,
             result => return result,
         }
     }
@@ -122,7 +123,7 @@ async fn propose_once(
     let named = permit.named(caller);
     let named = named.as_ref().unwrap_or(caller);
     let stamp = match admit_inline(node, named, write, retries, CallSite::IoWorker) {
-        Err(Refusal::SlowPolicy) => admit_in_pool(node, named, write, retries).await?,
+        Err(Refusal::SlowPolicy) => Box::pin(admit_in_pool(node, named, write, retries)).await?,
         stamp => stamp?,
     };
     if !stamp.delete_bounds.is_empty() || matches!(write, WriteRequest::DeleteRange(_)) && !stamp.read_set.is_empty() {

@@ -55,13 +55,15 @@ const INFLIGHT_MESSAGES_MAX: usize = 64;
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of committed entries in one `Ready`, so that no single one holds the whole backlog.
 const COMMITTED_BYTES_MAX: u64 = 8 << 20;
-/// The size of the in-memory Raft log past which the store is synced and the log is compacted early.
-const TAIL_BYTES_MAX: u64 = 128 << 20;
-/// The size up to which the in-memory log keeps entries for lagging members. Past it they are read from the WAL.
-const RETAINED_BYTES_MAX: u64 = 2 * TAIL_BYTES_MAX;
-/// While the log exceeds [`TAIL_BYTES_MAX`], it is compacted after this many applied entries, or this much growth.
-const LARGE_TAIL_ENTRIES: u64 = 1_000;
-const LARGE_TAIL_STEP_BYTES: u64 = TAIL_BYTES_MAX / 4;
+/// The size of the Raft log past which the store is synced and the log is compacted early.
+const LOG_BYTES_MAX: u64 = 128 << 20;
+/// The size up to which applied entries stay in memory: a new leader may need them. For a member that lacks them they stay up to
+/// the second size. Past that they are read from the WAL.
+const KEPT_BYTES_MAX: u64 = 4 << 20;
+const RETAINED_BYTES_MAX: u64 = 64 << 20;
+/// While the log exceeds [`LOG_BYTES_MAX`], it is compacted after this many applied entries, or this much growth.
+const LARGE_LOG_ENTRIES: u64 = 1_000;
+const LARGE_LOG_STEP_BYTES: u64 = LOG_BYTES_MAX / 4;
 /// A refused batch larger than this is split and retried, because Raft accepts a batch whole or not at all.
 const SPLIT_BYTES: usize = 1 << 20;
 /// The time after which an unanswered ReadIndex request is retried (etcd: 500 ms).
@@ -109,8 +111,10 @@ pub struct RaftDriver {
     last_role: (Term, Option<MemberId>, StateRole),
     /// The applied index at which a log compaction was last requested, so that it is requested once.
     compaction_requested: Index,
-    /// The log's memory at that time, or less if it has shrunk since.
-    compaction_held_bytes: u64,
+    /// The log's size at that time, or less if it has shrunk since.
+    compaction_log_bytes: u64,
+    /// The index of the last log compaction's snapshot mark.
+    marked: Index,
     /// The index of the last entry handed to apply. Raft's own commit index runs ahead of it.
     dispatched: Index,
     apply_progress: ApplyProgress,
@@ -283,7 +287,8 @@ impl RaftDriver {
             transfer: None,
             last_role: (Term::new(0), None, StateRole::Follower),
             compaction_requested: applied,
-            compaction_held_bytes: 0,
+            compaction_log_bytes: 0,
+            marked: Index::new(0),
             dispatched: applied,
             apply_progress: ApplyProgress::new(applied),
             reconfigurations: VecDeque::new(),
@@ -368,6 +373,7 @@ impl RaftDriver {
             }
         }
         self.advance_applied(applied);
+        self.evict_applied();
         self.propose(submissions);
         self.request_read_index();
     }
@@ -440,17 +446,17 @@ impl RaftDriver {
     /// reply is [`RaftEvent::StoreDurable`].
     pub(crate) fn wants_store_sync(&mut self, applied: Index) -> bool {
         // The log may stay above the bound for lagging members, so not every entry triggers another request.
-        let held_bytes = self.node.store().held_bytes();
-        let is_large = held_bytes > TAIL_BYTES_MAX;
-        self.compaction_held_bytes = self.compaction_held_bytes.min(held_bytes);
-        let grew = held_bytes - self.compaction_held_bytes > LARGE_TAIL_STEP_BYTES;
+        let log_bytes = self.node.store().log_bytes();
+        let is_large = log_bytes > LOG_BYTES_MAX;
+        self.compaction_log_bytes = self.compaction_log_bytes.min(log_bytes);
+        let grew = log_bytes - self.compaction_log_bytes > LARGE_LOG_STEP_BYTES;
         let snapshot_entries = self.options.snapshot_entries;
-        let step = if is_large { snapshot_entries.min(LARGE_TAIL_ENTRIES) } else { snapshot_entries };
+        let step = if is_large { snapshot_entries.min(LARGE_LOG_ENTRIES) } else { snapshot_entries };
         let due =
             applied >= self.compaction_requested + step || (is_large && grew && applied > self.compaction_requested);
         if due {
             self.compaction_requested = applied;
-            self.compaction_held_bytes = held_bytes;
+            self.compaction_log_bytes = log_bytes;
         }
         due
     }

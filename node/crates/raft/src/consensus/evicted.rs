@@ -4,6 +4,7 @@
 //! never waits for the disk.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 
 use kuorum_base::warn;
 use kuorum_wal::{EntryKind, Index, LogEntry, Reader, Term};
@@ -12,11 +13,17 @@ use raft::eraftpb::{Entry, EntryType};
 use super::convert::to_entry;
 use raft::{GetEntriesContext, StorageError};
 
+/// The unit in which the size of evicted entries is tracked.
+const STEP_BYTES: u64 = 1 << 20;
+
 pub(super) struct EvictedEntries {
     /// The first index of each term. The first item is the entry before the first one in the WAL.
     terms: Vec<(Index, Term)>,
     /// The indexes of ConfChange entries.
     conf_changes: Vec<Index>,
+    /// The index at which each [`STEP_BYTES`] of entries ends, and the bytes after the last such index. The WAL's size bounds it.
+    steps: VecDeque<Index>,
+    rest_bytes: u64,
     /// The entries that were read last.
     chunk: Vec<Entry>,
     /// The next fetch to read for, with its first index. A `Cell`, because Raft fetches through `&self`.
@@ -37,7 +44,15 @@ impl EvictedEntries {
     /// Starts empty, after the entry `before`.
     pub(super) fn new(before: (Index, Term)) -> Self {
         let (terms, conf_changes) = (vec![before], Vec::new());
-        Self { terms, conf_changes, chunk: Vec::new(), requested: Cell::default(), reading: None }
+        Self {
+            terms,
+            conf_changes,
+            steps: VecDeque::new(),
+            rest_bytes: 0,
+            chunk: Vec::new(),
+            requested: Cell::default(),
+            reading: None,
+        }
     }
 
     /// Restarts after the entry `before`. A running read still reports back, and must not satisfy a later fetch.
@@ -54,9 +69,17 @@ impl EvictedEntries {
         term_of(&self.terms, index)
     }
 
-    /// Records the next entry that is evicted from memory.
-    pub(super) fn push(&mut self, entry: &Entry) {
+    /// The approximate size of the entries.
+    pub(super) fn bytes(&self) -> u64 {
+        self.steps.len() as u64 * STEP_BYTES
+    }
+
+    /// Records the next entry that is evicted from memory, and its size.
+    pub(super) fn push(&mut self, entry: &Entry, bytes: u64) {
         let (index, term) = (Index::new(entry.index), Term::new(entry.term));
+        self.rest_bytes += bytes;
+        self.steps.extend((0..self.rest_bytes / STEP_BYTES).map(|_| index));
+        self.rest_bytes %= STEP_BYTES;
         if self.terms.last().is_none_or(|(_, last)| *last != term) {
             self.terms.push((index, term));
         }
@@ -71,6 +94,7 @@ impl EvictedEntries {
         self.terms.drain(..last);
         self.terms[0].0 = through;
         self.conf_changes.retain(|index| *index > through);
+        self.steps.drain(..self.steps.partition_point(|index| *index <= through));
         if self.chunk.last().is_some_and(|entry| entry.index <= through.get()) {
             self.chunk = Vec::new();
         }
@@ -164,7 +188,7 @@ mod tests {
     fn evicted() -> EvictedEntries {
         let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
         for index in 1..=9 {
-            evicted.push(&to_entry(entry(index)));
+            evicted.push(&to_entry(entry(index)), 1);
         }
         evicted
     }
@@ -223,7 +247,7 @@ mod tests {
         assert!(ask(&evicted, 2).is_err());
         assert_eq!(next_read(&mut evicted), Some(2));
         evicted.restart((Index::new(20), Term::new(1)));
-        evicted.push(&to_entry(entry(21)));
+        evicted.push(&to_entry(entry(21)), 1);
         assert!(ask(&evicted, 21).is_err());
         assert_eq!(next_read(&mut evicted), None, "one after the other");
         assert!(evicted.finish_read(vec![entry(2)]).is_some());
@@ -244,7 +268,7 @@ mod tests {
         log.append(&entries[1..], None, true).unwrap();
         let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
         for held in entries.clone() {
-            evicted.push(&to_entry(held));
+            evicted.push(&to_entry(held), 1);
         }
         assert!(ask(&evicted, 1).is_err());
         let next_read = evicted.next_read(Index::new(3)).unwrap();

@@ -1,7 +1,7 @@
 //! The tail of the Raft log in memory. It implements raft-rs's `Storage`.
 //!
-//! The driver bounds its size: after a number of entries or bytes it has the store synced and compacts the log, see
-//! [`LogTail::held_bytes`]. Entries that a member lacks may be evicted from memory and stay in the WAL (see [`super::evicted`]).
+//! The driver bounds its size. It evicts applied entries from memory, which stay in the WAL for lagging members (see
+//! [`super::evicted`]). After a number of entries or bytes it has the store synced, and compacts the log.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -95,6 +95,11 @@ impl LogTail {
         self.held_bytes
     }
 
+    /// The size of the whole log, with the evicted entries.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.held_bytes + self.evicted.bytes()
+    }
+
     pub(crate) fn unapplied_bytes(&self) -> u64 {
         self.unapplied_bytes
     }
@@ -162,19 +167,20 @@ impl LogTail {
 
     /// Compacts the log up to `through`. An earlier index has no effect.
     pub(crate) fn compact(&mut self, through: Index) {
-        self.evict(through);
+        self.evict(through, 0);
         self.evicted.compact(through.min(self.before.0));
     }
 
-    /// Evicts the entries up to `through` from memory. The WAL keeps them until they are compacted.
-    pub(crate) fn evict(&mut self, through: Index) {
+    /// Evicts the entries up to `through` from memory, until at most `kept_bytes` are left. The WAL keeps them until they are
+    /// compacted.
+    pub(crate) fn evict(&mut self, through: Index, kept_bytes: u64) {
         // Evicted entries are applied, though that may not have been reported here yet.
         self.set_applied(through);
-        while self.first() <= through {
+        while self.first() <= through && self.held_bytes > kept_bytes {
             let Some(entry) = self.entries.pop_front() else { return };
             self.held_bytes -= bytes_of(&entry);
             self.before = (Index::new(entry.index), Term::new(entry.term));
-            self.evicted.push(&entry);
+            self.evicted.push(&entry, bytes_of(&entry));
         }
         let (evicted, applied) = (self.before.0, self.applied);
         assert!(applied >= evicted, "entry {evicted} is evicted, and only {applied} are applied");
@@ -333,7 +339,7 @@ mod tests {
         let mut tail = tail();
         let ask = |tail: &LogTail, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
         let later = Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
-        tail.evict(Index::new(9));
+        tail.evict(Index::new(9), 0);
         assert_eq!((tail.first().get(), tail.first_index(), tail.term(5), tail.term(7)), (10, Ok(6), Ok(1), Ok(2)));
         assert!(tail.next_read().is_none(), "nobody has asked");
         assert_eq!(ask(&tail, 7), later);

@@ -6,7 +6,7 @@ use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::{RaftDriver, TAIL_BYTES_MAX};
+use super::{KEPT_BYTES_MAX, LOG_BYTES_MAX, RaftDriver};
 use crate::consensus::convert;
 use crate::consensus::effects::{CommittedEntry, LogCompaction, SendSnapshot, WalAppend};
 
@@ -155,46 +155,58 @@ impl RaftDriver {
         }
         let tail = self.node.store();
         // A later compaction has passed this index already.
-        let Some(term) = tail.term_of(index).filter(|_| index.next() >= tail.first()) else { return };
+        let Some(term) = tail.term_of(index).filter(|_| index >= self.marked) else { return };
         let mark = convert::to_mark(index, term, tail.conf_state());
-        let held_bytes = tail.held_bytes();
+        // A few entries may be large.
+        let is_large = tail.log_bytes() > LOG_BYTES_MAX;
+        self.forget_sent_snapshots(is_large);
         // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges after
         // the applied index that it knows, so those entries must stay.
-        let (evicted, through) = self.compaction_bounds(index.min(self.applied()), held_bytes);
-        self.node.mut_store().evict(evicted);
+        let durable = index.min(self.applied());
+        let through = self.not_lacked(if is_large { durable } else { durable - self.options.catch_up_entries });
         self.node.mut_store().compact(through);
-        // An earlier compaction may have evicted more.
-        let evicted = self.node.store().first() - 1;
+        let evicted = durable.min(self.node.store().first() - 1);
+        self.marked = index;
         self.effects.compaction = Some(LogCompaction { mark, through, evicted });
     }
 
-    /// Returns up to where entries can leave memory, and up to where they can leave the WAL, with a store durable up to `index`.
-    /// The WAL retains what active members lack, and what follows a snapshot in flight. So does memory, within its bound.
-    /// A member whose next entry is compacted needs a snapshot anyway, so nothing is retained for it.
-    fn compaction_bounds(&mut self, index: Index, held_bytes: u64) -> (Index, Index) {
-        let (is_leader, now_ticks, raft) = (self.is_leader(), self.now_ticks, &self.node.raft);
-        let (catch_up_entries, timeout_ticks) = (self.options.catch_up_entries, self.request_ticks());
-        let last = raft.raft_log.last_index();
-        let progress = |to: &MemberId| raft.prs().get(to.0);
-        let last_active = &self.last_active;
-        let is_active =
-            |id: u64| last_active.get(&id).is_some_and(|last_active| now_ticks - last_active < timeout_ticks);
-        self.sending.retain(|to, sending| {
-            // A few entries may be large.
-            let is_large = held_bytes > TAIL_BYTES_MAX;
-            let lags = || progress(to).is_some_and(|to| is_large || to.matched + catch_up_entries < last);
-            !sending.has_arrived || (is_leader && is_active(to.0) && lags())
-        });
-        let matched = |to| progress(to).map_or(Index::new(0), |to| Index::new(to.matched));
-        let sending = self.sending.iter().map(|(to, sending)| sending.index.max(matched(to))).min().unwrap_or(index);
+    /// Bounds the memory of applied entries.
+    pub(super) fn evict_applied(&mut self) {
+        if self.installing.is_none() && self.node.store().held_bytes() > KEPT_BYTES_MAX.min(self.retained_bytes_max) {
+            let (applied, not_lacked) = (self.applied(), self.not_lacked(self.applied()));
+            self.node.mut_store().evict(not_lacked, KEPT_BYTES_MAX);
+            self.node.mut_store().evict(applied, self.retained_bytes_max);
+        }
+    }
+
+    /// Forgets the snapshots whose receivers have caught up, or are gone.
+    fn forget_sent_snapshots(&mut self, is_large: bool) {
+        let last = self.node.raft.raft_log.last_index();
+        let lags = |to: &Progress| is_large || to.matched + self.options.catch_up_entries < last;
+        let is_followed = |to: MemberId| self.leads_active(to.0) && self.node.raft.prs().get(to.0).is_some_and(lags);
+        let done = self.sending.iter().filter(|(to, sending)| sending.has_arrived && !is_followed(**to));
+        for to in done.map(|(to, _)| *to).collect::<Vec<_>>() {
+            self.sending.remove(&to);
+        }
+    }
+
+    /// Whether this member leads, and has heard from the other one within a request timeout.
+    fn leads_active(&self, id: u64) -> bool {
+        let is_recent = |last_active: &u64| self.now_ticks - last_active < self.request_ticks();
+        self.is_leader() && self.last_active.get(&id).is_some_and(is_recent)
+    }
+
+    /// The last entry up to `index` that no active member lacks, and that follows no snapshot in flight. A member whose next entry
+    /// is compacted needs a snapshot anyway, so nothing is retained for it.
+    fn not_lacked(&self, index: Index) -> Index {
+        let raft = &self.node.raft;
+        let matched = |to: &MemberId| Index::new(raft.prs().get(to.0).map_or(0, |to| to.matched));
+        let sending = self.sending.iter().map(|(to, sending)| sending.index.max(matched(to)));
         let others = raft.prs().iter().filter(|(id, _)| **id != self.options.member_id.0);
-        let first = raft.raft_log.first_index();
-        let has_next = |progress: &Progress| progress.matched > 0 && progress.matched + 1 >= first;
-        let lacking = others.filter(|(id, progress)| is_leader && is_active(**id) && has_next(progress));
-        let matched = lacking.map(|(_, progress)| Index::new(progress.matched)).min().unwrap_or(index);
-        let through = if held_bytes > TAIL_BYTES_MAX { index } else { index - catch_up_entries };
-        let through = through.min(sending).min(matched);
-        (if held_bytes > self.retained_bytes_max { index } else { through }, through)
+        let has_next =
+            |progress: &Progress| progress.matched > 0 && progress.matched + 1 >= raft.raft_log.first_index();
+        let lacking = others.filter(|(id, progress)| self.leads_active(**id) && has_next(progress));
+        lacking.map(|(_, progress)| Index::new(progress.matched)).chain(sending).fold(index, Index::min)
     }
 }
 

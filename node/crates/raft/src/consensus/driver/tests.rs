@@ -985,6 +985,25 @@ fn log_compaction_keeps_entries_for_lagging_members() {
 }
 
 #[test]
+fn applied_entries_leave_memory_before_the_store_is_durable() {
+    let mut harness = DriverHarness::leading();
+    let term = harness.driver.term();
+    for _ in 0..200 {
+        harness.handle(RaftEvent::ProposeInTerm { data: vec![0; 1 << 20].into(), term });
+        harness.write();
+        harness.apply();
+        assert!(harness.driver.node.store().held_bytes() <= KEPT_BYTES_MAX + (2 << 20));
+    }
+    harness.driver.options.snapshot_entries = 10_000;
+    assert!(harness.driver.wants_store_sync(Index::new(201)), "evicted entries count for the size of the log");
+    // The WAL must keep what the store may lose, though it is evicted.
+    harness.handle(RaftEvent::StoreDurable { index: Index::new(100) });
+    let LogCompaction { mark, through, evicted } = harness.compaction.take().unwrap();
+    assert_eq!([mark.index, through, evicted].map(Index::get), [100; 3]);
+    assert!(harness.driver.node.store().log_bytes() < 102 << 20);
+}
+
+#[test]
 fn log_compaction_stops_at_rafts_applied_index() {
     let mut harness = DriverHarness::new(tail(0, 0, 0, &[1, 2, 3]), 0);
     harness.driver.options.catch_up_entries = 0;

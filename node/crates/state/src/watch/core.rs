@@ -227,6 +227,10 @@ impl WatchCore {
         }
         self.compacted = compacted;
         self.revision = revision;
+        if self.watchers.is_empty() {
+            // Saves the memory. A first watcher that begins in the past reads the store.
+            return self.recent.reset(revision);
+        }
         let changes: Vec<_> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
         let by_group = self.synced.changes_by_group(&changes);
         for change in changes {

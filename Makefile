@@ -13,7 +13,7 @@ CARGO_TEST := $(CARGO) test --workspace
 # This plugin is a workspace of its own.
 RULES := plugins/admission-rules
 RULES_FLAGS := --manifest-path $(RULES)/Cargo.toml --target-dir $(TARGET) --locked
-TEST_NAMES := $(basename $(notdir $(filter-out $(RULES)/%,$(wildcard node/tests/*.rs proto/tests/*.rs plugins/*/tests/*.rs))))
+TEST_NAMES := $(basename $(notdir $(filter-out $(RULES)/%,$(wildcard node/tests/*.rs proto/tests/*.rs plugins/*/tests/*.rs)))) power_cut
 SUITES := bad_input cluster crash plugin wire
 
 # A kill round is about a second; the full run is what a release asks for.

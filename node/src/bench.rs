@@ -73,7 +73,7 @@ impl Member {
         self.applier.commit(self.applied).expect("the disk works")
     }
 
-    /// Moves all records from memtables to tables.
+    /// Moves all records from the write buffer to tables.
     pub fn settle(&self) {
         self.store.defragment().expect("the disk works");
     }

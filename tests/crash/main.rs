@@ -4,7 +4,7 @@
 //! `kill` kills members under load. `damage` has torn and corrupt WALs. `restart` compares a member before and after,
 //! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
 //! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
-//! `releases` opens the data that earlier releases wrote.
+//! `releases` opens the data that earlier releases wrote. `large_values` has kills and corruption of value files.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,6 +12,7 @@ mod backup;
 mod damage;
 mod interrupted;
 mod kill;
+mod large_values;
 mod quota;
 mod releases;
 mod restart;

@@ -28,7 +28,7 @@ use super::raft::RaftLinks;
 
 /// How often the remaining TTL of long leases is checkpointed if the gate LeaseCheckpoint is on (etcd's interval).
 const LEASE_CHECKPOINT_INTERVAL_MS: u64 = 300_000;
-/// Buffered responses may take 1/N of the memory. The rest is for values, keys, memtables and incoming requests.
+/// Buffered responses may take 1/N of the memory. The rest is for values, keys, write buffers and incoming requests.
 const CLIENT_BUFFER_DIVISOR: u64 = 4;
 /// Lets even the smallest machines buffer a few large responses.
 const CLIENT_BUFFER_BYTES_MIN: u64 = 64 << 20;

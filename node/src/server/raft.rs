@@ -55,7 +55,7 @@ impl RaftLinks {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
         let snapshot_receiver = SnapshotReceiver::new(
-            data.path.join("member"),
+            (data.path.join("member"), data.fence.clone()),
             data.identity,
             config.compaction.batch_revisions_max,
             Arc::clone(&shared),

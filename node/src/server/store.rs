@@ -29,8 +29,8 @@ const OLD_STORE_POLL: Duration = Duration::from_millis(100);
 const OLD_STORE_POLLS_MAX: u32 = 300;
 /// The bytes of changes that may be queued for the watch thread.
 const WATCH_FEED_BYTES_MAX: usize = 64 << 20;
-/// The bytes of recent changes that are cached for watchers that lag slightly.
-const WATCH_RECENT_BYTES_MAX: usize = 16 << 20;
+/// The bytes of recent changes that are cached for watchers that lag slightly. That is a thousand pods with their previous values.
+const WATCH_RECENT_BYTES_MAX: usize = 64 << 20;
 /// The bytes that may be buffered for one watch stream. That suffices for a client that reads at full speed, and one that lags
 /// further catches up in larger batches.
 const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
@@ -95,9 +95,11 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         sizes: handles.space.sizes.clone(),
         admitter: handles.space.admitter.clone(),
         consensus: links.handle.clone(),
+        members: state.members.clone(),
         jobs,
         compactions,
         durability: parts.durability,
+        snapshot_entries: config.raft.snapshot_entries,
         stop: parts.stop,
         compacted,
         compaction_pause: config.compaction.pause,
@@ -116,8 +118,11 @@ impl RunningStore {
         while !self.disk.is_finished() && begun.elapsed() < DISK_STOP_GRACE {
             std::thread::sleep(DISK_STOP_POLL);
         }
-        self.store.get().persist()?;
-        Ok(())
+        match self.store.get().persist() {
+            // The checkpoint thread has logged it. The next start replays the WAL.
+            Err(StorageError::NoSpace { .. }) => Ok(()),
+            persisted => Ok(persisted?),
+        }
     }
 }
 

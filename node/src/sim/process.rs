@@ -28,7 +28,7 @@ use kuorum_state::admission::{Admitted, Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::{self, Applier, CompactionQueue};
-use kuorum_state::cluster::{self, Fence, HeaderFields, MemberId, Members};
+use kuorum_state::cluster::{self, Fence, HeaderFields, Level, MemberId, Members};
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::policy::timeline::MarkScheduler;
@@ -129,7 +129,7 @@ fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<
 fn peer_handler(id: u64, inbox: &Arc<Inbox<RaftEvent>>, shared: &Arc<SharedStatus>) -> RaftPeerHandler {
     // Raft snapshots take another path here.
     let receiver = snapshot_transfer::SnapshotReceiver::new(
-        PathBuf::new(),
+        (PathBuf::new(), Fence::in_memory(Level::MAX)),
         identity(id),
         0,
         Arc::clone(shared),

@@ -17,7 +17,7 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors for the WAL, engine journals, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
+/// Descriptors for the WAL, value files, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
 /// connections.
 const RESERVED_FILES: u64 = 200;
 /// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's default.

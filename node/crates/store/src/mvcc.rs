@@ -26,6 +26,7 @@ pub mod history;
 pub mod key_index;
 pub mod key_range;
 pub mod key_ranges;
+mod large_values;
 pub mod limits;
 mod loader;
 mod long_scan;
@@ -57,6 +58,7 @@ pub use conversion::{ExportedVersion, InitialState};
 pub use current::CurrentStore;
 pub use export::{StoreExport, import};
 pub use history::HistoryLimit;
+pub use large_values::Conversion;
 pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
 pub use pin::RevisionPin;
 pub use read_budget::ReadBudget;
@@ -82,17 +84,23 @@ pub struct MvccOptions {
     pub value_cache_bytes: u64,
     /// The size of the engine's block cache, in a store made by [`import`].
     pub block_cache_bytes: u64,
+    /// Whether a store made by [`import`] has value files, see [`Store::convert_values`].
+    pub has_value_files: bool,
 }
 
 impl MvccOptions {
     pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
         let (value_cache_bytes, block_cache_bytes) = (value_cache::CACHE_BYTES, BLOCK_CACHE_BYTES);
-        Self { checkpoint_path, compaction_records_max, value_cache_bytes, block_cache_bytes }
+        Self { checkpoint_path, compaction_records_max, value_cache_bytes, block_cache_bytes, has_value_files: false }
     }
 
     /// The directory for the external sort's temporary files.
     fn sort_dir(&self) -> &Path {
         self.checkpoint_path.parent().unwrap_or(Path::new("."))
+    }
+
+    fn sort_error(&self) -> impl FnOnce(std::io::Error) -> StorageError {
+        |source| StorageError::Io { path: self.sort_dir().to_owned(), source }
     }
 }
 

@@ -239,7 +239,6 @@ impl Replica {
             }
         }
         self.applier.take_compactions();
-        self.store.free_memtables();
         self.tail.trim(self.applied.index);
         Ok(())
     }

@@ -1,21 +1,31 @@
 //! The checkpoint thread: keeps this member's next start short.
 //!
-//! It makes the store durable, so that the next start replays only the end of the WAL and older segments can be deleted. It
-//! also checkpoints the key index, so that the next start need not rebuild it from all keys. It is separate from the disk
-//! thread, which may be busy for minutes.
+//! It makes the store durable when the WAL is to be truncated. It also checkpoints the key index, so that the next start need not
+//! rebuild it from all keys. It is separate from the disk thread, which may be busy for minutes.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, select, tick};
+use crossbeam_channel::{Receiver, RecvTimeoutError, select, tick};
+use kuorum_base::clock::Stopwatch;
 use kuorum_base::{fatal, warn};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
-/// How often the store is made durable. After a power failure the next start replays the WAL from the last sync on.
-const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the thread checks what is due.
+const TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the store is made durable, however little is written. Each flush leaves a table that must be merged.
+const PERSIST_INTERVAL: Duration = Duration::from_secs(180);
+/// The least time between two flushes for the sake of the WAL. Under heavy writes the store flushes by itself meanwhile. The
+/// pause is shorter in proportion with a `--snapshot-count` below the default.
+const TRUNCATION_PAUSE: Duration = Duration::from_secs(2);
+const SNAPSHOT_ENTRIES_DEFAULT: u32 = 10_000;
+/// The longest that such a flush waits for merges that are behind, and how often a waiting one polls.
+const MERGE_WAIT_MAX: Duration = Duration::from_secs(10);
+const DURABLE_POLL: Duration = Duration::from_millis(20);
 /// The key index is checkpointed after this time, or after this many new changes. A start replays that many in about half a
 /// second.
 const INDEX_INTERVAL: Duration = Duration::from_secs(180);
@@ -24,14 +34,14 @@ const INDEX_CHANGES_MAX: u64 = 500_000;
 const INDEX_CHANGES_MIN: u64 = 10_000;
 /// Writing index checkpoints takes at most 1/N of the time.
 const INDEX_TIME_DIVISOR: u32 = 5;
-/// The free space that the storage engine needs to flush. Without it the sync is postponed.
-const FLUSH_BYTES: u64 = 1 << 20;
 
 pub(super) struct CheckpointParts {
     pub(super) store: CurrentStore,
     pub(super) consensus: RaftHandle,
     /// Requests of the raft thread to make the store durable, so that old WAL segments can be released.
     pub(super) durability: Receiver<()>,
+    /// etcd's `--snapshot-count`.
+    pub(super) snapshot_entries: u64,
     /// Closed when the node stops.
     pub(super) stop: Receiver<()>,
 }
@@ -43,8 +53,8 @@ pub(super) fn start(parts: CheckpointParts) -> std::io::Result<JoinHandle<()>> {
 
 #[expect(clippy::disallowed_methods, reason = "a clock seam: the age of the index checkpoint")]
 fn run(parts: &CheckpointParts) {
-    let ticks = tick(PERSIST_INTERVAL);
-    let mut persisted_index = Index::new(0);
+    let ticks = tick(TICK_INTERVAL);
+    let (mut persisted_at, mut truncated_at) = (Instant::now(), None::<Instant>);
     let mut index_written_at = Instant::now();
     let mut index_writer: Option<JoinHandle<Duration>> = None;
     let mut pause = Duration::ZERO;
@@ -52,16 +62,17 @@ fn run(parts: &CheckpointParts) {
         select! {
             recv(parts.stop) -> _ => break,
             recv(parts.durability) -> _ => {
+                let since = truncated_at.map_or(TRUNCATION_PAUSE, |at| at.elapsed());
                 // If the disk is full, the raft thread asks again after more entries.
-                if let Some(index) = persist_store(parts) {
-                    persisted_index = index;
+                if let Some(index) = await_durable(parts, since).or_else(|| persist_store(parts)) {
                     parts.consensus.store_is_durable(index);
                 }
+                (persisted_at, truncated_at) = (Instant::now(), Some(Instant::now()));
             }
             recv(ticks) -> _ => {
-                // Also during a commit: it may be waiting forever for a failed engine, which the sync detects.
-                if parts.consensus.status().applied != persisted_index || parts.store.get().running_commit().is_some() {
-                    persisted_index = persist_store(parts).unwrap_or(persisted_index);
+                if persisted_at.elapsed() >= PERSIST_INTERVAL {
+                    persist_store(parts);
+                    persisted_at = Instant::now();
                 }
                 if let Some(done) = index_writer.take_if(|index_writer| index_writer.is_finished()) {
                     pause = done.join().expect("a thread of the node ends the process rather than panic");
@@ -89,19 +100,45 @@ fn run(parts: &CheckpointParts) {
     persist_store(parts);
 }
 
+/// Waits a while for the store to flush all that is applied now. Returns the last durable entry if it has. `since` is the time
+/// since the last truncation of the WAL.
+fn await_durable(parts: &CheckpointParts, since: Duration) -> Option<Index> {
+    let entries = u32::try_from(parts.snapshot_entries).unwrap_or(u32::MAX).min(SNAPSHOT_ENTRIES_DEFAULT);
+    let pause = (TRUNCATION_PAUSE * entries / SNAPSHOT_ENTRIES_DEFAULT).saturating_sub(since);
+    let (applied, waiting) = (parts.consensus.status().applied, Stopwatch::start());
+    loop {
+        let store = parts.store.get();
+        // The next flush meets the same error, and reports it.
+        let durable = store.durable_index().ok()?;
+        if durable >= applied {
+            // A flush may end before its last entry is published as applied.
+            return Some(durable.min(parts.consensus.status().applied));
+        }
+        let left = if store.is_merging_behind() { MERGE_WAIT_MAX } else { pause }.checked_sub(waiting.elapsed())?;
+        if parts.stop.recv_timeout(left.min(DURABLE_POLL)) != Err(RecvTimeoutError::Timeout) {
+            return None;
+        }
+    }
+}
+
 /// Makes the store durable. Returns the last entry that is certainly included, or `None` if the disk is full.
 fn persist_store(parts: &CheckpointParts) -> Option<Index> {
-    if let Err(error) = parts.store.get().check_free_space(FLUSH_BYTES) {
-        warn!("the store is made durable when there is free disk space", error = error.to_string());
-        return None;
-    }
     // Read first: entries that are applied during the sync may or may not be included.
     let applied = parts.consensus.status().applied;
-    if let Err(error) = parts.store.get().persist() {
+    match parts.store.get().persist() {
+        Ok(()) => Some(applied),
+        Err(error @ StorageError::NoSpace { .. }) => {
+            warn!("the store is made durable when there is free disk space", error = error.to_string());
+            None
+        }
         // The engine accepts no more writes after this. Acknowledged writes are in the WAL, and a restart replays them.
-        fatal!("the store can't be made durable; the member stops so that nothing is lost", error = error.to_string());
+        Err(error) => {
+            fatal!(
+                "the store can't be made durable; the member stops so that nothing is lost",
+                error = error.to_string()
+            )
+        }
     }
-    Some(applied)
 }
 
 /// Returns whether the index checkpoint was written.

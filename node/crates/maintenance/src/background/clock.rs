@@ -35,7 +35,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// much.
 const SUSPENDED_MS: u64 = 1_000;
 /// The free disk space below which writes are refused. Requests that are already admitted need it for the next WAL segment and
-/// for flushing memtables.
+/// for a flush of the write buffer.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 192 << 20;
 /// The engine needs free space to merge tables, and fails permanently without it. So the reserve grows by 1/N of the store's
 /// size, up to a limit.
@@ -168,7 +168,6 @@ impl ClockThread {
             self.rates.sample(now_ms, &self.parts.store.get());
             self.parts.check_free_space();
             self.check_commit(now_ms);
-            self.parts.store.get().free_memtables();
         }
     }
 

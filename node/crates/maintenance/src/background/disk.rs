@@ -1,19 +1,20 @@
-//! The disk thread: runs physical compactions and defragmentations, one at a time.
+//! The disk thread: runs physical compactions, defragmentations and the conversion to value files, one at a time.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, never, select};
-use kuorum_base::clock::throttle;
+use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::apply::CompactionQueue;
+use kuorum_state::cluster::{Feature, Members};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CurrentStore, Store};
-use kuorum_store::storage::StorageError;
+use kuorum_store::mvcc::{Conversion, CurrentStore, Store};
+use kuorum_store::storage::{CollectionStats, StorageError};
 use tokio::sync::watch;
 
 use crate::background::{DiskJob, checkpoint};
@@ -24,6 +25,16 @@ const READERS_POLL: Duration = Duration::from_millis(20);
 
 /// How often a compaction that found the disk full is retried.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
+const COMPACTION_WAITS: &str =
+    "a compaction waits for free disk space, so its history was not freed; free some disk space first";
+
+/// The thread's nice value. At a lower priority, garbage collection would fall behind heavy writes.
+const NICENESS: i32 = 3;
+
+/// How often the feature level is checked, and the pause after a step of the conversion and after a failed one.
+const LEVEL_POLL: Duration = Duration::from_millis(200);
+const CONVERSION_PAUSE: Duration = Duration::from_millis(10);
+const CONVERSION_RETRY: Duration = Duration::from_secs(10);
 
 /// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
 const RECLAIMABLE_DIVISOR: u64 = 16;
@@ -34,10 +45,14 @@ pub struct DiskParts {
     /// Knows the quota.
     pub admitter: Admitter,
     pub consensus: RaftHandle,
+    /// Knows the feature level.
+    pub members: Members,
     pub jobs: Receiver<DiskJob>,
     pub compactions: CompactionQueue,
     /// Requests of the raft thread to make the store durable, so that old WAL segments can be released.
     pub durability: Receiver<()>,
+    /// etcd's `--snapshot-count`.
+    pub snapshot_entries: u64,
     /// Closed when the node stops.
     pub stop: Receiver<()>,
     pub compacted: watch::Sender<i64>,
@@ -51,6 +66,7 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
         durability: parts.durability.clone(),
+        snapshot_entries: parts.snapshot_entries,
         stop: parts.stop.clone(),
     })?;
     std::thread::Builder::new().name("disk".into()).spawn(move || {
@@ -61,26 +77,67 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
 }
 
 fn run(parts: &DiskParts) {
-    throttle::lower_priority(throttle::NICENESS);
+    throttle::lower_priority(NICENESS);
     // The compaction that waits for free disk space.
-    let mut waiting = None;
+    let (mut waiting, mut retry) = (None, never());
+    let (mut conversion, mut step) = (ConversionLog::default(), after(Duration::ZERO));
     loop {
-        let retry = if waiting.is_some() { after(FULL_DISK_RETRY) } else { never() };
+        let mut compacts = None;
         select! {
             recv(parts.stop) -> _ => break,
             recv(parts.jobs) -> job => match job {
                 Ok(DiskJob::Defragment(done, _defragmenting)) => {
+                    waiting = waiting.and_then(|to| compact(parts, to, waiting));
+                    let waits = || Err(Refusal::Internal(COMPACTION_WAITS.into()));
                     // The client may have disconnected. The store is defragmented regardless.
-                    drop(done.send(defragment(parts)));
+                    drop(done.send(defragment(parts).and_then(|()| waiting.map_or(Ok(()), |_| waits()))));
                 }
                 Err(_) => break,
             },
             recv(parts.compactions.due()) -> to => match to {
-                Ok(to) => waiting = compact(parts, to, waiting),
+                Ok(to) => compacts = Some(to),
                 Err(_) => break,
             },
-            recv(retry) -> _ => waiting = waiting.and_then(|to| compact(parts, to, waiting)),
+            recv(retry) -> _ => compacts = waiting,
+            recv(step) -> _ => step = after(conversion.step(parts)),
         }
+        if let Some(to) = compacts {
+            waiting = compact(parts, to, waiting);
+            retry = if waiting.is_some() { after(FULL_DISK_RETRY) } else { never() };
+        }
+    }
+}
+
+/// What was logged of the conversion, so that each line comes once.
+#[derive(Default)]
+struct ConversionLog {
+    has_begun: bool,
+    has_failed: bool,
+}
+
+impl ConversionLog {
+    /// Takes a step of the conversion, if the feature level allows it. Returns the pause until the next one.
+    fn step(&mut self, parts: &DiskParts) -> Duration {
+        if parts.members.level().require(Feature::ValueFiles).is_err() {
+            return LEVEL_POLL;
+        }
+        let state = parts.store.get().convert_values();
+        let has_failed = std::mem::replace(&mut self.has_failed, state.is_err());
+        match state {
+            Ok(Conversion::Moving) if !std::mem::replace(&mut self.has_begun, true) => {
+                info!("moving large values from tables to value files");
+            }
+            Ok(Conversion::Moving | Conversion::Scanning) => {}
+            Ok(Conversion::Rewritten) => info!("finished moving large values to value files"),
+            Ok(Conversion::Done) => return LEVEL_POLL,
+            Err(error) => {
+                if !has_failed {
+                    warn!("older large values stay in tables for now; this is retried", error = error.to_string());
+                }
+                return CONVERSION_RETRY;
+            }
+        }
+        CONVERSION_PAUSE
     }
 }
 
@@ -120,6 +177,7 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
                 "read-rows" = done.records_read,
                 took = format!("{seconds:.3}s")
             );
+            collect_values(&store);
             let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
             // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
             parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
@@ -139,6 +197,23 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
         Err(error) => error!("compaction failed; the next compaction retries it", error = error.to_string()),
     }
     None
+}
+
+fn collect_values(store: &Store) {
+    let started = Stopwatch::start();
+    match store.collect_values() {
+        Ok(CollectionStats { copied_bytes, freed_bytes }) if copied_bytes + freed_bytes > 0 => {
+            let took = format!("{:.3}s", started.elapsed().as_secs_f64());
+            info!(
+                "collected garbage in value files",
+                "freed-bytes" = freed_bytes,
+                "copied-bytes" = copied_bytes,
+                took = took
+            );
+        }
+        Ok(_) => {}
+        Err(error) => error!("garbage stays in value files; the next compaction retries it", error = error.to_string()),
+    }
 }
 
 /// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the

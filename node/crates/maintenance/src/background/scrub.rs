@@ -1,7 +1,7 @@
-//! The scrub thread: reads all tables of the store once a day, so that corruption on disk is found early.
+//! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found early.
 //!
-//! Each block of a table has a checksum, so a corrupt block is never served. But this member has lost the block's records, and
-//! the store fails when a compaction reaches it.
+//! Each block of a table and each large value has a checksum, so corrupt data is never served. But this member has lost it, and
+//! the store fails when a merge reaches a corrupt block.
 
 use std::time::Duration;
 

@@ -165,7 +165,7 @@ impl CarriedPolicy {
     /// Like [`CarriedPolicy::read`], and copies the chunks into a new store.
     pub(super) fn copy(
         reader: &BoltReader,
-        (store, writer): (&Store, &mut StoreWriter),
+        writer: &mut StoreWriter,
         applied: LastApplied,
     ) -> Result<Option<Self>, RestoreError> {
         let mut count = 0_usize;
@@ -174,7 +174,6 @@ impl CarriedPolicy {
             count += 1;
             if count.is_multiple_of(CHUNKS_PER_COMMIT) {
                 writer.commit(applied)?;
-                store.free_memtables();
             }
             Ok(())
         })

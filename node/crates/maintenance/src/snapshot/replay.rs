@@ -128,10 +128,7 @@ impl Replay {
     }
 
     fn commit(&mut self) -> Result<(), StorageError> {
-        self.applier.commit(self.applied)?;
-        // In a running member, a background job does this.
-        self.store.free_memtables();
-        Ok(())
+        self.applier.commit(self.applied).map(drop)
     }
 
     /// HashKV as of the last entry.

@@ -223,9 +223,7 @@ impl RestoreSource {
         ImportedFile { mut cluster_id, last, written, bump }: ImportedFile,
     ) -> Result<RestoreSummary, RestoreError> {
         let mut policy = match &self.buckets {
-            Buckets::File(reader) if !self.skips_policy => {
-                CarriedPolicy::copy(reader, (store, &mut writer), target.applied)?
-            }
+            Buckets::File(reader) if !self.skips_policy => CarriedPolicy::copy(reader, &mut writer, target.applied)?,
             Buckets::File(_) | Buckets::Copied(_) => None,
         };
         writer.commit(target.applied)?;

@@ -1,6 +1,6 @@
 //! Makes a snapshot of the store.
 //!
-//! The store is read once, as of one commit. Its history is sorted by revision on disk. Old tables and memtables are
+//! The store is read once, as of one commit. Its history is sorted by revision on disk. Old tables and value files are
 //! kept only until then. After that a client may take the snapshot as slowly as it likes.
 
 use std::fmt;

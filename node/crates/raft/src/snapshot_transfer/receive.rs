@@ -10,7 +10,7 @@ use std::time::Duration;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
-use kuorum_state::cluster::{self, MemberId, MemberIdentity};
+use kuorum_state::cluster::{self, Feature, Fence, MemberId, MemberIdentity};
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
@@ -47,6 +47,8 @@ struct ReceiverInner {
     identity: MemberIdentity,
     /// Records that a compaction removes between two pauses.
     compaction_records_max: usize,
+    /// Tells the format of a new store. The store of a joining member does not know the cluster's level yet.
+    fence: Fence,
     shared: Arc<SharedStatus>,
     inbox: Arc<Inbox<RaftEvent>>,
     // A lock between the receiving connection's thread and the apply thread. It is held only briefly.
@@ -64,13 +66,21 @@ struct ReceiverState {
 
 impl SnapshotReceiver {
     pub fn new(
-        dir: PathBuf,
+        (dir, fence): (PathBuf, Fence),
         identity: MemberIdentity,
         compaction_records_max: usize,
         shared: Arc<SharedStatus>,
         inbox: Arc<Inbox<RaftEvent>>,
     ) -> Self {
-        Self(Arc::new(ReceiverInner { dir, identity, compaction_records_max, shared, inbox, state: Mutex::default() }))
+        Self(Arc::new(ReceiverInner {
+            dir,
+            identity,
+            compaction_records_max,
+            fence,
+            shared,
+            inbox,
+            state: Mutex::default(),
+        }))
     }
 
     /// Takes the received snapshot at this index.
@@ -133,6 +143,8 @@ impl SnapshotReceiver {
         let path = self.0.dir.join(&name);
         self.clear(&name)?;
         let options = MvccOptions::new(self.0.dir.join(checkpoint_name(&name)), self.0.compaction_records_max);
+        let has_value_files = self.0.fence.marked().require(Feature::ValueFiles).is_ok();
+        let options = MvccOptions { has_value_files, ..options };
         let identity = self.0.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
         let mut records =
@@ -254,7 +266,7 @@ impl RecordStream<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_state::cluster::ClusterId;
+    use kuorum_state::cluster::{ClusterId, Level};
     use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::storage::Storage;
     use kuorum_wal::Term;
@@ -276,7 +288,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(5), 0)), Arc::new(Inbox::new()));
-        let receiver = SnapshotReceiver::new(dir.path().to_owned(), identity, 10, shared, inbox);
+        let receiver =
+            SnapshotReceiver::new((dir.path().to_owned(), Fence::in_memory(Level::MAX)), identity, 10, shared, inbox);
         assert!(receiver.is_redundant(Index::new(5)) && !receiver.is_redundant(Index::new(6)));
         receiver.0.state.lock().received.push_back(snapshot(dir.path(), 10));
         assert!(receiver.is_redundant(Index::new(10)) && !receiver.is_redundant(Index::new(9)));
@@ -296,8 +309,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let shared = Arc::new(SharedStatus::new(Index::new(5), 0));
-        let receiver =
-            SnapshotReceiver::new(dir.path().to_owned(), identity, 10, Arc::clone(&shared), Arc::new(Inbox::new()));
+        let receiver = SnapshotReceiver::new(
+            (dir.path().to_owned(), Fence::in_memory(Level::MAX)),
+            identity,
+            10,
+            Arc::clone(&shared),
+            Arc::new(Inbox::new()),
+        );
         for index in 10..20 {
             receiver.0.state.lock().received.push_back(snapshot(dir.path(), index));
         }

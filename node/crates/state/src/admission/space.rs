@@ -78,7 +78,7 @@ impl Default for FreeSpace {
     }
 }
 
-/// Worst-case write amplification: an admitted byte goes to the WAL, to the store's journal and to a table.
+/// Worst-case write amplification: an admitted byte goes to the WAL, to a table, and to another one in a merge.
 const WRITE_AMPLIFICATION: u64 = 3;
 
 impl FreeSpace {

@@ -92,7 +92,7 @@ impl ResponseReads {
                 self.inline_bytes += kv.value.len();
                 Some(kv)
             }
-            PreviousVersion::Known(_) | PreviousVersion::Unread(_) => {
+            PreviousVersion::Known(_) | PreviousVersion::Unread { .. } => {
                 self.defer(txn.last_change(), RangeQuery { key: key.clone(), ..RangeQuery::default() });
                 None
             }

@@ -29,6 +29,8 @@ pub enum Feature {
     CheckedDeletes,
     /// Members ask each other whether their backups fail.
     BackupHealth,
+    /// A store keeps large values in value files.
+    ValueFiles,
 }
 
 impl Feature {
@@ -38,6 +40,7 @@ impl Feature {
             Self::PlaceholderRequest => (Level(1), "a WAL for etcd's tools"),
             Self::CheckedDeletes => (Level(2), "a plugin that checks plain deletes or counts deleted keys"),
             Self::BackupHealth => (Level(2), "the health of other members' backups"),
+            Self::ValueFiles => (Level(3), "a store with value files"),
         }
     }
 }
@@ -54,7 +57,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(2);
+    pub const MAX: Self = Self(3);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

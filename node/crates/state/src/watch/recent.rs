@@ -17,6 +17,9 @@ use crate::watch::excerpt::PrevKvSource;
 /// The fixed cost of a change in bytes, on top of its keys and values.
 const OVERHEAD_BYTES: usize = size_of::<CachedChange>() + 128;
 
+/// The most changes that are kept, however small they are. Those are cheap to read from the store.
+const CHANGES_MAX: usize = 16_384;
+
 /// A change and its encodings. Each encoding is made on its first use.
 pub(super) struct CachedChange {
     change: Change,
@@ -61,7 +64,9 @@ impl CachedChange {
             PreviousVersion::Absent => None,
             PreviousVersion::Known(kv) => Some(kv.clone()),
             // The field stays empty after a compaction or a failed read, as in etcd.
-            PreviousVersion::Unread(_) => store.get_at(self.key(), Revision(self.revision().0 - 1)).ok().flatten(),
+            PreviousVersion::Unread { id, .. } => {
+                store.get_at(self.key(), Revision(self.revision().0 - 1), *id).ok().flatten()
+            }
         }
     }
 
@@ -72,14 +77,14 @@ impl CachedChange {
             PreviousVersion::Known(kv) => bytes(kv),
             PreviousVersion::Absent => 0,
             // A watcher may ask for it, and then it is held too.
-            PreviousVersion::Unread(record_bytes) => *record_bytes as usize,
+            PreviousVersion::Unread { record_bytes, .. } => *record_bytes as usize,
         };
         // Counts the change and one encoding of it.
         2 * (bytes(&self.change.kv) + previous) + OVERHEAD_BYTES
     }
 }
 
-/// The ring of recent changes. Holds every change after `complete_after`, up to a bound in bytes.
+/// The ring of recent changes. Holds every change after `complete_after`, up to a bound in bytes and one in changes.
 pub(super) struct RecentChanges {
     changes: VecDeque<Rc<CachedChange>>,
     bytes: usize,
@@ -95,7 +100,7 @@ impl RecentChanges {
     pub(super) fn push(&mut self, change: Rc<CachedChange>) {
         self.bytes += change.bytes();
         self.changes.push_back(change);
-        while self.bytes > self.bytes_max {
+        while self.bytes > self.bytes_max || self.changes.len() > CHANGES_MAX {
             let Some(oldest) = self.changes.pop_front() else { return };
             self.bytes -= oldest.bytes();
             self.complete_after = oldest.revision();

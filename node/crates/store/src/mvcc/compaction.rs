@@ -4,7 +4,7 @@
 //! 1. hashes the history that it is about to remove;
 //! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
-//! 4. drops the changes below the compacted revision, by whole tables.
+//! 4. drops the changes below the compacted revision.
 //!
 //! A tombstone ends a generation of its key. It is removed together with the versions since the key was created. The pass visits
 //! every tombstone, so it never looks for a record below a later one. That needs each tombstone to stay until the pass removes
@@ -19,13 +19,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 
-use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord, VersionRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{KvHash, RATIO_ONE, Store, StoreSizes};
 use crate::mvcc::{hash, long_scan};
+use crate::storage::values::Tolerance;
 use crate::storage::{Keyspace, StorageError, StorageView, WriteBatch};
 
-/// Free disk space needed to flush the memtables, including the journal.
+/// Free disk space needed to flush the write buffer.
 const FLUSH_SPACE_BYTES: u64 = 32 << 20;
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
 pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
@@ -75,6 +76,10 @@ impl Store {
         assert!(to <= compacted, "history is readable down to {compacted}, not to be removed up to {to}");
         let before = CompactionState::from_record(self.sys_get(COMPACTION_RECORD)?)?;
         if to <= before.revision {
+            // The disk may have been full after the pass.
+            if self.0.floor.get() < before.revision.0 {
+                self.raise_floor(before.revision)?;
+            }
             return Ok(CompactionStats::default());
         }
         self.check_free_space(FLUSH_SPACE_BYTES)?;
@@ -96,27 +101,36 @@ impl Store {
             let compact_revision = before.revision.0;
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
+        self.raise_floor(to).map(|()| stats)
+    }
+
+    /// Lets the engine drop what a finished pass has made obsolete.
+    fn raise_floor(&self, to: Revision) -> Result<(), StorageError> {
         let below = ChangeId { main: to.min(self.0.checkpoint.revision().next()), sub: 0 };
         let mut batch = self.0.storage.batch();
-        batch.put(Keyspace::Sys, RETAINED_RECORD, below.main.0.to_be_bytes().to_vec());
+        batch.put(Keyspace::Sys, RETAINED_RECORD, below.main.0.to_be_bytes());
         batch.commit()?;
         // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
         self.0.floor.raise(to.0);
-        self.0.storage.drop_rev_tables(&record::rev_key(below))?;
-        self.0.storage.start_flush()?;
-        Ok(stats)
+        self.0.storage.drop_changes(&record::rev_key(below))
     }
 
-    /// Rewrites all tables without their obsolete records. Reads and writes go on meanwhile.
+    /// Rewrites all tables, and the value files that have garbage. Reads and writes go on meanwhile.
     pub fn defragment(&self) -> Result<(), StorageError> {
         let _alone = self.0.rewriting.lock();
-        self.0.storage.rewrite(self.in_use_bytes())?;
+        self.rewrite(Tolerance::Percent)?;
         // No obsolete record is left, so the next measurement gives the exact compression ratio.
         self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);
         let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
         self.0.overhead_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
         Ok(())
+    }
+
+    /// The caller holds the lock `rewriting`.
+    pub(super) fn rewrite(&self, tolerance: Tolerance) -> Result<(), StorageError> {
+        let (_, value_bytes) = self.collect(tolerance)?;
+        self.0.storage.rewrite(self.in_use_bytes().saturating_sub(value_bytes))
     }
 
     /// Estimates how many bytes [`Store::defragment`] would free.
@@ -171,7 +185,7 @@ impl CompactionPass<'_> {
         let keeps_versions = is_enabled(Failpoint::LostTombstone);
         if let Some(created) = self.generation_start(view, key, &newest)?.filter(|_| !keeps_versions) {
             let oldest = record::kv_key(key, created);
-            for found in view.scan(Keyspace::Kv, (Bound::Excluded(&newest), Bound::Included(&oldest))).rev() {
+            for found in view.scan_back(Keyspace::Kv, (Bound::Excluded(&newest), Bound::Included(&oldest))) {
                 let (record_key, _) = found?;
                 self.stats.records_read += 1;
                 self.remove(record_key)?;
@@ -195,10 +209,12 @@ impl CompactionPass<'_> {
             return Ok(None);
         };
         self.stats.records_read += 1;
-        match VersionRecord::decode(&found?.1).ok_or(BAD_VERSION)? {
-            VersionRecord::Value { created, .. } => Ok(Some(ChangeId { main: created, sub: 0 })),
-            VersionRecord::Tombstone => Ok(None),
+        let (_, version) = found?;
+        if record::is_tombstone(&version) {
+            return Ok(None);
         }
+        let (metadata, _) = record::stored_version(&version).ok_or(BAD_VERSION)?;
+        Ok(Some(ChangeId { main: metadata.created, sub: 0 }))
     }
 
     fn remove(&mut self, record_key: Bytes) -> Result<(), StorageError> {

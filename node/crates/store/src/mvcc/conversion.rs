@@ -30,7 +30,8 @@ impl StoreExport {
         // The current key, escaped and plain. `is_decided` is true once its version at the compacted revision was seen.
         let (mut last_prefix, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
         let revision = self.revision;
-        for found in self.into_versions() {
+        let (versions, values) = self.into_versions();
+        for found in versions {
             throttle::pause_if_due();
             let (record_key, record) = found?;
             let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_VERSION)?;
@@ -49,6 +50,7 @@ impl StoreExport {
                     continue;
                 }
             }
+            let record = values.inline(record)?;
             let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
             visit(ExportedVersion { key: &key, id, value })?;
         }

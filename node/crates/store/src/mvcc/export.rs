@@ -5,16 +5,16 @@ use std::path::Path;
 
 use bytes::Bytes;
 
+use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
-use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, startup};
-use crate::storage::{Keyspace, Record, Storage, StorageError, StorageView};
-
-type RecordIter = Box<dyn Iterator<Item = Result<Record, StorageError>> + Send>;
+use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, record, startup};
+use crate::storage::values::ValueReader;
+use crate::storage::{BulkLoad, Keyspace, Record, RecordScan, Storage, StorageError, StorageView};
 
 /// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
-/// Drop or consume it soon: its view keeps later writes in memory.
+/// Drop or consume it soon: its view keeps all tables that are replaced meanwhile.
 pub struct StoreExport {
     /// The last entry that is applied in this export.
     pub applied: LastApplied,
@@ -22,17 +22,17 @@ pub struct StoreExport {
     /// -1 before the first compaction.
     pub compacted: Revision,
     pub(super) view: StorageView,
-    /// One iterator for each keyspace. All are opened at the start, since an open iterator pins its tables.
-    keyspaces: Vec<(Keyspace, RecordIter)>,
+    /// The revision of the last physical compaction. Versions that are superseded there may have lost their values.
+    removed: Revision,
 }
 
 impl Store {
     /// Exports the records as of the last commit.
     pub fn export(&self) -> Result<StoreExport, StorageError> {
-        let view = self.0.storage.view_between_commits();
-        let keyspaces = Keyspace::ALL.into_iter().map(|keyspace| (keyspace, view.all(keyspace))).collect();
+        let view = self.0.storage.view();
         let (state, compacted) = startup::read_state(&view)?;
-        Ok(StoreExport { applied: state.applied, revision: state.revision, compacted, view, keyspaces })
+        let removed = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?.revision;
+        Ok(StoreExport { applied: state.applied, revision: state.revision, compacted, view, removed })
     }
 }
 
@@ -47,14 +47,22 @@ impl StoreExport {
         records.take_while(|record| record.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
-    /// All records. The caller may read slowly: the iterators keep no later writes in memory.
+    /// All records but obsolete versions, with their values inline. The caller may read slowly: only the files of this export
+    /// stay alive for it.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
-        self.keyspaces.into_iter().flat_map(|(keyspace, records)| records.map(move |record| Ok((keyspace, record?))))
+        let [rev, sys] = [Keyspace::Rev, Keyspace::Sys]
+            .map(|keyspace| self.view.all(keyspace).map(move |record| Ok((keyspace, record?))));
+        let floor = CompactionFloor::new();
+        floor.raise(self.removed.0);
+        let (mut obsolete, (versions, values)) = (floor.filters()(), self.into_versions());
+        let versions = versions.filter(move |found| !matches!(found, Ok((key, _)) if obsolete.should_drop(key)));
+        let inline = move |(key, record): Record| Ok((Keyspace::Kv, (key, values.inline(record)?)));
+        versions.map(move |found| found.and_then(&inline)).chain(rev).chain(sys)
     }
 
-    /// Like [`StoreExport::into_records`], for the keyspace `kv` alone.
-    pub(super) fn into_versions(self) -> impl Iterator<Item = Result<Record, StorageError>> {
-        self.keyspaces.into_iter().filter(|(keyspace, _)| *keyspace == Keyspace::Kv).flat_map(|(_, records)| records)
+    /// The records of `kv` as they are stored, and the reader of their values.
+    pub(super) fn into_versions(self) -> (RecordScan, ValueReader) {
+        (self.view.all(Keyspace::Kv), self.view.values())
     }
 }
 
@@ -69,7 +77,8 @@ pub fn import(
     next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let floor = CompactionFloor::new();
-    let storage = Storage::bulk_load(path, floor.filters(), options.block_cache_bytes, next)?;
+    let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
+    let storage = Storage::bulk_load(path, floor.filters(), options.block_cache_bytes, source)?;
     let mut batch = storage.batch();
     batch.put(Keyspace::Sys, local_record.0, local_record.1);
     batch.commit()?;
@@ -163,7 +172,12 @@ mod tests {
             let mut records = records.into_iter();
             let mut next = || records.next().map_or(Ok(None), |(keyspace, key)| record(keyspace, key));
             let path = dir.path().join(number.to_string());
-            let refused = Storage::bulk_load(&path, CompactionFloor::new().filters(), 1 << 20, &mut next);
+            let refused = Storage::bulk_load(
+                &path,
+                CompactionFloor::new().filters(),
+                1 << 20,
+                BulkLoad { next: &mut next, head_bytes: None },
+            );
             assert!(matches!(refused.err(), Some(StorageError::CorruptRecord { .. })), "{number}");
         }
     }

@@ -4,18 +4,20 @@
 //! and length of each record, and these are then combined in revision order: the CRC of a concatenation follows from the CRCs
 //! and lengths of its parts. For a large store they are sorted on disk.
 //!
+//! A large value is not read: its pointer has its CRC.
+//!
 //! The hash covers what etcd's covers (storage/mvcc/hash.go). At or below the compacted revision, that is only the version of
 //! each key that is visible at the requested revision. It never covers a tombstone exactly at the compacted revision, which
 //! older versions of etcd remove. When no key is visible at all, etcd skips nothing, and so hashes all that its compaction kept.
 
-use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use std::ops::Bound;
 use std::sync::LazyLock;
 
 use crate::external_sort::ExternalSorter;
-use crate::mvcc::record::{self, BAD_VERSION, VersionRecord};
+use crate::mvcc::record::{self, BAD_VERSION, PutMetadata, StoredValue};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::StoreInner;
 use crate::mvcc::{compaction, long_scan};
@@ -23,6 +25,9 @@ use crate::storage::{Keyspace, StorageError};
 
 /// The hash starts with the name of etcd's bucket.
 const SEED: &[u8] = b"key";
+/// The numbers of the fields of a KeyValue that are encoded by hand.
+const KEY_FIELD: u32 = 1;
+const VALUE_FIELD: u32 = 5;
 
 /// One record's part of the hash. These are sorted by change id.
 #[derive(Clone, Copy)]
@@ -78,11 +83,11 @@ pub(super) fn hash(
     at: Revision,
     purpose: HashPurpose,
 ) -> Result<u32, StorageError> {
-    let sort_error = |source| StorageError::Io { path: store.options.sort_dir().to_owned(), source };
+    let sort_error = |source| store.options.sort_error()(source);
     let mut sorter = ExternalSorter::new(store.options.sort_dir());
     let mut any_visible = false;
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
-    let mut record = Vec::new();
+    let (mut key, mut encoded) = (Vec::new(), Vec::new());
     let everything = (Bound::Unbounded, Bound::Unbounded);
     long_scan::visit(&store.storage, Keyspace::Kv, everything, &mut |_, record_key, value| {
         let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_VERSION)?;
@@ -102,10 +107,10 @@ pub(super) fn hash(
         if tombstone && id.main == compacted {
             return Ok(());
         }
-        let version = VersionRecord::decode(value).ok_or(BAD_VERSION)?;
-        encode(&mut record, record::unescape(prefix).into(), id, version);
-        let length = u32::try_from(record.len()).map_err(|_| BAD_VERSION)?;
-        let part = RecordCrc { crc: crc32c::crc32c(&record), length, retention };
+        let put = if tombstone { None } else { Some(record::stored_version(value).ok_or(BAD_VERSION)?) };
+        record::unescape_into(prefix, &mut key);
+        let (crc, length) = record_crc(&mut encoded, &key, id, put);
+        let part = RecordCrc { crc, length: u32::try_from(length).map_err(|_| BAD_VERSION)?, retention };
         sorter.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
     })?;
     let sorted = sorter.finish().map_err(sort_error)?;
@@ -174,22 +179,40 @@ impl KeyScan {
     }
 }
 
-/// etcd's record of a version: its revision as a key, then the key-value.
-fn encode(out: &mut Vec<u8>, key: Bytes, id: ChangeId, version: VersionRecord) {
+/// The CRC and the length of etcd's record of a version: its revision as a key, then the key-value. `out` is scratch space.
+fn record_crc(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    id: ChangeId,
+    put: Option<(PutMetadata, StoredValue<'_>)>,
+) -> (u32, usize) {
+    let begin_field = |out: &mut Vec<u8>, field, bytes: usize| {
+        if bytes > 0 {
+            encode_key(field, WireType::LengthDelimited, out);
+            encode_varint(bytes as u64, out);
+        }
+    };
     out.clear();
     out.extend_from_slice(&id.main.0.to_be_bytes());
     out.push(b'_');
     out.extend_from_slice(&u64::from(id.sub).to_be_bytes());
-    let kv = match version {
-        VersionRecord::Tombstone => {
-            out.push(b't');
-            KeyValue { key, ..KeyValue::default() }
-        }
-        VersionRecord::Value { created, version, lease, value } => {
-            KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease }
-        }
+    out.extend(put.is_none().then_some(b't'));
+    begin_field(out, KEY_FIELD, key.len());
+    out.extend_from_slice(key);
+    let Some((PutMetadata { created, version, lease }, value)) = put else { return (crc32c::crc32c(out), out.len()) };
+    KeyValue { create_revision: created.0, mod_revision: id.main.0, version, ..KeyValue::default() }.encode_raw(out);
+    let value_bytes = match value {
+        StoredValue::Inline(value) => value.len(),
+        StoredValue::Apart(pointer) => pointer.value_bytes as usize,
     };
-    kv.encode_raw(out);
+    begin_field(out, VALUE_FIELD, value_bytes);
+    let (head_crc, head_bytes) = (crc32c::crc32c(out), out.len());
+    let crc = match value {
+        StoredValue::Inline(value) => crc32c::crc32c_append(head_crc, value),
+        StoredValue::Apart(pointer) => combine(head_crc, pointer.crc, pointer.value_bytes),
+    };
+    KeyValue { lease, ..KeyValue::default() }.encode_raw(out);
+    (crc32c::crc32c_append(crc, &out[head_bytes..]), out.len() + value_bytes)
 }
 
 /// The `sys` records that track this member's physical compaction. Each member compacts at its own pace.

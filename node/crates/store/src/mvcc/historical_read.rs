@@ -16,7 +16,7 @@ use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::store::{
-    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, decode_version, emit, record_at, scan,
+    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, emit, record_at, scan, visit_version,
 };
 use crate::storage::{Keyspace, StorageView};
 
@@ -110,7 +110,7 @@ impl HistoricalRead<'_> {
                 let Some(fewer) = lookups.checked_sub(1) else { break };
                 lookups = fewer;
                 if let Some((id, record)) = record_at(view, key, self.at)? {
-                    emit_key(decode_version(key, id, &record, self.values)?);
+                    visit_version(view, (key, id, record), self.values, emit_key)?;
                 }
             } else if !self.values {
                 emit_key(KeyValueRef::key_only(key, state));
@@ -149,7 +149,7 @@ fn count_from_changes(
         return Ok(None);
     }
     let (mut since, mut records) = (ChangesSince { count: now.count, first_deleted: None }, 0);
-    for found in view.scan(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
+    for found in view.scan_back(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))) {
         let (_, value) = found?;
         budget.charge(value.len())?;
         let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;

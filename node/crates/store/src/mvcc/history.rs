@@ -2,14 +2,13 @@
 
 use std::ops::Bound;
 
-use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::ReadError;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind, PreviousVersion};
-use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord, VersionRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::store::Store;
+use crate::mvcc::store::{Store, load_version};
 use crate::storage::{Keyspace, StorageError, StorageView};
 
 /// The limits of one history read. It returns whole revisions, and at least one.
@@ -44,12 +43,12 @@ impl Store {
     ) -> Result<History, ReadError> {
         // The view may hold records of a batch that is not published yet.
         let through = through.min(self.revision());
-        let history = read(&self.0.storage.view(), from, through, limit, keep)?;
+        let history = read(&self.0.storage.view(), from, through, limit, keep);
         let compacted = self.compacted();
         if from < compacted {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
-        Ok(history)
+        Ok(history?)
     }
 }
 
@@ -92,23 +91,24 @@ fn read(
 
 fn load(view: &StorageView, id: ChangeId, stored: ChangeRecord) -> Result<Option<Change>, StorageError> {
     let ChangeRecord { key, tombstone, superseded_bytes, .. } = stored;
-    let previous =
-        if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
+    let previous = match superseded_bytes {
+        0 => PreviousVersion::Absent,
+        record_bytes => PreviousVersion::Unread { record_bytes, id: None },
+    };
     if tombstone {
         let kv = KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() };
         return Ok(Some(Change { id, kind: ChangeKind::Delete, kv, previous }));
     }
     let Some(record) = view.get(Keyspace::Kv, &record::kv_key(&key, id))? else { return Ok(None) };
-    let Some(VersionRecord::Value { created, version, lease, value }) = VersionRecord::decode(&record) else {
-        return Err(BAD_VERSION);
-    };
-    let value = Bytes::copy_from_slice(&value);
+    let (PutMetadata { created, version, lease }, value) = load_version(view, record)?;
     let kv = KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease };
     Ok(Some(Change { id, kind: ChangeKind::Put, kv, previous }))
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::mvcc::filter::CompactionFloor;
     use crate::mvcc::{LastApplied, MvccOptions};

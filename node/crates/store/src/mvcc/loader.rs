@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::record;
 use crate::mvcc::store::{NO_VALUE, StoreInner};
-use crate::storage::{Keyspace, Record, StorageError};
+use crate::storage::{Keyspace, RecordScan, StorageError, StorageView};
 
 /// Consecutive cache misses before an iterator is opened. Opening one costs about two lookups.
 const MISSES_BEFORE_SCAN: u32 = 3;
@@ -22,10 +22,8 @@ const STEPS_MAX: u32 = 16;
 pub(super) struct ValueLoader<'a> {
     inner: &'a StoreInner,
     misses: u32,
-    scan: Option<RecordScan>,
+    scan: Option<(StorageView, RecordScan)>,
 }
-
-type RecordScan = Box<dyn Iterator<Item = Result<Record, StorageError>>>;
 
 impl<'a> ValueLoader<'a> {
     pub(super) fn new(inner: &'a StoreInner) -> Self {
@@ -60,16 +58,17 @@ impl<'a> ValueLoader<'a> {
 
     /// Advances the iterator to this record. `None` when the iterator is past it, or too far from it.
     fn advance_to(&mut self, wanted: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let scan = self.scan.get_or_insert_with(|| {
-            let bounds = (Bound::Included(wanted), Bound::Unbounded);
-            Box::new(self.inner.storage.view().scan(Keyspace::Kv, bounds))
+        let (view, scan) = self.scan.get_or_insert_with(|| {
+            let view = self.inner.storage.view();
+            let scan = view.scan(Keyspace::Kv, (Bound::Included(wanted), Bound::Unbounded));
+            (view, scan)
         });
         for _ in 0..STEPS_MAX {
             let Some(record) = scan.next() else { break };
             let (record_key, value) = record?;
             match record_key.as_ref().cmp(wanted) {
                 Ordering::Less => {}
-                Ordering::Equal => return Ok(Some(value)),
+                Ordering::Equal => return view.inline(value).map(Some),
                 Ordering::Greater => break,
             }
         }

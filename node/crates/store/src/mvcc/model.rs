@@ -179,7 +179,12 @@ fn write(random: &mut StdRng, model: &mut Model, subject: &mut TestStore) {
                 sub += 1;
             }
         } else {
-            let value = format!("{}", random.next_u32() % 1_000);
+            let value = match random.random_range(0..6) {
+                0 => (0..400).map(|_| format!("{:x}", random.next_u32())).collect(),
+                1 => format!("{:>3000}", random.next_u32()),
+                2 => String::new(),
+                _ => format!("{}", random.next_u32() % 1_000),
+            };
             txn.put(Bytes::from_static(key.as_bytes()), value.clone().into(), 0);
             let (created, version) = before.map_or((main, 1), |(created, version)| (created, version + 1));
             model.versions.entry(key.to_owned()).or_default().insert((main, sub), Some((value, created, version)));
@@ -262,7 +267,7 @@ fn bytes_in_use(model: &Model, subject: &TestStore) -> u64 {
                 (last.0, last.1) == (id.main.0, id.sub) && (stored.is_some() || last.0 == model.compacted)
             });
         if needed {
-            bytes += (record_key.len() + value.len()) as u64;
+            bytes += (record_key.len() + record::inline_bytes(&value)) as u64;
         }
     }
     bytes
@@ -291,11 +296,13 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut TestStore) {
                 interrupt_compaction(random.random_range(0..4), model, subject);
             }
             subject.store().compact_physically(Revision(model.compacted), &mut || {}).unwrap();
+            subject.store().collect_values().unwrap();
+            subject.store().check_tables(&mut |_| ()).unwrap();
             let in_use = subject.store().sizes().in_use_bytes - fixed_bytes(subject);
             assert_eq!(in_use, bytes_in_use(model, subject), "bytes in use, compacted to {}", model.compacted);
         }
         88..90 => subject.store().defragment().unwrap(),
-        90..92 => subject.store().0.storage.start_flush().unwrap(),
+        90..92 => subject.store().0.storage.persist().unwrap(),
         92..94 => subject.store().checkpoint_index().unwrap(),
         94..97 => {
             let at = random.random_range(model.compacted.max(1)..=model.revision);
@@ -349,6 +356,10 @@ fn random_histories_match_the_model() {
         let mut subject = TestStore::new();
         for _ in 0..STEPS {
             step(&mut random, &mut model, &mut subject);
+            // The conversion begins later with each seed.
+            if model.revision > 60 * seed.cast_signed() && random.random_ratio(1, 4) {
+                subject.store().convert_values().unwrap();
+            }
         }
     }
 }

@@ -92,8 +92,8 @@ impl RevisionPin {
         let keys = KeyRange::from_wire(from, &query.range_end);
         let view = self.store.0.storage.view();
         let (at, values) = (ChangeId::end_of(self.at), query.wants_values());
-        scan(&view, keys, at, ScanExtent::All, values, &mut ReadBudget::UNBOUNDED.clone(), sink)?;
-        self.check()
+        let scanned = scan(&view, keys, at, ScanExtent::All, values, &mut ReadBudget::UNBOUNDED.clone(), sink);
+        self.check().and(scanned.map(drop))
     }
 }
 

@@ -96,6 +96,6 @@ pub enum PreviousVersion {
     Absent,
     /// The version was loaded or cached at the time of the change.
     Known(KeyValue),
-    /// The version must be read at the revision before the change, and may be compacted by then. Holds its record's size.
-    Unread(u32),
+    /// The version must be read at the revision before the change, and may be compacted by then. Its id saves a seek.
+    Unread { record_bytes: u32, id: Option<ChangeId> },
 }

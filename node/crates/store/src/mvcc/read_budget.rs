@@ -30,11 +30,13 @@ impl ReadBudget {
     /// # Errors
     /// Returns `OverBudget` when the budget is used up.
     pub(super) fn charge(&mut self, bytes: usize) -> Result<(), ReadError> {
-        if self.keys == 0 || self.bytes < bytes {
-            return Err(ReadError::OverBudget);
-        }
-        self.keys -= 1;
-        self.bytes -= bytes;
+        self.keys = self.keys.checked_sub(1).ok_or(ReadError::OverBudget)?;
+        self.charge_bytes(bytes)
+    }
+
+    /// Charges more bytes for the last key.
+    pub(super) fn charge_bytes(&mut self, bytes: usize) -> Result<(), ReadError> {
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(ReadError::OverBudget)?;
         if self.keys.is_multiple_of(KEYS_BETWEEN_YIELDS) || bytes >= BYTES_BETWEEN_YIELDS {
             throttle::pause_if_due();
         }

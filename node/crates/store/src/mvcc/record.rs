@@ -3,6 +3,7 @@
 //! ```text
 //! kv   key:   user key (00 written as 00 ff), 00 01, main revision and sub-revision, both inverted
 //!      value: flags, [created, version, lease as varints, user value]     (a tombstone ends after the flags)
+//!             A large value may be replaced by a pointer into a value file. The storage layer then sets the highest flag.
 //! rev  key:   main revision, sub-revision
 //!      value: flags, record bytes, superseded bytes as varints, [created, version, lease as varints], user key
 //! ```
@@ -15,6 +16,7 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::storage::StorageError;
+use crate::storage::values::{self, Pointer};
 
 pub(super) const BAD_KV_KEY: StorageError = StorageError::CorruptRecord { what: "a version's record key is malformed" };
 pub(super) const BAD_VERSION: StorageError = StorageError::CorruptRecord { what: "a version record is malformed" };
@@ -26,6 +28,8 @@ const ESCAPED_ZERO: [u8; 2] = [0x00, 0xff];
 const ID_BYTES: usize = 12;
 
 const FLAGS_BYTES: usize = 1;
+/// The flags and three varints.
+const HEAD_BYTES_MAX: usize = FLAGS_BYTES + 3 * 10;
 const TOMBSTONE: u8 = 1;
 /// A flag of a change record: it repeats the version's metadata, see [`PutMetadata`].
 const HAS_PUT: u8 = 2;
@@ -154,27 +158,53 @@ pub(crate) fn unescape_into(prefix: &[u8], key: &mut Vec<u8>) {
 impl VersionRecord {
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Tombstone => vec![TOMBSTONE],
+            Self::Tombstone => encode_head(None),
             Self::Value { created, version, lease, value } => {
-                let mut out = Vec::with_capacity(value.len() + 16);
-                out.push(0);
-                for number in [created.0, *version, *lease] {
-                    encode_varint(number.cast_unsigned(), &mut out);
-                }
-                out.extend_from_slice(value);
-                out
+                let head = encode_head(Some(PutMetadata { created: *created, version: *version, lease: *lease }));
+                [&head[..], value].concat()
             }
         }
     }
+}
 
-    /// Decodes a record. The user value is a slice of it.
-    pub(crate) fn decode(record: &Bytes) -> Option<Self> {
-        if is_tombstone(record) {
-            return Some(Self::Tombstone);
-        }
-        let ValueRecord { created, version, lease, value } = value_record(record)?;
-        Some(Self::Value { created, version, lease, value: record.slice_ref(value) })
+/// The part of a version's record before its value. `None` is a tombstone.
+pub(crate) fn encode_head(put: Option<PutMetadata>) -> Vec<u8> {
+    let Some(PutMetadata { created, version, lease }) = put else { return vec![TOMBSTONE] };
+    let mut out = Vec::with_capacity(HEAD_BYTES_MAX);
+    out.push(0);
+    [created.0, version, lease].into_iter().for_each(|number| encode_varint(number.cast_unsigned(), &mut out));
+    out
+}
+
+/// The value of a version, as its record has it.
+#[derive(Clone, Copy)]
+pub(crate) enum StoredValue<'a> {
+    Inline(&'a [u8]),
+    Apart(Pointer),
+}
+
+/// Decodes a version's record, wherever its value is. `None` for a tombstone or a corrupt record.
+pub(crate) fn stored_version(record: &[u8]) -> Option<(PutMetadata, StoredValue<'_>)> {
+    let (flags, mut rest) = record.split_first()?;
+    if flags & TOMBSTONE != 0 {
+        return None;
     }
+    let mut number = || decode_varint(&mut rest).ok().map(u64::cast_signed);
+    let metadata = PutMetadata { created: Revision(number()?), version: number()?, lease: number()? };
+    match values::has_pointer(record) {
+        true => Some((metadata, StoredValue::Apart(Pointer::decode(rest.try_into().ok()?)))),
+        false => Some((metadata, StoredValue::Inline(rest))),
+    }
+}
+
+/// Where the value begins in a version's record. The whole length if it has none.
+pub(crate) fn head_bytes(record: &[u8]) -> usize {
+    record.len() - value_record(record).map_or(0, |record| record.value.len())
+}
+
+/// The size of a version's record with its value inline. That is the same on all members.
+pub(crate) fn inline_bytes(record: &[u8]) -> usize {
+    Pointer::of(record).map_or(record.len(), |pointer| record.len() - Pointer::BYTES + pointer.value_bytes as usize)
 }
 
 /// A version's record, decoded without a copy.
@@ -186,15 +216,12 @@ pub struct ValueRecord<'a> {
     pub value: &'a [u8],
 }
 
-/// Decodes a version's record without a copy. `None` for a tombstone or a corrupt record.
+/// Decodes a version's record without a copy. `None` for a tombstone, a corrupt record, or one with a pointer.
 pub(crate) fn value_record(record: &[u8]) -> Option<ValueRecord<'_>> {
-    let (flags, mut rest) = record.split_first()?;
-    if flags & TOMBSTONE != 0 {
+    let (PutMetadata { created, version, lease }, StoredValue::Inline(value)) = stored_version(record)? else {
         return None;
-    }
-    let mut number = || decode_varint(&mut rest).ok().map(u64::cast_signed);
-    let (created, version, lease) = (Revision(number()?), number()?, number()?);
-    Some(ValueRecord { created, version, lease, value: rest })
+    };
+    Some(ValueRecord { created, version, lease, value })
 }
 
 /// Whether a record is a tombstone. Reads only the flags.
@@ -284,8 +311,9 @@ mod tests {
 
         #[test]
         fn values_round_trip(created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
-            let stored = VersionRecord::Value { created: Revision(created), version, lease, value: value.into() };
-            prop_assert_eq!(VersionRecord::decode(&stored.encode().into()), Some(stored));
+            let stored = VersionRecord::Value { created: Revision(created), version, lease, value: value.clone().into() }.encode();
+            prop_assert_eq!(value_record(&stored), Some(ValueRecord { created: Revision(created), version, lease, value: &value }));
+            prop_assert_eq!((head_bytes(&stored) + value.len(), inline_bytes(&stored)), (stored.len(), stored.len()));
         }
 
         #[test]
@@ -307,7 +335,7 @@ mod tests {
         #[test]
         fn no_bytes_make_decoding_panic(bytes: Vec<u8>) {
             let bytes = Bytes::from(bytes);
-            drop((VersionRecord::decode(&bytes), ChangeRecord::decode(&bytes)));
+            drop((stored_version(&bytes), inline_bytes(&bytes), ChangeRecord::decode(&bytes)));
             if let Some((prefix, _)) = split_kv_key(&bytes) {
                 unescape(prefix);
             }

@@ -21,9 +21,9 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex, KeyIndexBuilder, KeyState};
 use crate::mvcc::limits::UsageCache;
 use crate::mvcc::pin::RevisionPins;
-use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, ValueRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, BAD_VERSION, ChangeRecord, PutMetadata};
 use crate::mvcc::replay::replay;
-use crate::mvcc::revision::Revision;
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{PublishedState, RATIO_ONE, Store, StoreInner};
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
@@ -33,6 +33,9 @@ use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The disk space that a checkpoint leaves free, unless the reserve for writes is larger.
 const CHECKPOINT_RESERVE_BYTES: u64 = 64 << 20;
+
+/// The records that one batch removes at startup.
+const REMOVED_RECORDS_MAX: usize = 1_024;
 
 /// The checkpoint's file and the revision that it covers.
 pub(super) struct IndexCheckpoint {
@@ -97,6 +100,7 @@ pub fn open_with(
     let retained_from = read_revision(&view, RETAINED_RECORD, "the record of retained changes")?.unwrap_or_default();
     let compaction = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?;
     let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
+    remove_uncommitted(&storage, &view, state.revision)?;
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
     floor.raise(compaction.revision.0);
@@ -115,7 +119,7 @@ pub fn open_with(
         disk_ratio: AtomicU64::new(RATIO_ONE),
         overhead_bytes: AtomicU64::new(0),
         is_compacting: AtomicBool::new(false),
-        rewriting: parking_lot::Mutex::new(()),
+        rewriting: parking_lot::Mutex::default(),
         checkpointing: parking_lot::Mutex::new(()),
         freed_bytes: AtomicU64::new(compaction.freed_bytes),
         options,
@@ -126,6 +130,34 @@ pub fn open_with(
     }));
     let writer = StoreWriter::new(store.clone(), state, compacted);
     Ok((store, writer, state.applied))
+}
+
+/// Removes the records above the store's revision, which a crash has left. WAL replay usually writes the same ones again. But if
+/// the WAL has lost those entries too, other changes get their revisions.
+fn remove_uncommitted(storage: &Storage, view: &StorageView, revision: Revision) -> Result<(), StorageError> {
+    let after = record::rev_key(ChangeId::end_of(revision));
+    // The changes go last, since they name the versions.
+    for keyspace in [Keyspace::Kv, Keyspace::Rev] {
+        let mut changes = view.scan(Keyspace::Rev, (Bound::Excluded(&after), Bound::Unbounded)).peekable();
+        while changes.peek().is_some() {
+            let mut batch = storage.batch();
+            for found in changes.by_ref().take(REMOVED_RECORDS_MAX) {
+                let (key, value) = found?;
+                let (id, change) = record::parse_rev_key(&key).zip(ChangeRecord::decode(&value)).ok_or(BAD_CHANGE)?;
+                batch.remove(
+                    keyspace,
+                    if keyspace == Keyspace::Kv { record::kv_key(&change.key, id) } else { key.into() },
+                );
+            }
+            batch.commit()?;
+        }
+        match storage.persist() {
+            // A member must start on a full disk. The next flush has these removals, or the records of the replay.
+            Err(StorageError::NoSpace { .. }) => {}
+            persisted => persisted?,
+        }
+    }
+    Ok(())
 }
 
 /// Reads the state record and the compacted revision.
@@ -148,8 +180,7 @@ fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<
 /// Compaction drops only changes that the newest checkpoint covers. A crash or a copy may bring back an older checkpoint. `retained_from`,
 /// the first revision from which all changes are retained, detects that.
 ///
-/// Records above `revision` are skipped. The engine may flush records of a commit whose state record a crash then loses. Replay
-/// of the WAL writes the same records again.
+/// Records above `revision` are skipped, see [`remove_uncommitted`].
 fn load_index(
     view: &StorageView,
     loaded: Option<LoadedCheckpoint>,
@@ -180,8 +211,8 @@ fn scan_index(view: &StorageView, revision: Revision) -> Result<KeyIndex, Storag
         }
         prefix.clone_into(&mut decided);
         if !record::is_tombstone(&value) {
-            let ValueRecord { created, version, lease, .. } = record::value_record(&value).ok_or(BAD_VERSION)?;
-            let record_bytes = u32::try_from(record_key.len() + value.len()).unwrap_or(u32::MAX);
+            let (PutMetadata { created, version, lease }, _) = record::stored_version(&value).ok_or(BAD_VERSION)?;
+            let record_bytes = u32::try_from(record_key.len() + record::inline_bytes(&value)).unwrap_or(u32::MAX);
             let key = record::unescape(prefix);
             let state = KeyState { modified: id, created, version, lease, record_bytes };
             builder.push(&key, state).map_err(|_| CorruptRecord { what: "versions are out of key order" })?;
@@ -248,8 +279,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::record::{ChangeRecord, PutMetadata, VersionRecord};
-    use crate::mvcc::revision::ChangeId;
+    use crate::mvcc::record::VersionRecord;
 
     /// Writes a new version of the key "k" without the state record, as a crash may leave it.
     fn put_change(storage: &Storage, main: i64, version: i64) {
@@ -259,8 +289,8 @@ mod tests {
         let put = Some(PutMetadata { created: Revision(8), version, lease: 0 });
         let change = ChangeRecord { tombstone: false, record_bytes: 0, superseded_bytes: 0, put, key: key.clone() };
         let mut batch = storage.batch();
-        batch.put(Keyspace::Kv, record::kv_key(&key, id).to_vec(), value.encode());
-        batch.put(Keyspace::Rev, record::rev_key(id).to_vec(), change.encode());
+        batch.put(Keyspace::Kv, record::kv_key(&key, id), value.encode());
+        batch.put(Keyspace::Rev, record::rev_key(id), change.encode());
         batch.commit().unwrap();
     }
 
@@ -277,6 +307,21 @@ mod tests {
             assert_eq!(index.get(b"k").unwrap().modified.main, Revision(8));
         }
         assert_eq!(scan_index(&view, Revision(9)).unwrap().get(b"k").unwrap().modified.main, Revision(9));
+    }
+
+    #[test]
+    fn records_of_a_lost_commit_do_not_join_a_later_revision() {
+        let (dir, store, writer) = crate::mvcc::store::tests::filled(1);
+        put_change(&store.0.storage, writer.revision().next().0, 1);
+        drop((store, writer));
+        let floor = CompactionFloor::new();
+        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
+        let (store, mut writer, _) = open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+        let mut txn = writer.txn();
+        txn.put("other".into(), Bytes::new(), 0);
+        let revision = txn.finish();
+        writer.commit(LastApplied::default()).unwrap();
+        assert_eq!(store.get_at(b"k", revision, None).unwrap(), None);
     }
 
     #[test]

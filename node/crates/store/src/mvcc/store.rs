@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kuorum_base::position::Index;
 use kuorum_proto::mvccpb::KeyValue;
 use parking_lot::RwLock;
 
@@ -17,20 +18,22 @@ use crate::mvcc::hash;
 use crate::mvcc::historical_read::HistoricalRead;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::{KeyRange, prefix_end};
+use crate::mvcc::large_values::ConversionCursor;
 use crate::mvcc::limits::{self, OverLimit, PrefixLimits, UsageCache, WriteSet};
 use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::pin::{RevisionPin, RevisionPins};
 use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
 use crate::mvcc::read_budget::ReadBudget;
-use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION};
+use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, PutMetadata, StoredValue};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::selection::Selection;
 use crate::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use crate::mvcc::startup::IndexCheckpoint;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
+use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::mvcc::{MvccOptions, ReadError};
-use crate::storage::{Keyspace, Storage, StorageError, StorageView};
+use crate::storage::{Keyspace, Storage, StorageError, StorageView, values};
 
 /// The fixed size assumed for the `sys` keyspace: a few hundred bytes, in one block. The caller adds plugin components.
 const SYS_RECORDS_BYTES: u64 = 4_096;
@@ -79,9 +82,9 @@ pub(super) struct StoreInner {
     pub(super) overhead_bytes: AtomicU64,
     /// True while a compaction removes records that still count as live.
     pub(super) is_compacting: AtomicBool,
-    /// Held by a physical compaction or a defragmentation, and by an index checkpoint. Locks, since a takeover from etcd passes
-    /// this work to other threads and can't wait for it to end.
-    pub(super) rewriting: parking_lot::Mutex<()>,
+    /// Held by whatever removes or moves old records, and by an index checkpoint. Locks, since a takeover from etcd passes this
+    /// work to other threads and can't wait for it to end.
+    pub(super) rewriting: parking_lot::Mutex<ConversionCursor>,
     pub(super) checkpointing: parking_lot::Mutex<()>,
     pub(super) options: MvccOptions,
     pub(super) checkpoint: IndexCheckpoint,
@@ -117,6 +120,8 @@ impl limits::UsageSource for PublishedState {
 pub(super) const RATIO_ONE: u64 = 1024;
 /// The smallest store whose compression ratio is measured. Below it, the engine's overhead and unflushed records distort it.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
+/// Up to this size, live records count as allocated however well they compress. So a small quota holds as much as in etcd.
+const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct StoreSizes {
@@ -191,6 +196,7 @@ impl Store {
         if bytes >= COMPRESSED_BYTES_MIN && !self.0.is_compacting.load(Ordering::Acquire) {
             self.0.disk_ratio.fetch_min(allocated_bytes.saturating_mul(RATIO_ONE) / bytes, Ordering::AcqRel);
         }
+        let allocated_bytes = allocated_bytes.max(bytes.min(UNCOMPRESSED_BYTES_MAX));
         StoreSizes { allocated_bytes, in_use_bytes: self.in_use_disk_bytes() }
     }
 
@@ -209,11 +215,6 @@ impl Store {
     /// Total bytes of records that compactions made obsolete.
     pub fn freed_bytes(&self) -> u64 {
         self.0.freed_bytes.load(Ordering::Acquire)
-    }
-
-    /// Frees the memtables that the engine has flushed. Takes up to tens of milliseconds.
-    pub fn free_memtables(&self) {
-        self.0.storage.free_memtables();
     }
 
     pub fn running_commit(&self) -> Option<u64> {
@@ -270,9 +271,9 @@ impl Store {
         let (pin, current) = self.pin(query.revision)?;
         let at = Some(ChangeId::end_of(pin.at()));
         let params = ReadParams { at, limit: plain_limit(query), is_pinned: true, is_counted: true };
-        let read = self.read(query, params, &mut ReadBudget::UNBOUNDED.clone(), sink)?;
+        let read = self.read(query, params, &mut ReadBudget::UNBOUNDED.clone(), sink);
         pin.check()?;
-        Ok((pin, plain_summary(query, &read, current)))
+        Ok((pin, plain_summary(query, &read?, current)))
     }
 
     /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the limit.
@@ -295,9 +296,14 @@ impl Store {
         sink: &mut dyn RangeSink,
     ) -> Result<ReadOutcome, ReadError> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            match self.try_read(query, params, budget, sink)? {
-                Some(read) => return Ok(read),
-                None => sink.restart(),
+            let floor = self.0.floor.get();
+            match self.try_read(query, params, budget, sink) {
+                Ok(Some(read)) => return Ok(read),
+                Ok(None) => sink.restart(),
+                Err(ReadError::Storage(StorageError::MissingValue { .. })) if self.0.floor.get() != floor => {
+                    sink.restart()
+                }
+                Err(error) => return Err(error),
             }
         }
         Err(self.compacted_error())
@@ -398,14 +404,14 @@ impl Store {
         Ok(true)
     }
 
-    /// The version of a key at a revision. `None` when the key did not exist then.
-    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
+    /// The version of a key at a revision. `None` when the key did not exist then. `id` names that version, if it is known.
+    pub fn get_at(&self, key: &[u8], at: Revision, id: Option<ChangeId>) -> Result<Option<KeyValue>, ReadError> {
         let compacted = self.compacted();
         if at < compacted {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
-        let found = version_at(&self.0.storage.view(), key, at)?;
-        if at < self.compacted() { Err(self.compacted_error()) } else { Ok(found) }
+        let found = version_at(&self.0.storage.view(), key, at, id.filter(|id| id.main <= at));
+        if at < self.compacted() { Err(self.compacted_error()) } else { Ok(found?) }
     }
 
     /// HashKV at a revision; 0 means the current one.
@@ -452,9 +458,10 @@ impl Store {
         self.0.compaction_hashes.read().clone()
     }
 
-    /// Verifies the checksums of all tables, see [`Storage::check_tables`].
+    /// Verifies the checksums of all tables and live values, and calls `pause` with the bytes read since the last call.
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        self.0.storage.check_tables(pause)
+        self.0.storage.check_tables(pause)?;
+        self.check_values(pause)
     }
 
     /// Whether a read met corruption since the last call.
@@ -494,14 +501,25 @@ impl Store {
     pub fn persist(&self) -> Result<(), StorageError> {
         self.0.storage.persist()
     }
+
+    /// The last entry that a crash would not take from the store.
+    pub fn durable_index(&self) -> Result<Index, StorageError> {
+        let state = self.0.storage.get_durable(STATE_RECORD)?.and_then(|record| StoreState::decode(&record));
+        Ok(state.unwrap_or(StoreState::EMPTY).applied.index)
+    }
+
+    /// Whether a [`Store::persist`] that can wait should do so.
+    pub fn is_merging_behind(&self) -> bool {
+        self.0.storage.is_merging_behind()
+    }
 }
 
 impl StoreInner {
     /// Loads the value of one version from the engine, and caches it.
     pub(super) fn load_value(&self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
-        let Some(record) = self.storage.get(Keyspace::Kv, &record::kv_key(key, id))? else { return Ok(None) };
-        // A copy, since the record is a slice of a block that would stay in memory with it.
-        let value = Bytes::copy_from_slice(record::value_record(&record).ok_or(NO_VALUE)?.value);
+        let view = self.storage.view();
+        let Some(record) = view.get(Keyspace::Kv, &record::kv_key(key, id))? else { return Ok(None) };
+        let (_, value) = load_version(&view, record)?;
         self.values.insert(Bytes::copy_from_slice(key), id, value.clone());
         Ok(Some(value))
     }
@@ -600,11 +618,11 @@ pub(super) fn scan(
     }
     if let KeyRange::One(key) = keys {
         let Some((id, record)) = record_at(view, key, at)? else { return Ok(0) };
-        budget.charge(record.len())?;
+        budget.charge(if values { record::inline_bytes(&record) } else { record.len() })?;
         if extent != ScanExtent::FirstAndCount(0) {
             // This is the only key, so a break changes nothing.
             let (ControlFlow::Continue(()) | ControlFlow::Break(())) =
-                emit(decode_version(key, id, &record, values)?, sink);
+                visit_version(view, (key, id, record), values, |found| emit(found, sink))?;
         }
         return Ok(1);
     }
@@ -647,7 +665,10 @@ pub(super) fn scan(
         count += 1;
         if count <= limit {
             record::unescape_into(prefix, &mut key);
-            if emit(decode_version(&key, id, &value, values)?, sink).is_break() {
+            if values && values::has_pointer(&value) {
+                budget.charge_bytes(record::inline_bytes(&value))?;
+            }
+            if visit_version(view, (&key, id, value), values, |found| emit(found, sink))?.is_break() {
                 break;
             }
         }
@@ -662,9 +683,29 @@ pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlF
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
-fn version_at(view: &StorageView, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
-    let Some((id, record)) = record_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
-    decode_version(key, id, &record, true).map(|found| Some(found.to_owned()))
+fn version_at(
+    view: &StorageView,
+    key: &[u8],
+    at: Revision,
+    id: Option<ChangeId>,
+) -> Result<Option<KeyValue>, StorageError> {
+    let found = match id {
+        Some(id) => view.get(Keyspace::Kv, &record::kv_key(key, id))?.map(|record| (id, record)),
+        None => record_at(view, key, ChangeId::end_of(at))?,
+    };
+    let Some((id, record)) = found else { return Ok(None) };
+    let (PutMetadata { created, version, lease }, value) = load_version(view, record)?;
+    let key = Bytes::copy_from_slice(key);
+    Ok(Some(KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease }))
+}
+
+/// Decodes a version's record, and loads its value into an allocation of its own.
+pub(super) fn load_version(view: &StorageView, record: Bytes) -> Result<(PutMetadata, Bytes), StorageError> {
+    match record::stored_version(&record).ok_or(NO_VALUE)? {
+        // A copy, since the record is a slice of a block that would stay in memory with it.
+        (metadata, StoredValue::Inline(value)) => Ok((metadata, Bytes::copy_from_slice(value))),
+        (metadata, StoredValue::Apart(pointer)) => Ok((metadata, view.values().value(pointer)?)),
+    }
 }
 
 /// The record of one key as of a change. `None` if the key did not exist then.
@@ -685,15 +726,20 @@ pub(super) fn record_at(
     })
 }
 
-pub(super) fn decode_version<'a>(
-    key: &'a [u8],
-    id: ChangeId,
-    record: &'a [u8],
+/// Calls `visit` with a version. Without `values` it has neither its value nor its lease.
+pub(super) fn visit_version<T>(
+    view: &StorageView,
+    (key, id, record): (&[u8], ChangeId, Bytes),
     values: bool,
-) -> Result<KeyValueRef<'a>, StorageError> {
-    let record = record::value_record(record).ok_or(BAD_VERSION)?;
-    let (value, lease) = if values { (record.value, record.lease) } else { (&[][..], 0) };
-    Ok(KeyValueRef { key, created: record.created, modified: id.main, version: record.version, lease, value })
+    visit: impl FnOnce(KeyValueRef<'_>) -> T,
+) -> Result<T, StorageError> {
+    let (PutMetadata { created, version, lease }, value) = record::stored_version(&record).ok_or(BAD_VERSION)?;
+    let found = KeyValueRef { key, created, modified: id.main, version, lease, value: &[] };
+    Ok(match value {
+        _ if !values => visit(KeyValueRef { lease: 0, ..found }),
+        StoredValue::Inline(value) => visit(KeyValueRef { value, ..found }),
+        StoredValue::Apart(pointer) => visit(KeyValueRef { value: &view.values().value(pointer)?, ..found }),
+    })
 }
 
 #[cfg(test)]

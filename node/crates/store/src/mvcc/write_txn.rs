@@ -12,7 +12,7 @@ use crate::mvcc::limits::{OverLimit, UsageSource, WriteSet};
 use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::overlay::OverlayPut;
 use crate::mvcc::query::{Change, ChangeKind, PreviousVersion};
-use crate::mvcc::record::{self, ChangeRecord, PutMetadata, VersionRecord};
+use crate::mvcc::record::{self, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::KeyValueRef;
 use crate::mvcc::store::key_value;
@@ -102,7 +102,7 @@ impl<'a> WriteTxn<'a> {
         match self.cached(key) {
             (None, _) => PreviousVersion::Absent,
             (Some(state), Some(value)) => PreviousVersion::Known(key_value(key.clone(), &state, value)),
-            (Some(state), None) => PreviousVersion::Unread(state.record_bytes),
+            (Some(state), None) => unread(&state),
         }
     }
 
@@ -187,7 +187,7 @@ impl<'a> WriteTxn<'a> {
     /// Stores a key. Returns its previous state.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
-        let previous = before.map_or(PreviousVersion::Absent, |before| PreviousVersion::Unread(before.record_bytes));
+        let previous = before.as_ref().map_or(PreviousVersion::Absent, unread);
         self.store(key, value, lease, before, previous);
         before
     }
@@ -206,12 +206,11 @@ impl<'a> WriteTxn<'a> {
         };
         let previous = match previous {
             PreviousVersion::Known(kv) => PreviousVersion::Known(KeyValue { key: key.clone(), ..kv }),
-            PreviousVersion::Absent | PreviousVersion::Unread(_) => previous,
+            PreviousVersion::Absent | PreviousVersion::Unread { .. } => previous,
         };
         let id = self.next_id();
         let (created, version) = before.map_or((id.main, 1), |state| (state.created, state.version + 1));
-        let record = VersionRecord::Value { created, version, lease, value: value.clone() }.encode();
-        let record_bytes = self.write(&key, id, record, Some(PutMetadata { created, version, lease }), before);
+        let record_bytes = self.write(&key, id, &value, Some(PutMetadata { created, version, lease }), before);
         let state = KeyState { modified: id, created, version, lease, record_bytes };
         let kv = key_value(key.clone(), &state, value);
         self.count_usage(&key, before.as_ref(), Some(&state));
@@ -261,10 +260,10 @@ impl<'a> WriteTxn<'a> {
 
     fn delete(&mut self, key: &Bytes, before: &KeyState) {
         let id = self.next_id();
-        self.write(key, id, VersionRecord::Tombstone.encode(), None, Some(*before));
+        self.write(key, id, &Bytes::new(), None, Some(*before));
         self.count_usage(key, Some(before), None);
         let kv = KeyValue { key: key.clone(), mod_revision: id.main.0, ..KeyValue::default() };
-        let previous = PreviousVersion::Unread(before.record_bytes);
+        let previous = unread(before);
         self.writer.push_change(Change { id, kind: ChangeKind::Delete, kv, previous });
         self.writer.store.0.values.remove(key);
     }
@@ -280,15 +279,16 @@ impl<'a> WriteTxn<'a> {
         &mut self,
         key: &Bytes,
         id: ChangeId,
-        record: Vec<u8>,
+        value: &Bytes,
         put: Option<PutMetadata>,
         before: Option<KeyState>,
     ) -> u32 {
-        let record_key = record::kv_key(key, id);
-        let record_bytes = u32::try_from(record_key.len() + record.len()).expect("a request is smaller than 4 GiB");
+        let (record_key, head) = (record::kv_key(key, id), record::encode_head(put));
+        let record_bytes =
+            u32::try_from(record_key.len() + head.len() + value.len()).expect("a request is smaller than 4 GiB");
         let superseded_bytes = before.map_or(0, |state| state.record_bytes);
         let change = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
-        self.writer.write((record_key, record), (record::rev_key(id).to_vec(), change.encode()));
+        self.writer.write((&record_key, &head, value), (&record::rev_key(id), &change.encode()));
         record_bytes
     }
 
@@ -297,6 +297,10 @@ impl<'a> WriteTxn<'a> {
         self.writer.revision = self.revision();
         self.writer.revision
     }
+}
+
+fn unread(state: &KeyState) -> PreviousVersion {
+    PreviousVersion::Unread { record_bytes: state.record_bytes, id: Some(state.modified) }
 }
 
 impl UsageSource for WriteTxn<'_> {

@@ -206,16 +206,16 @@ impl StoreWriter {
         self.sys.insert(name.to_vec(), None);
     }
 
-    /// Adds a version record and its change record.
-    pub(super) fn write(&mut self, version: (Vec<u8>, Vec<u8>), change: (Vec<u8>, Vec<u8>)) {
-        let bytes = (version.0.len() + version.1.len()) as u64;
+    /// Adds a version record, given by its key, its head and its value, and its change record.
+    pub(super) fn write(&mut self, (key, head, value): (&[u8], &[u8], &Bytes), change: (&[u8], &[u8])) {
+        let bytes = (key.len() + head.len() + value.len()) as u64;
         self.written_bytes += bytes;
         self.written_changes += 1;
-        self.batch.put(Keyspace::Kv, version.0, version.1);
+        self.batch.put_version(key, head, value);
         self.batch.put(Keyspace::Rev, change.0, change.1);
         self.buffered_bytes += bytes + 2 * RECORD_BYTES;
         if self.buffered_bytes >= BUFFERED_BYTES_MAX {
-            // Nobody reads records above the revision. If a crash leaves them uncommitted, WAL replay writes the same ones again.
+            // Nobody reads records above the revision. If a crash leaves them uncommitted, the next start removes them.
             let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
             self.failure = self.failure.take().or(batch.commit().err());
             self.buffered_bytes = 0;

@@ -1,23 +1,19 @@
 //! Detects corruption in the store's files that fjall would silently ignore.
 //!
-//! Before fjall opens the store, [`check_before_open`] reads its journals and its manifests (the lists of tables). Tables have a
-//! checksum for each block, so fjall never serves a corrupt block. [`check_table`] scrubs a whole table, to find corruption
-//! before a client needs the data.
+//! Before fjall opens the store, [`check_before_open`] reads its manifests (the lists of tables). Tables have a checksum for each
+//! block, so fjall never serves a corrupt block. [`check_table`] scrubs a whole table, to find corruption before a client needs
+//! the data.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::io::{ErrorKind, Read};
+use std::path::Path;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR};
-use super::journal::{self, FlushedSeqnos, JournalTail, TrimmedJournal};
-use super::{StorageError, journal_trim};
+use super::error::{StorageError, corrupt_file, io_error};
+use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR};
 
-/// The directory of the keyspace `sys`, which holds the applied index.
-const SYS_DIR: &str = KEYSPACE_DIRS[3];
 /// The file that fjall locks while the store is open.
 const LOCK: &str = "lock";
 /// A process that is exiting may still hold the lock.
@@ -29,7 +25,6 @@ const CURRENT_BYTES: usize = 8 + 16 + 1;
 
 /// Bytes of a table read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-const PAGE_BYTES: usize = 4096;
 /// A block begins with "LSM" 3, its kind u8, the checksum u128 and the length u32 of its data, the length before compression
 /// u32, and four bytes of a checksum over all that.
 const BLOCK_MAGIC: &[u8] = b"LSM\x03";
@@ -37,7 +32,7 @@ const BLOCK_HEADER_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
 const CHECKSUM_MISMATCH: &str = "checksum mismatch";
 
-/// Checks everything but the tables, and prepares the journals for fjall.
+/// Checks that no other process has the store open, and verifies the manifests.
 ///
 /// # Errors
 /// `CorruptFile`, with the file and the offset.
@@ -56,88 +51,7 @@ pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
         }
         lock.unlock().ok();
     }
-    for keyspace in KEYSPACE_DIRS {
-        check_manifest(&store.join(KEYSPACES_DIR).join(keyspace))?;
-    }
-    let (journals, mut flushed) = (journals(store).map_err(failed(store))?, journal_trim::flushed(store));
-    let mut newest_batch = 0;
-    for (at, (_, path)) in journals.iter().enumerate() {
-        let (is_newest, mut unflushed) = (at + 1 == journals.len(), TrimmedJournal::new(flushed));
-        match journal::read(path, &mut newest_batch, &mut unflushed).map_err(failed(path))? {
-            JournalTail::Empty => {}
-            JournalTail::OutOfOrder { offset } => return Err(corrupt_file(path, offset, "a batch is out of order")),
-            // An older journal was synced before the next one began, so no crash has torn it.
-            JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } if !is_newest => {
-                return Err(corrupt_file(path, offset, "a batch can't be read"));
-            }
-            // fjall syncs the journal before a flush, so the journal was once intact up to the flushed batch.
-            JournalTail::Hole { offset, next } if is_flushed(store, next)? => {
-                return Err(corrupt_file(path, offset, "a batch can't be read, and later ones are in the tables"));
-            }
-            // A power cut tears a journal like this. The WAL has the entries that follow.
-            JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } => truncate(path, offset)?,
-        }
-        if journal_trim::replace(path, &unflushed).map_err(failed(path))? {
-            continue;
-        }
-        if is_newest {
-            rewrite_in_place(path).map_err(failed(path))?;
-        } else if unflushed.trimmed().is_some() {
-            // A record must not stay in this journal while its removal is dropped from a later one.
-            flushed = FlushedSeqnos::default();
-        }
-    }
-    // The previous process may have ended right after it replaced a journal.
-    File::open(store).and_then(|dir| dir.sync_all()).map_err(failed(store))
-}
-
-/// Truncates the newest journal's torn tail. fjall does too, but misses a batch that has its trailer and lost part of a value.
-fn truncate(journal: &Path, offset: u64) -> Result<(), StorageError> {
-    let file = File::options().write(true).open(journal).map_err(failed(journal))?;
-    file.set_len(offset).and_then(|()| file.sync_all()).map_err(failed(journal))
-}
-
-/// Rewrites the newest journal in place. The previous process may have ended because an fsync failed. The OS then treats the
-/// cached pages as clean, and the WAL would release entries that the journal only seems to hold. After the rewrite, the next
-/// fsync covers the whole journal, and the WAL waits for that fsync.
-fn rewrite_in_place(journal: &Path) -> io::Result<()> {
-    let file = File::options().read(true).write(true).open(journal)?;
-    let (mut chunk, mut at) = (vec![0; CHUNK_BYTES], 0);
-    loop {
-        let read = file.read_at(&mut chunk, at)?;
-        if read == 0 {
-            return Ok(());
-        }
-        for page in chunk[..read].chunks(PAGE_BYTES) {
-            // Skips the file's holes. They have no disk blocks yet, and the disk may be full.
-            if page.iter().any(|byte| *byte != 0) {
-                file.write_all_at(page, at)?;
-            }
-            at += page.len() as u64;
-        }
-    }
-}
-
-/// The journals, oldest first.
-fn journals(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut journals = Vec::new();
-    for entry in fs::read_dir(store)? {
-        let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".jnl"));
-        if let Some(number) = name.and_then(|name| name.parse().ok()) {
-            journals.push((number, path));
-        }
-    }
-    journals.sort();
-    Ok(journals)
-}
-
-/// Whether a table of `sys` holds this batch or a later one.
-fn is_flushed(store: &Path, batch: u64) -> Result<bool, StorageError> {
-    let path = store.join(KEYSPACES_DIR).join(SYS_DIR);
-    let flushed =
-        journal_trim::flushed_in(&path).map_err(|error| StorageError::Open { path, source: Box::new(error.into()) })?;
-    Ok(flushed.is_some_and(|flushed| flushed >= batch))
+    KEYSPACE_DIRS.into_iter().try_for_each(|keyspace| check_manifest(&store.join(KEYSPACES_DIR).join(keyspace)))
 }
 
 /// Verifies a manifest. fjall ignores its checksum, and deletes a keyspace whose manifest is missing.
@@ -146,18 +60,20 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
     let current = match fs::read(&path) {
         Ok(current) => current,
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(corrupt_file(&path, 0, "it is missing")),
-        Err(error) => return Err(failed(&path)(error)),
+        Err(error) => return Err(io_error(&path)(error)),
     };
     let Ok(current) = <[u8; CURRENT_BYTES]>::try_from(current) else {
         return Err(corrupt_file(&path, 0, "it has the wrong length"));
     };
     let (number, rest) = current.split_first_chunk().expect("it is longer than a number");
+    // The last process may have ended before it synced this name. fjall deletes the tables that the manifest does not list.
+    File::open(keyspace).and_then(|dir| dir.sync_all()).map_err(io_error(keyspace))?;
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     match fs::read(&manifest) {
         Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => Ok(()),
         Ok(_) => Err(corrupt_file(&manifest, 0, CHECKSUM_MISMATCH)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(corrupt_file(&path, 0, "it names a missing manifest")),
-        Err(error) => Err(failed(&manifest)(error)),
+        Err(error) => Err(io_error(&manifest)(error)),
     }
 }
 
@@ -166,11 +82,11 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
 /// # Errors
 /// `CorruptFile`, with the offset of the corrupt block.
 pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-    let mut file = File::open(path).map_err(failed(path))?;
+    let mut file = File::open(path).map_err(io_error(path))?;
     let mut hash = Xxh3Default::new();
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let read = file.read(&mut chunk).map_err(failed(path))?;
+        let read = file.read(&mut chunk).map_err(io_error(path))?;
         if read == 0 {
             break;
         }
@@ -180,7 +96,7 @@ pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usi
     if hash.digest128() == checksum {
         return Ok(());
     }
-    let offset = first_corrupt_block(&fs::read(path).map_err(failed(path))?);
+    let offset = first_corrupt_block(&fs::read(path).map_err(io_error(path))?);
     Err(corrupt_file(path, offset as u64, CHECKSUM_MISMATCH))
 }
 
@@ -201,19 +117,11 @@ fn intact_block(bytes: &[u8]) -> Option<usize> {
     is_intact.then_some(BLOCK_HEADER_BYTES + length)
 }
 
-fn corrupt_file(path: &Path, offset: u64, what: &'static str) -> StorageError {
-    StorageError::CorruptFile { path: path.to_owned(), offset, what }
-}
-
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> StorageError {
-    let path = path.to_owned();
-    move |source| StorageError::Io { path, source }
-}
-
 #[cfg(test)]
 mod tests {
     use std::ops::Bound;
     use std::panic::{AssertUnwindSafe, catch_unwind};
+    use std::path::PathBuf;
 
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
@@ -222,8 +130,6 @@ mod tests {
     use crate::mvcc::filter::CompactionFloor;
     use crate::storage::{Keyspace, Storage};
 
-    /// The trailer of a batch in a journal.
-    const END_BYTES: usize = 13;
     const COMMITS: u32 = 400;
     const FLIPS: usize = 120;
 
@@ -231,14 +137,14 @@ mod tests {
         format!("{number:>200}").into_bytes()
     }
 
-    /// Makes a store with records in tables, in the journal, and in both.
+    /// Makes a store with tables in two levels.
     fn fill(path: &Path) {
         let storage = Storage::open(path, CompactionFloor::new().filters()).unwrap();
         for number in 1..=COMMITS {
             let mut batch = storage.batch();
-            batch.put(Keyspace::Kv, number.to_be_bytes().to_vec(), value(number));
-            batch.put(Keyspace::Rev, number.to_be_bytes().to_vec(), value(number));
-            batch.put(Keyspace::Sys, "last", number.to_be_bytes().to_vec());
+            batch.put(Keyspace::Kv, number.to_be_bytes(), value(number));
+            batch.put(Keyspace::Rev, number.to_be_bytes(), value(number));
+            batch.put(Keyspace::Sys, "last", number.to_be_bytes());
             batch.commit().unwrap();
             if number == COMMITS / 2 {
                 storage.rewrite(u64::MAX).unwrap();
@@ -274,54 +180,6 @@ mod tests {
                 false => found.push(path),
             }
         }
-    }
-
-    #[test]
-    fn a_batch_that_lost_a_page_in_a_power_cut_is_truncated() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("store");
-        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
-        for (key, value) in [("a", vec![1; 10]), ("b", vec![7; 20_000])] {
-            let mut batch = storage.batch();
-            batch.put(Keyspace::Kv, key, value);
-            batch.commit().unwrap();
-        }
-        storage.persist().unwrap();
-        drop(storage);
-        let journal = journals(&path).unwrap().pop().unwrap().1;
-        let mut bytes = fs::read(&journal).unwrap();
-        let lost = bytes.windows(64).position(|bytes| bytes == [7; 64]).unwrap() + 5_000;
-        bytes[lost..lost + 4_096].fill(0);
-        fs::write(&journal, bytes).unwrap();
-        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
-        let get = |key: &[u8]| storage.get(Keyspace::Kv, key).unwrap().map(|value| value.len());
-        assert_eq!((get(b"a"), get(b"b")), (Some(10), None));
-    }
-
-    #[test]
-    fn a_value_that_looks_like_a_batch_is_no_later_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("store");
-        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
-        let put = |key: &'static str, value: Vec<u8>| {
-            let mut batch = storage.batch();
-            batch.put(Keyspace::Sys, key, value);
-            batch.commit().unwrap();
-            storage.persist().unwrap();
-            fs::read(&journals(&path).unwrap().pop().unwrap().1).unwrap()
-        };
-        let journal = put("a", vec![1; 100]);
-        let used = journal.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        // The first batch is in a table then.
-        storage.rewrite(u64::MAX).unwrap();
-        let mut journal = put("b", [&[7; 20_000][..], &journal[..used], &[7; 20_000]].concat());
-        drop(storage);
-        // The end of the last batch never reached the disk.
-        let used = journal.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        journal[used - END_BYTES..].fill(0);
-        fs::write(journals(&path).unwrap().pop().unwrap().1, journal).unwrap();
-        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
-        assert_eq!(storage.get(Keyspace::Sys, b"b").unwrap(), None);
     }
 
     #[test]
@@ -377,7 +235,7 @@ mod tests {
         let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
         for number in 1..=COMMITS {
             let mut batch = storage.batch();
-            batch.put(Keyspace::Kv, number.to_be_bytes().to_vec(), value(number));
+            batch.put(Keyspace::Kv, number.to_be_bytes(), value(number));
             batch.commit().unwrap();
         }
         storage.rewrite(u64::MAX).unwrap();

@@ -1,12 +1,10 @@
 //! Errors of the store, with messages for operators.
 
 use std::io::ErrorKind::{InvalidData, UnexpectedEof};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use kuorum_base::files;
-
-use super::major_compaction;
 
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
@@ -19,12 +17,12 @@ pub enum StorageError {
     Engine { what: &'static str, source: Box<fjall::Error> },
     /// A foreign entry in the store's directory, which fjall would panic on or treat as its own.
     ForeignFile { path: PathBuf },
-    /// The disk has too little free space for a compaction, a defragmentation or a checkpoint.
+    /// The disk has too little free space for a flush, a compaction, a defragmentation or a checkpoint.
     NoSpace { needed_bytes: u64, free_bytes: u64 },
     /// A file of the store is corrupt.
     CorruptFile { path: PathBuf, offset: u64, what: &'static str },
-    /// A flush of the memtables timed out.
-    FlushTimeout,
+    /// No value file in this directory has the value of a version.
+    MissingValue { path: PathBuf, address: u64 },
     /// A record is malformed, missing or out of order.
     CorruptRecord { what: &'static str },
     /// The data is intact, and only a newer build can use it. `what` says what was found, and where.
@@ -54,11 +52,9 @@ impl fmt::Display for StorageError {
             Self::CorruptFile { path, offset, what } => {
                 write!(f, "{}: the store is corrupt at offset {offset}: {what}", path.display())
             }
-            Self::FlushTimeout => write!(
-                f,
-                "memtables have not been flushed for {} s; check the disk, or restart this member",
-                major_compaction::FLUSH_TIMEOUT.as_secs()
-            ),
+            Self::MissingValue { path, address } => {
+                write!(f, "{}: the store is corrupt: no file has the value at address {address}", path.display())
+            }
             Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
             Self::TooNew { what } => write!(f, "{what}, which this build of Kuorum does not know: run a newer build"),
         }
@@ -86,12 +82,8 @@ impl StorageError {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
                 error => io_cause(error).is_none_or(|error| matches!(error.kind(), UnexpectedEof | InvalidData)),
             },
-            Self::CorruptFile { .. } | Self::CorruptRecord { .. } => true,
-            Self::Io { .. }
-            | Self::ForeignFile { .. }
-            | Self::NoSpace { .. }
-            | Self::FlushTimeout
-            | Self::TooNew { .. } => false,
+            Self::CorruptFile { .. } | Self::CorruptRecord { .. } | Self::MissingValue { .. } => true,
+            Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::TooNew { .. } => false,
         }
     }
 }
@@ -105,4 +97,12 @@ fn io_cause(error: &fjall::Error) -> Option<&io::Error> {
 
 pub(super) fn engine_error(what: &'static str) -> impl FnOnce(fjall::Error) -> StorageError {
     move |source| StorageError::Engine { what, source: Box::new(source) }
+}
+
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StorageError {
+    move |source| StorageError::Io { path: path.to_owned(), source }
+}
+
+pub(super) fn corrupt_file(path: &Path, offset: u64, what: &'static str) -> StorageError {
+    StorageError::CorruptFile { path: path.to_owned(), offset, what }
 }

@@ -1,36 +1,67 @@
-//! The hook into fjall's LSM compactions. It sees each record, lets a [`RecordFilter`] drop it, paces the compaction to the disk,
-//! and reports the progress of a major compaction.
+//! The hook into fjall's merges. It sees each record, drops the obsolete ones, and paces the merge to the disk.
 
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::cell::RefCell;
+use std::sync::{Arc, RwLock};
 
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use lsm_tree::AnyTree;
 
-use super::major_compaction::RewriteThrottle;
+use super::trees::FilterHooks;
 use super::write_back::WritePacer;
-use super::{FilterFactory, RecordFilter};
+use super::{FilterFactory, RecordFilter, tables};
 
-/// Bytes of records between two progress reports.
-const REPORT_BYTES: usize = 64 << 10;
+thread_local! {
+    /// The tree that this thread rewrites.
+    static REWRITTEN: RefCell<Option<AnyTree>> = const { RefCell::new(None) };
+}
 
-/// Returns fjall's callback that picks the filter factory for a keyspace name.
-pub(super) fn by_keyspace(
-    make_filter: FilterFactory,
-    pacer: WritePacer,
-    rewriting: Arc<RewriteThrottle>,
-) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
-    move |keyspace| {
-        let make_filter = (keyspace == "kv").then(|| Arc::clone(&make_filter));
-        let rewriting = AssertUnwindSafe(Arc::clone(&rewriting));
-        Some(Arc::new(HookFactory { make_filter, pacer: pacer.clone(), rewriting }))
+/// The key below which the records of `rev` are obsolete.
+// A lock, since the disk thread raises it and merges read it. fjall wants it to be unwind safe, which parking_lot's is not.
+#[derive(Clone, Default)]
+pub(super) struct RevFloor(Arc<RwLock<Vec<u8>>>);
+
+struct BelowFloor(Vec<u8>);
+
+impl RevFloor {
+    pub(super) fn set(&self, key: &[u8]) {
+        key.clone_into(&mut self.0.write().expect("a panic ends the process"));
     }
+
+    fn filters(&self) -> FilterFactory {
+        let floor = Arc::clone(&self.0);
+        Arc::new(move || Box::new(BelowFloor(floor.read().expect("a panic ends the process").clone())))
+    }
+}
+
+impl RecordFilter for BelowFloor {
+    fn should_drop(&mut self, key: &[u8]) -> bool {
+        *key < *self.0
+    }
+}
+
+pub(super) fn hooks(kv_filter: FilterFactory, rev_floor: &RevFloor, pacer: WritePacer) -> FilterHooks {
+    let rev_filter = rev_floor.filters();
+    Arc::new(move |keyspace| {
+        let make_filter = match keyspace {
+            "kv" => Some(Arc::clone(&kv_filter)),
+            "rev" => Some(Arc::clone(&rev_filter)),
+            _ => None,
+        };
+        Some(Arc::new(HookFactory { make_filter, pacer: pacer.clone() }))
+    })
+}
+
+/// Runs merges that replace all tables of a tree, see [`tables::prefetch_trailers`].
+pub(super) fn rewriting<T>(tree: &AnyTree, rewrite: impl FnOnce() -> T) -> T {
+    REWRITTEN.set(Some(tree.clone()));
+    let outcome = rewrite();
+    REWRITTEN.set(None);
+    outcome
 }
 
 struct HookFactory {
     make_filter: Option<FilterFactory>,
     pacer: WritePacer,
-    // A panic ends the process.
-    rewriting: AssertUnwindSafe<Arc<RewriteThrottle>>,
 }
 
 impl Factory for HookFactory {
@@ -40,39 +71,31 @@ impl Factory for HookFactory {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let filter = self.make_filter.as_ref().map(|make| make());
-        let (pacer, rewriting) = (self.pacer.clone(), Arc::clone(&self.rewriting));
-        Box::new(CompactionHook { filter, pacer, rewriting, records: 0, bytes: 0 })
+        Box::new(MergeHook { filter, pacer: self.pacer.clone(), kept: 0 })
     }
 }
 
-struct CompactionHook {
+struct MergeHook {
     filter: Option<Box<dyn RecordFilter>>,
     pacer: WritePacer,
-    rewriting: Arc<RewriteThrottle>,
-    /// Records since the last report, and their bytes.
-    records: u64,
-    bytes: usize,
+    /// The number of records that stay.
+    kept: u64,
 }
 
-impl CompactionFilter for CompactionHook {
+impl CompactionFilter for MergeHook {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        let (key, value) = (item.key(), item.value()?);
-        let bytes = key.len() + value.len();
-        (self.records, self.bytes) = (self.records + 1, self.bytes + bytes);
-        if self.bytes >= REPORT_BYTES {
-            self.rewriting.advance(std::mem::take(&mut self.records), std::mem::take(&mut self.bytes) as u64);
-        }
-        if self.filter.as_mut().is_some_and(|filter| filter.should_drop(key, &value)) {
-            // Each record key is written only once, so dropping it uncovers no older value.
+        if self.filter.as_mut().is_some_and(|filter| filter.should_drop(item.key())) {
+            // This may uncover an older copy of the record. That copy is just as obsolete.
             return Ok(Verdict::Destroy);
         }
-        self.pacer.add(bytes);
+        self.kept += 1;
+        self.pacer.add(item.key().len() + item.value()?.len());
         Ok(Verdict::Keep)
     }
 
     /// fjall calls this before it takes the lock under which it syncs the last table.
     fn finish(self: Box<Self>) {
-        self.rewriting.finish();
+        REWRITTEN.with_borrow(|tree| tree.iter().for_each(|tree| tables::prefetch_trailers(tree, self.kept)));
         self.pacer.finish();
     }
 }

@@ -1,208 +1,271 @@
-//! The storage engine of a real member: fjall 3.1, an LSM tree. Starts and owns the workarounds in the sibling modules.
+//! The storage engine of a real member: a write buffer, fjall's LSM trees, and value files.
 //!
-//! A failed write poisons fjall's database: every later commit fails, and the process must stop. fjall merges tables only after
-//! a flush, so a flush is the way to trigger a merge. FIFO compaction, key-value separation and `clear()` are not used.
+//! ```text
+//!  commit --+--> large values --> value files <-- garbage collection
+//!           |                          ^ pointers
+//!           +--> write buffer --flush--> trees <-- merges
+//! ```
+//!
+//! After a failed flush or merge, every commit fails and the process must stop.
 
 use std::fs::{self, File};
-use std::ops::Bound;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
-use fjall::{CompressionType, Database, KeyspaceCreateOptions, PersistMode, Readable as _, Slice, Snapshot};
-use kuorum_base::clock::Stopwatch;
+use crossbeam_channel::{Sender, bounded};
+use kuorum_base::error;
 use kuorum_base::files::{FileLimits, disk_reserve};
-use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
+use parking_lot::{Mutex, RwLock};
 
-use super::engine_thread::{self, EngineThread};
-use super::error::{StorageError, engine_error};
-use super::major_compaction::RewriteThrottle;
-use super::memtables::Memtables;
-use super::merging::{self, MergeThread};
+use super::backpressure::Backlog;
+use super::batch::{LargeVersion, Writes};
+use super::buffer::FULL_BYTES;
+use super::engine_thread::EngineThread;
+use super::error::{StorageError, engine_error, io_error};
+use super::filters::{self, RevFloor};
+use super::flusher::{self, FlushRequest};
+use super::merging::MergeState;
 use super::tables::{self, Tables};
+use super::trees::{KEYSPACES_DIR, Trees, UNUSED_KEY};
+use super::values::{self, Appender, Layout, ValueDir, ValueFiles};
+use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
-use super::{
-    BLOCK_CACHE_BYTES, FilterFactory, KeyBounds, Keyspace, Record, corruption, filters, flusher, foreign, has_entries,
-};
+use super::{BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, corruption, foreign, has_entries, journal};
 
-/// The journal size at which fjall forces a flush. This is the least that it allows, since a start reads all journals.
-const JOURNAL_BYTES_MAX: u64 = 64 << 20;
-/// fjall's own threads. With two, it reserves the first for flushes, which then requeues each compaction in a busy loop. That
-/// costs a tenth of a put's CPU. [`flusher`] and [`merging`] do most of the work.
-const WORKER_THREADS: usize = 1;
+/// Value files get the file descriptors of the store divided by this, and tables the rest.
+const VALUE_FILES_DIVISOR: usize = 4;
+/// How often a commit that must wait checks the backlog.
+const BACKLOG_POLL: Duration = Duration::from_millis(1);
 
-/// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Keyspace::ALL`].
-pub(super) const KEYSPACES_DIR: &str = "keyspaces";
-pub(super) const KEYSPACE_DIRS: [&str; 4] = ["0", "1", "2", "3"];
-pub(super) const TABLES_DIR: &str = "tables";
-
-/// How long to wait for a gap between two commits, and the poll interval.
-const GAP_TIMEOUT: Duration = Duration::from_secs(2);
-const GAP_POLL: Duration = Duration::from_micros(50);
+/// The engine with its threads, which end when this is dropped.
+pub(super) struct RunningEngine {
+    _threads: [EngineThread; 2],
+    engine: Arc<FjallEngine>,
+}
 
 pub(super) struct FjallEngine {
-    // The threads come first, since they must stop before the database is dropped.
-    _flush_thread: EngineThread,
-    pub(super) merging: MergeThread,
     pub(super) path: PathBuf,
-    pub(super) database: Database,
-    pub(super) kv: fjall::Keyspace,
-    pub(super) rev: fjall::Keyspace,
-    pub(super) sys: fjall::Keyspace,
+    pub(super) trees: Trees,
+    pub(super) tables: Tables,
+    pub(super) values: Arc<ValueDir>,
+    // A lock, since any thread reads. It is held to copy or replace a pointer.
+    sources: RwLock<Arc<Sources>>,
+    // A lock, since the apply thread and the disk thread both commit. It is held for a commit, and to freeze the buffer.
+    pub(super) appender: Mutex<Appender>,
+    flushes: Sender<FlushRequest>,
+    pub(super) merges: MergeState,
+    rev_floor: RevFloor,
+    pub(super) write_back: WriteBack,
+    has_failed: AtomicBool,
     /// The numbers of commits begun and ended. They identify a commit that hangs.
     begun: AtomicU64,
     ended: AtomicU64,
-    memtables: Arc<Memtables>,
-    pub(super) tables: Tables,
-    _write_back: WriteBack,
-    /// Set when a read meets corruption.
-    pub(super) saw_corruption: AtomicBool,
-    pub(super) rewriting: Arc<RewriteThrottle>,
 }
 
-impl FjallEngine {
-    pub(super) fn open(path: &Path, make_filter: FilterFactory) -> Result<Arc<Self>, StorageError> {
-        if !has_entries(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })? {
+impl Deref for RunningEngine {
+    type Target = Arc<FjallEngine>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.engine
+    }
+}
+
+impl RunningEngine {
+    pub(super) fn open(path: &Path, make_filter: FilterFactory) -> Result<Self, StorageError> {
+        if !has_entries(path).map_err(io_error(path))? {
             Self::create(path, &make_filter)?;
         }
         foreign::refuse(path)?;
         tables::with_deferred_deletes(path, || {
             corruption::check_before_open(path)?;
-            Self::start(path, make_filter, BLOCK_CACHE_BYTES)
+            let has_records = journal::check(path)?;
+            Self::start(path, make_filter, BLOCK_CACHE_BYTES, has_records)
         })
     }
 
     /// Creates the store under a temporary name, since fjall can't reopen a store that a crash left half created.
     fn create(path: &Path, make_filter: &FilterFactory) -> Result<(), StorageError> {
-        let failed = |source| StorageError::Io { path: path.to_owned(), source };
         let temporary = path.with_extension("new");
-        if has_entries(&temporary).map_err(failed)? {
-            fs::remove_dir_all(&temporary).map_err(failed)?;
+        if has_entries(&temporary).map_err(io_error(path))? {
+            fs::remove_dir_all(&temporary).map_err(io_error(path))?;
         }
-        Self::start(&temporary, Arc::clone(make_filter), BLOCK_CACHE_BYTES)?.persist()?;
-        fs::rename(&temporary, path).map_err(failed)?;
-        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(failed)
+        drop(Self::start(&temporary, Arc::clone(make_filter), BLOCK_CACHE_BYTES, false)?);
+        fs::rename(&temporary, path).map_err(io_error(path))?;
+        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(io_error(path))
     }
 
-    /// Opens fjall's database without any check of its files, and starts the background threads.
-    pub(super) fn start(path: &Path, make_filter: FilterFactory, cache_bytes: u64) -> Result<Arc<Self>, StorageError> {
-        let failed = |source| StorageError::Open { path: path.to_owned(), source: Box::new(source) };
-        let (_write_back, rewriting) = (WriteBack::start(path), Arc::<RewriteThrottle>::default());
-        let filters = filters::by_keyspace(make_filter, _write_back.pacer(), Arc::clone(&rewriting));
-        let database = Database::builder(path)
-            .cache_size(cache_bytes)
-            .max_cached_files(Some(FileLimits::of_this_process().tables))
-            .max_journaling_size(JOURNAL_BYTES_MAX)
-            .journal_compression(CompressionType::None)
-            .manual_journal_persist(true)
-            .worker_threads(WORKER_THREADS)
-            .with_compaction_filter_factories(Arc::new(filters))
-            .open()
-            .map_err(failed)?;
-        engine_thread::lower_worker_priority();
-        // `rev` has no point lookups, so it needs no Bloom filter.
-        let no_bloom = FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0));
-        let unfiltered = || options().filter_policy(FilterPolicy::all(no_bloom));
-        let kv =
-            database.keyspace("kv", || options().compaction_strategy(merging::worker_strategy())).map_err(failed)?;
-        let rev = database.keyspace("rev", unfiltered).map_err(failed)?;
-        let sys = database.keyspace("sys", options).map_err(failed)?;
-        let memtables = Arc::<Memtables>::default();
-        let no_thread = |source| StorageError::Io { path: path.to_owned(), source };
-        let merging = MergeThread::start(database.clone(), kv.clone()).map_err(no_thread)?;
-        let flusher = flusher::start(flusher::Flusher {
-            database: database.clone(),
-            keyspaces: [&kv, &rev, &sys].map(fjall::Keyspace::clone),
-            memtables: Arc::clone(&memtables),
-            rewriting: Arc::clone(&rewriting),
-            pacer: _write_back.pacer(),
-            worker_merges: merging.worker_merges(),
-        });
-        Ok(Arc::new(Self {
-            _flush_thread: flusher.map_err(no_thread)?,
-            merging,
+    /// Opens the store without any check of fjall's files. `has_records` says whether its journals have any.
+    pub(super) fn start(
+        path: &Path,
+        make_filter: FilterFactory,
+        cache_bytes: u64,
+        has_records: bool,
+    ) -> Result<Self, StorageError> {
+        let (write_back, rev_floor) = (WriteBack::start(path), RevFloor::default());
+        let hooks = filters::hooks(make_filter, &rev_floor, write_back.pacer());
+        let files_max = FileLimits::of_this_process().tables;
+        let value_files_max = files_max / VALUE_FILES_DIVISOR;
+        let trees = Trees::open(path, hooks, cache_bytes, files_max - value_files_max)
+            .map_err(|source| StorageError::Open { path: path.to_owned(), source: Box::new(source) })?;
+        // fjall does not sync the names of the keyspaces that it creates.
+        File::open(path.join(KEYSPACES_DIR)).and_then(|dir| dir.sync_all()).map_err(io_error(path))?;
+        // An ingestion first flushes what fjall has recovered from its journals.
+        for keyspace in flusher::ORDER.into_iter().filter(|_| has_records) {
+            trees.ingest(keyspace, [Ok((Bytes::from_static(UNUSED_KEY), None))].into_iter())?;
+        }
+        journal::clear(path)?;
+        let (values, value_files, appender) = ValueDir::open(path, value_files_max, Arc::clone(&trees.saw_corruption))?;
+        let sources = trees.with_state(|trees| Sources { active: Arc::default(), frozen: None, trees, value_files });
+        let (flushes, requests) = bounded(flusher::REQUESTS_MAX);
+        let engine = Arc::new(FjallEngine {
             path: path.to_owned(),
-            database,
-            kv,
-            rev,
-            sys,
+            trees,
+            tables: Tables::default(),
+            values,
+            sources: RwLock::new(Arc::new(sources)),
+            appender: Mutex::new(appender),
+            flushes,
+            merges: MergeState::default(),
+            rev_floor,
+            write_back,
+            has_failed: AtomicBool::new(false),
             begun: AtomicU64::new(0),
             ended: AtomicU64::new(0),
-            memtables,
-            tables: Tables::default(),
-            rewriting,
-            _write_back,
-            saw_corruption: AtomicBool::new(false),
-        }))
+        });
+        let (flusher, merger) = (Arc::clone(&engine), Arc::clone(&engine));
+        let flush = EngineThread::start("flush", move |stopped| flusher.run_flushes(&requests, stopped));
+        let merge = EngineThread::start("merge", move |stopped| merger.run_merges(stopped));
+        Ok(Self { _threads: [flush.map_err(io_error(path))?, merge.map_err(io_error(path))?], engine })
     }
 
-    /// Writes sorted records straight into tables, and syncs. See [`super::Storage::bulk_load`].
-    pub(super) fn ingest(
-        &self,
-        next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
-    ) -> Result<(), StorageError> {
+    /// Makes every commit so far durable.
+    pub(super) fn persist(&self) -> Result<(), StorageError> {
+        let (reply, flushed) = bounded(1);
+        self.flushes.send(Some(reply)).ok();
+        flushed.recv().expect("the flush thread runs until the engine is dropped")
+    }
+}
+
+impl FjallEngine {
+    /// Writes sorted records straight into tables and value files. See [`super::Storage::bulk_load`].
+    pub(super) fn load(&self, source: BulkLoad<'_>) -> Result<(), StorageError> {
         const UNSORTED: StorageError = StorageError::CorruptRecord { what: "records are out of order" };
-        let failed = || engine_error("records can't be ingested");
-        let mut record = next()?;
+        if source.head_bytes.is_some() {
+            self.set_layout(Layout::Converted)?;
+        }
+        let mut records = std::iter::from_fn(|| (source.next)().transpose()).peekable();
         for keyspace in Keyspace::ALL {
-            let mut ingestion = self.keyspace(keyspace).start_ingestion().map_err(failed())?;
             let mut last: Option<Bytes> = None;
-            while let Some((_, (key, value))) = record.take_if(|(next, _)| *next == keyspace) {
-                if last.as_ref().is_some_and(|last| *last >= key) {
+            let is_next = |next: &Result<_, _>| !matches!(next, Ok((next, _)) if *next != keyspace);
+            let writes = std::iter::from_fn(|| records.next_if(is_next)).map(|next| {
+                let (_, (key, value)) = next?;
+                if last.replace(key.clone()).is_some_and(|last| last >= key) {
                     return Err(UNSORTED);
                 }
-                ingestion.write(Slice::from(key.clone()), Slice::from(value)).map_err(failed())?;
-                last = Some(key);
-                record = next()?;
-            }
-            ingestion.finish().map_err(failed())?;
+                let value = if keyspace == Keyspace::Kv { self.load_version(value, source.head_bytes)? } else { value };
+                Ok((key, Some(value)))
+            });
+            // Nobody opens the store before this function has returned, so its values may become durable last.
+            self.trees.ingest(keyspace, writes)?;
         }
-        if record.is_some() { Err(UNSORTED) } else { self.persist() }
+        self.appender.lock().take_unsynced().sync()?;
+        self.publish_trees(|_| ());
+        if records.next().is_some() { Err(UNSORTED) } else { Ok(()) }
     }
 
-    pub(super) fn batch(self: &Arc<Self>) -> FjallBatch {
-        FjallBatch { engine: Arc::clone(self), batch: self.database.batch() }
+    fn load_version(&self, record: Bytes, head_bytes: Option<fn(&[u8]) -> usize>) -> Result<Bytes, StorageError> {
+        if values::has_pointer(&record) {
+            return Err(StorageError::CorruptRecord { what: "a received version points into a value file" });
+        }
+        let Some((head, value)) = head_bytes.map(|head_bytes| record.split_at(head_bytes(&record))) else {
+            return Ok(record);
+        };
+        if !values::is_large(value) {
+            return Ok(record);
+        }
+        let pointers = self.appender.lock().append([value].into_iter(), &mut |file| self.add_value_file(file))?;
+        Ok(pointers[0].to_record(head).into())
+    }
+
+    pub(super) fn sources(&self) -> Arc<Sources> {
+        Arc::clone(&self.sources.read())
     }
 
     pub(super) fn view(self: &Arc<Self>) -> FjallView {
-        FjallView { engine: Arc::clone(self), snapshot: self.database.snapshot() }
+        // The commit is read under the lock, since a later one may point into a value file that these sources lack.
+        let sources = self.sources.read();
+        FjallView { engine: Arc::clone(self), commit: sources.active.last_commit(), sources: Arc::clone(&sources) }
     }
 
-    /// Opens a view while no commit runs. fjall may show a part of a running commit, if it changes its tables at that moment.
-    pub(super) fn view_between_commits(self: &Arc<Self>) -> FjallView {
-        let waiting = Stopwatch::start();
-        loop {
-            let ended = self.ended.load(Ordering::Acquire);
-            let is_idle = || self.begun.load(Ordering::Acquire) == ended;
-            if is_idle() {
-                let view = self.view();
-                if is_idle() {
-                    return view;
-                }
-            }
-            if waiting.elapsed() > GAP_TIMEOUT {
-                // The disk hangs, and so does the running commit. It changes nothing now.
-                return self.view();
-            }
-            std::thread::sleep(GAP_POLL);
-        }
+    /// Changes what new views read.
+    pub(super) fn publish(&self, change: impl FnOnce(&mut Sources)) {
+        let mut current = self.sources.write();
+        let mut sources = Sources::clone(&current);
+        change(&mut sources);
+        let old = std::mem::replace(&mut *current, Arc::new(sources));
+        drop(current);
+        drop(old);
     }
 
-    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.keyspace(keyspace).get(key).map_err(|error| self.read_error(error))?.map(Bytes::from))
+    /// Like [`FjallEngine::publish`], and includes the present tables.
+    pub(super) fn publish_trees(&self, change: impl FnOnce(&mut Sources)) {
+        self.trees.with_state(|trees| {
+            self.publish(|sources| {
+                sources.trees = trees;
+                change(sources);
+            });
+        });
     }
 
-    pub(super) fn commit(&self, batch: fjall::OwnedWriteBatch) -> Result<(), StorageError> {
-        self.merging.check()?;
-        self.wait_for_rewrite();
+    fn add_value_file(&self, file: Arc<values::ValueFile>) {
+        self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], Some(file)));
+    }
+
+    pub(super) fn commit(&self, writes: Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
         self.begun.fetch_add(1, Ordering::AcqRel);
-        let result = batch.commit();
-        self.memtables.track(self.trees());
+        while self.backlog().is_full() && self.check().is_ok() {
+            std::thread::sleep(BACKLOG_POLL);
+        }
+        let added_bytes = self.check().map(|()| self.write(writes, large));
         self.ended.fetch_add(1, Ordering::AcqRel);
-        result.map_err(engine_error("a batch can't be written"))
+        let (added_bytes, backlog) = (added_bytes?, self.backlog());
+        if (FULL_BYTES..FULL_BYTES + added_bytes).contains(&backlog.buffer_bytes) {
+            // If the queue is full, the thread is awake.
+            self.flushes.try_send(None).ok();
+        }
+        std::thread::sleep(backlog.delay(added_bytes));
+        Ok(())
+    }
+
+    /// Returns the weight that the buffer has gained.
+    fn write(&self, mut writes: Writes, large: &[LargeVersion]) -> u64 {
+        let mut appender = self.appender.lock();
+        let values = large.iter().map(|version| &version.value[..]);
+        let pointers = match large.is_empty() || self.values.layout() == Layout::Inline {
+            true => None,
+            // A failure is logged. The buffer takes the values then, and a flush waits for disk space.
+            false => appender.append(values, &mut |file| self.add_value_file(file)).ok(),
+        };
+        match &pointers {
+            Some(pointers) => large.iter().zip(pointers).for_each(|(LargeVersion { key, head, .. }, pointer)| {
+                writes.push(Keyspace::Kv, key, Some([&pointer.to_record(head), &[]]));
+            }),
+            None => writes.push_inline(large),
+        }
+        let value_bytes = pointers.iter().flatten().map(|pointer| u64::from(pointer.value_bytes)).sum();
+        let active = Arc::clone(&self.sources.read().active);
+        let before = active.weight_bytes();
+        active.commit(writes, value_bytes);
+        active.weight_bytes() - before
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        let sources = self.sources.read();
+        Backlog { buffer_bytes: sources.active.weight_bytes(), l0_runs: sources.trees.l0_runs }
     }
 
     pub(super) fn running_commit(&self) -> Option<u64> {
@@ -210,125 +273,55 @@ impl FjallEngine {
         (self.ended.load(Ordering::Acquire) != begun).then_some(begun)
     }
 
-    pub(super) fn persist(&self) -> Result<(), StorageError> {
-        self.merging.check()?;
-        self.database.persist(PersistMode::SyncAll).map_err(engine_error("the store can't be synced"))
-    }
-
-    pub(super) fn start_flush(&self) -> Result<(), StorageError> {
-        // One more sealed memtable can stall writers. A keyspace that has many is about to be flushed anyway.
-        for keyspace in self.keyspaces().into_iter().filter(|keyspace| flusher::may_seal(keyspace)) {
-            self.seal(keyspace).map_err(engine_error("memtables can't be flushed"))?;
+    /// Stops the store, and returns the error.
+    pub(super) fn fail(&self, error: StorageError) -> StorageError {
+        if !self.has_failed.swap(true, Ordering::Relaxed) {
+            error!("the store takes no more writes", error = error.to_string());
         }
-        Ok(())
-    }
-
-    pub(super) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
-        let dropped = self.rev.tree.drop_range::<&[u8], _>((Bound::Unbounded, Bound::Excluded(below)));
-        dropped.map_err(fjall::Error::Storage).map_err(engine_error("old tables can't be dropped"))
-    }
-
-    pub(super) fn allocated_bytes(&self) -> u64 {
-        // Tables first: records that are flushed meanwhile are then missed until the next call, and not counted twice.
-        let tables: u64 = self.keyspaces().into_iter().map(fjall::Keyspace::disk_space).sum();
-        tables + self.memtables.unflushed_bytes(self.trees())
-    }
-
-    pub(super) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        let mut check = |table: &Table| corruption::check_table(&table.path, table.checksum().into_u128(), pause);
-        self.trees().try_for_each(|tree| tables::read_each(tree, &mut check))
-    }
-
-    pub(super) fn free_memtables(&self) -> usize {
-        // Writes are refused before the disk is full, and obsolete tables must not be the cause.
-        let is_low_on_space = disk_reserve::available_bytes(&self.path) < disk_reserve::reserved_bytes();
-        self.tables.poll(self.trees(), is_low_on_space);
-        self.memtables.free()
-    }
-
-    /// Wraps the error of a read, and flags corruption.
-    fn read_error(&self, error: fjall::Error) -> StorageError {
-        let error = engine_error("a record can't be read")(error);
-        if error.is_corruption() {
-            self.saw_corruption.store(true, Ordering::Relaxed);
-        }
+        self.trees.saw_corruption.fetch_or(error.is_corruption(), Ordering::Relaxed);
         error
     }
 
-    pub(super) fn keyspaces(&self) -> [&fjall::Keyspace; 3] {
-        [&self.kv, &self.rev, &self.sys]
+    /// Fails once a flush or a merge has failed.
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        match self.has_failed.load(Ordering::Relaxed) {
+            true => Err(engine_error("an earlier flush or merge has failed")(fjall::Error::Poisoned)),
+            false => Ok(()),
+        }
     }
 
-    pub(super) fn trees(&self) -> impl Iterator<Item = &AnyTree> + Clone {
-        self.keyspaces().into_iter().map(|keyspace| &keyspace.tree)
+    pub(super) fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        let free_bytes = disk_reserve::free_bytes(&self.path);
+        if free_bytes < needed_bytes { Err(StorageError::NoSpace { needed_bytes, free_bytes }) } else { Ok(()) }
     }
 
-    pub(super) fn keyspace(&self, keyspace: Keyspace) -> &fjall::Keyspace {
-        self.keyspaces()[keyspace as usize]
-    }
-}
-
-/// The options of all keyspaces. fjall persists them, so an existing store keeps its own.
-fn options() -> KeyspaceCreateOptions {
-    KeyspaceCreateOptions::default()
-        .manual_journal_persist(true)
-        .max_memtable_size(u64::MAX)
-        .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-        // Otherwise an LSM compaction keeps every block of a table in memory until the table is complete. Each index entry
-        // holds its block's last key, which fjall does not copy.
-        .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        // Otherwise a table's Bloom filter is one block of megabytes. Reads load it whole, and an LSM compaction builds its
-        // last one under the lock that every write takes.
-        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-}
-
-pub(super) struct FjallBatch {
-    engine: Arc<FjallEngine>,
-    batch: fjall::OwnedWriteBatch,
-}
-
-impl FjallBatch {
-    pub(super) fn put(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
-        self.batch.insert(self.engine.keyspace(keyspace), Slice::from(key), Slice::from(value));
+    pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {
+        self.rev_floor.set(below);
+        self.trees.drop_rev_tables(below)?;
+        self.publish_trees(|_| ());
+        Ok(())
     }
 
-    pub(super) fn remove(&mut self, keyspace: Keyspace, key: Bytes) {
-        self.batch.remove(self.engine.keyspace(keyspace), Slice::from(key));
+    pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {
+        // Waits for the running commit, so that later views have all values that were written inline.
+        let _commit = self.appender.lock();
+        self.values.set_layout(layout)
     }
 
-    pub(super) fn commit(self) -> Result<(), StorageError> {
-        self.engine.commit(self.batch)
-    }
-}
-
-pub(super) struct FjallView {
-    engine: Arc<FjallEngine>,
-    snapshot: Snapshot,
-}
-
-impl FjallView {
-    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let value = self.snapshot.get(self.engine.keyspace(keyspace), key);
-        Ok(value.map_err(|error| self.engine.read_error(error))?.map(Bytes::from))
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        let Sources { active, frozen, trees, value_files } = &*self.sources();
+        let buffered: u64 = [active].into_iter().chain(frozen).map(|buffer| buffer.record_bytes()).sum();
+        match self.values.layout() {
+            // The trees still have the values that were moved. Counting them twice could raise a NOSPACE alarm.
+            Layout::Converting => buffered + trees.table_bytes.max(value_files.bytes()),
+            Layout::Inline | Layout::Apart | Layout::Converted => buffered + trees.table_bytes + value_files.bytes(),
+        }
     }
 
-    pub(super) fn all(&self, keyspace: Keyspace) -> impl Iterator<Item = Result<Record, StorageError>> + Send + use<> {
-        let (engine, tree) = (Arc::clone(&self.engine), &self.engine.keyspace(keyspace).tree);
-        tree.range::<&[u8], _>(.., self.snapshot.seqno(), None).map(move |guard| {
-            let (key, value) = guard.into_inner().map_err(|error| engine.read_error(fjall::Error::Storage(error)))?;
-            Ok((Bytes::from(key), Bytes::from(value)))
-        })
-    }
-
-    pub(super) fn scan(
-        &self,
-        keyspace: Keyspace,
-        bounds: KeyBounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = Result<Record, StorageError>> + use<> {
-        let engine = Arc::clone(&self.engine);
-        self.snapshot.range::<&[u8], _>(self.engine.keyspace(keyspace), bounds).map(move |guard| {
-            let (key, value) = guard.into_inner().map_err(|error| engine.read_error(error))?;
-            Ok((Bytes::from(key), Bytes::from(value)))
-        })
+    /// Seals the value file that is being written, and returns all files. All their values are committed.
+    pub(super) fn seal_values(&self) -> ValueFiles {
+        let mut appender = self.appender.lock();
+        appender.seal();
+        self.sources().value_files.clone()
     }
 }

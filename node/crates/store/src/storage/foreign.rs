@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use super::StorageError;
-use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
+use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// Refuses foreign entries among the journals, the keyspace directories and their tables. On opening, fjall would panic on them,
 /// report corruption, or delete them. Other files are ignored.

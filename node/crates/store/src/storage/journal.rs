@@ -1,9 +1,7 @@
-//! Parses a journal as fjall does, and reports where it is corrupt.
+//! fjall's journals, which only earlier releases write. A start checks them, has fjall flush their records, and empties them.
 //!
-//! fjall truncates a journal at the first unreadable batch, and silently loses the rest. That is right only for a torn tail.
-//!
-//! Most records of a journal are in tables already. fjall skips them on recovery, but takes microseconds for each. So the same
-//! pass collects the others in [`TrimmedJournal`], as a shorter journal.
+//! fjall truncates a journal at the first unreadable batch, and silently loses the rest. That is right only for a torn tail. So
+//! this module parses a journal as fjall does, and reports where it is corrupt.
 //!
 //! ```text
 //! batch   1 u8   items u32   number u64   the items   2 + 1 u8   xxh3 of the items u64   "FJL" 3
@@ -11,13 +9,14 @@
 //! clear   4 u8   keyspace u64
 //! ```
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek as _, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::fjall_engine::KEYSPACE_DIRS;
+use super::error::{StorageError, corrupt_file, io_error};
+use super::trees::{self, KEYSPACE_DIRS, KEYSPACES_DIR};
 
 const BATCH: u8 = 1;
 const RECORD: u8 = 2;
@@ -37,7 +36,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// The part of a journal after its last readable batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum JournalTail {
+enum JournalTail {
     /// Only the zeros of preallocated space.
     Empty,
     /// Unreadable bytes, with no intact batch after them.
@@ -48,60 +47,70 @@ pub(super) enum JournalTail {
     OutOfOrder { offset: u64 },
 }
 
-/// For each keyspace, the sequence number up to which its records are in tables.
-pub(super) type FlushedSeqnos = [Option<u64>; KEYSPACE_DIRS.len()];
-
-/// A journal without the records that are in tables. It is held in memory, as it would be by fjall.
-#[derive(Default)]
-pub(super) struct TrimmedJournal {
-    flushed: FlushedSeqnos,
-    bytes: Vec<u8>,
-    is_trimmed: bool,
+/// Checks all journals, and truncates a torn tail. Returns whether they have any record.
+///
+/// # Errors
+/// `CorruptFile`, with the file and the offset.
+pub(super) fn check(store: &Path) -> Result<bool, StorageError> {
+    let (journals, mut newest_batch) = (journals(store)?, None);
+    for (at, path) in journals.iter().enumerate() {
+        match read(path, &mut newest_batch).map_err(io_error(path))? {
+            JournalTail::Empty => {}
+            JournalTail::OutOfOrder { offset } => return Err(corrupt_file(path, offset, "a batch is out of order")),
+            // An older journal was synced before the next one began, so no crash has torn it.
+            JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } if at + 1 < journals.len() => {
+                return Err(corrupt_file(path, offset, "a batch can't be read"));
+            }
+            // fjall syncs the journal before a flush, so the journal was once intact up to the flushed batch.
+            JournalTail::Hole { offset, next } if is_flushed(store, next)? => {
+                return Err(corrupt_file(path, offset, "a batch can't be read, and later ones are in the tables"));
+            }
+            // A power cut tears a journal like this, and the WAL has the entries that follow. fjall truncates it too, but misses
+            // a batch that has its trailer and lost part of a value.
+            JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } => truncate(path, offset)?,
+        }
+    }
+    Ok(newest_batch.is_some())
 }
 
-impl TrimmedJournal {
-    pub(super) fn new(flushed: FlushedSeqnos) -> Self {
-        Self { flushed, ..Self::default() }
+/// Empties the journals, whose records must all be in tables. The newest file stays: without one, fjall would not recover its
+/// sequence number.
+pub(super) fn clear(store: &Path) -> Result<(), StorageError> {
+    let mut journals = journals(store)?;
+    let newest = journals.pop();
+    for older in &journals {
+        fs::remove_file(older).and_then(|()| File::open(store)?.sync_all()).map_err(io_error(older))?;
     }
+    newest.map_or(Ok(()), |newest| truncate(&newest, 0))
+}
 
-    /// The shorter journal. `None` if no record was left out.
-    pub(super) fn trimmed(&self) -> Option<&[u8]> {
-        self.is_trimmed.then_some(&self.bytes)
+/// The journals, oldest first.
+fn journals(store: &Path) -> Result<Vec<PathBuf>, StorageError> {
+    let mut journals = Vec::new();
+    for entry in fs::read_dir(store).map_err(io_error(store))? {
+        let path = entry.map_err(io_error(store))?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".jnl"));
+        journals.extend(name.and_then(|name| name.parse::<u64>().ok()).map(|number| (number, path.clone())));
     }
+    journals.sort();
+    Ok(journals.into_iter().map(|(_, path)| path).collect())
+}
 
-    /// Adds the items of an intact batch.
-    fn add(&mut self, seqno: u64, mut items: &[u8]) {
-        let (start, mut count) = (self.bytes.len(), 0_u32);
-        self.bytes.resize(start + BATCH_BYTES, BATCH);
-        while let Some(bytes) = item_bytes(items) {
-            let (item, rest) = items.split_at(bytes);
-            items = rest;
-            // The last flushed batch of each keyspace stays. It tells corruption before it from a torn tail, and it keeps a later
-            // batch with a corrupt sequence number from passing as flushed.
-            if let [RECORD, _, _, keyspace @ 0..=3, 0, 0, 0, 0, 0, 0, 0, ..] = item
-                && self.flushed[usize::from(*keyspace)].is_some_and(|flushed| seqno < flushed)
-            {
-                self.is_trimmed = true;
-            } else {
-                self.bytes.extend_from_slice(item);
-                count += 1;
-            }
-        }
-        if count == 0 {
-            return self.bytes.truncate(start);
-        }
-        let (header, kept) = self.bytes[start..].split_at_mut(BATCH_BYTES);
-        header[1..5].copy_from_slice(&count.to_le_bytes());
-        header[5..].copy_from_slice(&seqno.to_le_bytes());
-        let checksum = xxh3_64(kept);
-        self.bytes.push(END);
-        self.bytes.extend_from_slice(&checksum.to_le_bytes());
-        self.bytes.extend_from_slice(&MAGIC);
-    }
+fn truncate(journal: &Path, bytes: u64) -> Result<(), StorageError> {
+    let file = File::options().write(true).open(journal).map_err(io_error(journal))?;
+    file.set_len(bytes).and_then(|()| file.sync_all()).map_err(io_error(journal))
+}
+
+/// Whether a table of `sys`, which holds the applied index, has this batch or a later one.
+fn is_flushed(store: &Path, batch: u64) -> Result<bool, StorageError> {
+    let path = store.join(KEYSPACES_DIR).join(KEYSPACE_DIRS[3]);
+    let flushed =
+        trees::flushed_seqno(&path).map_err(|error| StorageError::Open { path, source: Box::new(error.into()) })?;
+    Ok(flushed.is_some_and(|flushed| flushed >= batch))
 }
 
 /// Reads all batches of a journal. `newest` is the highest sequence number so far, including older journals.
-pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut TrimmedJournal) -> io::Result<JournalTail> {
+fn read(path: &Path, newest: &mut Option<u64>) -> io::Result<JournalTail> {
     let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
     let (mut offset, mut last) = (0, 0);
     let mut items = Vec::new();
@@ -110,10 +119,9 @@ pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut TrimmedJournal
             return Ok(JournalTail::OutOfOrder { offset });
         }
         (offset, last) = (offset + bytes, seqno);
-        unflushed.add(seqno, &items);
-        *newest = seqno.max(*newest);
+        *newest = Some(seqno).max(*newest);
     }
-    classify_tail(file.into_inner(), offset, *newest)
+    classify_tail(file.into_inner(), offset, newest.unwrap_or(0))
 }
 
 /// Classifies the bytes after the last readable batch.
@@ -255,4 +263,99 @@ fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of four bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use fjall::{Database, KeyspaceCreateOptions, PersistMode};
+
+    use super::*;
+    use crate::mvcc::filter::CompactionFloor;
+    use crate::storage::{Keyspace, Storage};
+
+    fn open(store: &Path) -> Result<Storage, StorageError> {
+        Storage::open(store, CompactionFloor::new().filters())
+    }
+
+    /// Commits each record to `sys` as an earlier release does, and flushes the first `flushed`. Returns the journal.
+    fn write_as_before(store: &Path, records: &[(&str, &[u8])], flushed: usize) -> (PathBuf, Vec<u8>) {
+        drop(open(store).unwrap());
+        let database = Database::builder(store).journal_compression(fjall::CompressionType::None).open().unwrap();
+        let sys = database.keyspace("sys", KeyspaceCreateOptions::default).unwrap();
+        for (count, (key, value)) in (1..).zip(records) {
+            sys.insert(*key, *value).unwrap();
+            if count == flushed {
+                sys.rotate_memtable_and_wait().unwrap();
+            }
+        }
+        database.persist(PersistMode::SyncAll).unwrap();
+        let journal = journals(store).unwrap().pop().unwrap();
+        (journal.clone(), fs::read(journal).unwrap())
+    }
+
+    fn lengths(store: &Path) -> [Option<usize>; 2] {
+        let storage = open(store).unwrap();
+        [b"a", b"b"].map(|key| storage.get(Keyspace::Sys, key).unwrap().map(|value| value.len()))
+    }
+
+    #[test]
+    fn releases_take_turns_and_the_journal_stays_empty_in_ours() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        for turn in 1..4 {
+            let (journal, _) = write_as_before(&store, &[("a", &vec![1; turn]), ("b", &[2])], turn % 2);
+            assert_eq!(lengths(&store), [Some(turn), Some(1)]);
+            let storage = open(&store).unwrap();
+            let mut batch = storage.batch();
+            batch.remove(Keyspace::Sys, "b");
+            batch.commit().unwrap();
+            storage.rewrite(0).unwrap();
+            drop(storage);
+            assert_eq!((lengths(&store), fs::metadata(journal).unwrap().len()), ([Some(turn), None], 0));
+        }
+    }
+
+    #[test]
+    fn a_lost_page_is_a_torn_tail_unless_a_table_has_later_batches() {
+        for flushed in [0, 3] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = dir.path().join("store");
+            let (journal, mut bytes) =
+                write_as_before(&store, &[("a", &[1; 10]), ("b", &[7; 20_000]), ("c", &[1])], flushed);
+            let lost = bytes.windows(64).position(|bytes| bytes == [7; 64]).unwrap() + 5_000;
+            bytes[lost..lost + 4_096].fill(0);
+            fs::write(journal, bytes).unwrap();
+            match flushed {
+                0 => assert_eq!(lengths(&store), [Some(10), None]),
+                _ => assert!(open(&store).is_err_and(|error| error.is_corruption())),
+            }
+        }
+    }
+
+    #[test]
+    fn a_value_that_looks_like_a_batch_is_no_later_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, batch) = write_as_before(&dir.path().join("other"), &[("a", &[1; 100])], 0);
+        let value = [&[7; 20_000][..], &batch, &[7; 20_000]].concat();
+        let store = dir.path().join("store");
+        let (journal, mut bytes) = write_as_before(&store, &[("a", &[1; 100]), ("b", &value)], 1);
+        // The end of the last batch never reached the disk.
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+        bytes[used - END_BYTES..].fill(0);
+        fs::write(journal, bytes).unwrap();
+        assert_eq!(lengths(&store), [Some(100), None]);
+    }
+
+    #[test]
+    fn a_corrupt_seqno_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        let (journal, mut bytes) = write_as_before(&store, &[("a", &[1]), ("b", &[2])], 1);
+        let at = bytes.len() / 2 + 5;
+        for wrong in [0, 1_u64 << 63] {
+            bytes[at..at + 8].copy_from_slice(&wrong.to_le_bytes());
+            fs::write(&journal, &bytes).unwrap();
+            assert!(open(&store).is_err_and(|error| error.is_corruption()), "{wrong}");
+        }
+    }
 }

@@ -1,8 +1,8 @@
 //! The storage engine of the simulation: ordered maps in memory, with simulated power cuts. It is not in a release build.
 //!
-//! It behaves like fjall where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps the batches up to
-//! the last persist and a prefix of the later ones (fjall syncs its journal before a flush, so no keyspace gets ahead of
-//! another). An LSM compaction passes records to the filter in key order, at times only those of some tables.
+//! It behaves like the real one where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps the batches
+//! up to the last persist and a prefix of the later ones. A merge passes records to the filter in key order, at times only those
+//! of some tables. All values are inline.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,11 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, Storage, StorageError};
+use super::batch::{self, LargeVersion};
+use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_RECORDS: usize = 16;
-/// One in this many flushes compacts all records. The others compact about half of them.
+/// One in this many merges takes all records. The others take about half of them.
 const FULL_COMPACTION_EVERY: u64 = 3;
 
 type Map = BTreeMap<Bytes, Bytes>;
@@ -35,10 +36,8 @@ struct MemoryState {
     /// Batches since the last persist.
     journal: Vec<Writes>,
     make_filter: Option<FilterFactory>,
-    flushes: u64,
+    merges: u64,
 }
-
-pub(super) struct MemoryBatch(MemoryEngine, Writes);
 
 /// All keyspaces as of one commit.
 pub(super) struct MemoryView([Arc<Map>; 3]);
@@ -48,6 +47,7 @@ pub(super) struct MemoryScan {
     records: Arc<Map>,
     low: Bound<Bytes>,
     high: Bound<Bytes>,
+    order: ScanOrder,
 }
 
 impl Storage {
@@ -73,31 +73,25 @@ impl MemoryEngine {
         self.0.lock().journal.len()
     }
 
-    pub(super) fn batch(&self) -> MemoryBatch {
-        MemoryBatch(self.clone(), Writes::new())
-    }
-
     pub(super) fn view(&self) -> MemoryView {
         MemoryView(self.0.lock().live.clone())
     }
 
-    // This engine never fails. The results only match fjall's signatures.
-    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.view().get(keyspace, key)
+    // This engine never fails. The results only match the other one's signatures.
+    pub(super) fn commit(&self, mut writes: batch::Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
+        writes.push_inline(large);
+        let split = writes.into_iter().map(|(keyspace, write)| (keyspace, write.split()));
+        let writes: Writes = split.map(|(keyspace, (key, value))| (keyspace, key, value)).collect();
+        let state = &mut *self.0.lock();
+        for (keyspace, key, value) in writes.iter().cloned() {
+            set(Arc::make_mut(&mut state.live[keyspace as usize]), key, value);
+        }
+        state.journal.push(writes);
+        Ok(())
     }
 
     pub(super) fn persist(&self) -> Result<(), StorageError> {
         self.0.lock().persist();
-        Ok(())
-    }
-
-    /// Simulates a flush and an LSM compaction of some tables.
-    pub(super) fn start_flush(&self) -> Result<(), StorageError> {
-        let state = &mut *self.0.lock();
-        state.flushes += 1;
-        let turn = state.flushes;
-        let full = turn.is_multiple_of(FULL_COMPACTION_EVERY);
-        state.compact(&|key| full || (turn + key.iter().map(|byte| u64::from(*byte)).sum::<u64>()).is_multiple_of(2));
         Ok(())
     }
 
@@ -106,13 +100,18 @@ impl MemoryEngine {
         Ok(())
     }
 
-    pub(super) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
+    /// Also simulates a merge of some tables.
+    pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
         let keys = state.live[Keyspace::Rev as usize].keys();
         let old: Vec<Bytes> = keys.take_while(|key| key[..] < *below).cloned().collect();
         for key in &old[..old.len() / TABLE_RECORDS * TABLE_RECORDS] {
             state.remove(Keyspace::Rev, key);
         }
+        state.merges += 1;
+        let turn = state.merges;
+        let full = turn.is_multiple_of(FULL_COMPACTION_EVERY);
+        state.compact(&|key| full || (turn + key.iter().map(|byte| u64::from(*byte)).sum::<u64>()).is_multiple_of(2));
         Ok(())
     }
 
@@ -137,7 +136,7 @@ impl MemoryState {
         let mut filter = make_filter();
         let selected = self.live[Keyspace::Kv as usize].iter().filter(|(key, _)| is_selected(key));
         let dropped: Vec<Bytes> =
-            selected.filter(|(key, value)| filter.should_drop(key, value)).map(|(key, _)| key.clone()).collect();
+            selected.filter(|(key, _)| filter.should_drop(key)).map(|(key, _)| key.clone()).collect();
         for key in dropped {
             self.remove(Keyspace::Kv, &key);
         }
@@ -153,26 +152,6 @@ impl MemoryState {
     }
 }
 
-impl MemoryBatch {
-    pub(super) fn put(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
-        self.1.push((keyspace, key, Some(value)));
-    }
-
-    pub(super) fn remove(&mut self, keyspace: Keyspace, key: Bytes) {
-        self.1.push((keyspace, key, None));
-    }
-
-    pub(super) fn commit(self) -> Result<(), StorageError> {
-        let Self(memory, writes) = self;
-        let state = &mut *memory.0.lock();
-        for (keyspace, key, value) in writes.iter().cloned() {
-            set(Arc::make_mut(&mut state.live[keyspace as usize]), key, value);
-        }
-        state.journal.push(writes);
-        Ok(())
-    }
-}
-
 fn set(keyspace: &mut Map, key: Bytes, value: Option<Bytes>) {
     match value {
         Some(value) => drop(keyspace.insert(key, value)),
@@ -185,13 +164,9 @@ impl MemoryView {
         Ok(self.0[keyspace as usize].get(key).cloned())
     }
 
-    pub(super) fn all(&self, keyspace: Keyspace) -> MemoryScan {
-        self.scan(keyspace, (Bound::Unbounded, Bound::Unbounded))
-    }
-
-    pub(super) fn scan(&self, keyspace: Keyspace, (low, high): KeyBounds<'_>) -> MemoryScan {
+    pub(super) fn scan(&self, keyspace: Keyspace, (low, high): KeyBounds<'_>, order: ScanOrder) -> MemoryScan {
         let records = Arc::clone(&self.0[keyspace as usize]);
-        MemoryScan { records, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice) }
+        MemoryScan { records, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice), order }
     }
 }
 
@@ -212,16 +187,10 @@ impl Iterator for MemoryScan {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (key, value) = self.rest()?.next().map(|(key, value)| (key.clone(), value.clone()))?;
-        self.low = Bound::Excluded(key.clone());
-        Some(Ok((key, value)))
-    }
-}
-
-impl DoubleEndedIterator for MemoryScan {
-    fn next_back(&mut self) -> Option<Self::Item> {
-        let (key, value) = self.rest()?.next_back().map(|(key, value)| (key.clone(), value.clone()))?;
-        self.high = Bound::Excluded(key.clone());
+        let (mut rest, is_forward) = (self.rest()?, self.order == ScanOrder::Forward);
+        let (key, value) = if is_forward { rest.next() } else { rest.next_back() }?;
+        let (key, value) = (key.clone(), value.clone());
+        *if is_forward { &mut self.low } else { &mut self.high } = Bound::Excluded(key.clone());
         Some(Ok((key, value)))
     }
 }
@@ -264,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_stays_as_it_was_and_is_scanned_from_both_ends() {
+    fn a_view_stays_as_it_was_and_is_scanned_in_both_orders() {
         let storage = Storage::in_memory(&MemoryEngine::default(), CompactionFloor::new().filters());
         for key in ["a", "b", "c", "d"] {
             put(&storage, key);
@@ -276,10 +245,8 @@ mod tests {
         assert_eq!(keys(&storage), ["a", "c", "d"]);
         assert!(view.get(Keyspace::Sys, b"b").unwrap().is_some());
         let bounds = (Bound::Excluded(&b"a"[..]), Bound::Included(&b"d"[..]));
-        let mut scan = view.scan(Keyspace::Sys, bounds).map(|record| record.unwrap().0);
-        assert_eq!(scan.next().unwrap(), "b");
-        assert_eq!(scan.next_back().unwrap(), "d");
-        assert_eq!((scan.next().unwrap(), scan.next(), scan.next_back()), ("c".into(), None, None));
+        let keys: Vec<_> = view.scan_back(Keyspace::Sys, bounds).map(|record| record.unwrap().0).collect();
+        assert_eq!(keys, ["d", "c", "b"]);
         assert_eq!(view.scan(Keyspace::Sys, (Bound::Excluded(b"b"), Bound::Included(b"a"))).count(), 0);
     }
 }

@@ -1,149 +1,152 @@
-//! The thread that merges the tables of the keyspace `kv` (leveled LSM compaction).
+//! Merges of tables (leveled LSM compaction), and the rewrite of a whole tree for a defragmentation.
 //!
-//! fjall 3.1 queues one merge for each flush, in the worker's only queue. Under heavy writes a merge takes longer than a memtable
-//! needs to fill, so that queue grows without bound. Only the worker can rotate the journal. It would do so minutes late, and a
-//! start would read gigabytes. So the worker gets an L0 threshold that it never reaches, and this thread merges instead.
-//! fjall persists the threshold. In a store created with the default one, the worker merges and this thread does not run.
+//! A rewrite joins the levels one by one, from level 2 down. Meanwhile the merge thread joins L0 into level 1, so that commits
+//! never wait for the rewrite. Afterwards that level moves down to the others. fjall would leave the gap, and then keep obsolete
+//! records in the last level for a long time.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use fjall::compaction::Leveled;
-use fjall::{Database, Keyspace};
-use kuorum_base::error;
+use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
-use lsm_tree::AbstractTree as _;
-use lsm_tree::compaction::CompactionStrategy as _;
+use kuorum_base::warn;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::engine_thread::EngineThread;
-use super::error::{StorageError, engine_error};
-use super::flusher;
+use super::engine_thread::POLL_INTERVAL;
+use super::fjall_engine::FjallEngine;
+use super::trees::{LAST_LEVEL, Merge};
+use super::{Keyspace, StorageError, filters};
 
-/// How often the thread checks for new tables.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The L0 tables at which the worker would merge. This thread merges at four, and fjall allows 30.
-const WORKER_L0_THRESHOLD: u8 = u8::MAX;
+/// The thread's nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this value and 5.6 ms with 0.
+const NICENESS: i32 = 5;
+/// The L0 tables at which they are merged. More of them cost writes less, and reads more. So an idle store keeps fewer.
+const L0_TABLES_BUSY: u8 = 12;
+const L0_TABLES_IDLE: u8 = 4;
+/// A store is idle after this many polls without a flush, which take 30 s.
+const IDLE_POLLS: u32 = 600;
 /// No merge begins with less free disk space, even before the member knows its reserve.
 const FREE_BYTES_MIN: u64 = 16 << 20;
-/// The most merges before a major compaction, to reduce the L0 tables.
-const MERGES_BEFORE_MAX: usize = 8;
+/// The free space for concurrent writes is the rewritten size divided by this.
+const NEW_RECORDS_DIVISOR: u64 = 8;
 
-const FAILED: &str = "tables can't be merged";
-
-/// The thread, which ends when this is dropped.
-pub(super) struct MergeThread {
-    thread: Option<EngineThread>,
-    shared: Arc<MergeState>,
-}
-
-struct MergeState {
-    database: Database,
-    keyspace: Keyspace,
-    /// Held during a merge, so that a major compaction can wait for its end.
-    merge_lock: Mutex<()>,
-    has_failed: AtomicBool,
-}
-
-/// The compaction strategy that keeps fjall's worker from merging.
-pub(super) fn worker_strategy() -> Arc<Leveled> {
-    Arc::new(Leveled::default().with_l0_threshold(WORKER_L0_THRESHOLD))
-}
-
-impl MergeThread {
-    pub(super) fn start(database: Database, keyspace: Keyspace) -> std::io::Result<Self> {
-        let is_needed = keyspace.config.compaction_strategy.get_config() == worker_strategy().get_config();
-        let shared =
-            Arc::new(MergeState { database, keyspace, merge_lock: Mutex::new(()), has_failed: AtomicBool::new(false) });
-        let state = Arc::clone(&shared);
-        let thread = is_needed.then(|| EngineThread::start("merge", move |stopped| state.run(stopped))).transpose()?;
-        Ok(Self { thread, shared })
-    }
-
-    pub(super) fn worker_merges(&self) -> bool {
-        self.thread.is_none()
-    }
-
-    /// Merges until there are few L0 tables, and then pauses the thread until the guard is dropped.
-    pub(super) fn pause_merges(&self) -> MutexGuard<'_, ()> {
-        let merge_lock = self.shared.merge_lock.lock();
-        let are_many = || !self.worker_merges() && self.shared.keyspace.tree.l0_run_count() > flusher::L0_TABLES_FEW;
-        (0..MERGES_BEFORE_MAX).take_while(|_| are_many()).for_each(|_| self.shared.merge());
-        merge_lock
-    }
-
-    /// Fails once a merge has failed, as fjall does for its worker's merges. Only a restart removes the leftover files.
-    pub(super) fn check(&self) -> Result<(), StorageError> {
-        let has_failed = self.shared.has_failed.load(Ordering::Relaxed);
-        if has_failed { Err(engine_error(FAILED)(fjall::Error::Poisoned)) } else { Ok(()) }
-    }
+#[derive(Default)]
+pub(super) struct MergeState {
+    /// The tree whose lower levels are being rewritten.
+    // A lock, since a rewrite must wait for the running merge. It is held for a whole merge.
+    rewritten: Mutex<Option<Keyspace>>,
+    polls_since_flush: AtomicU32,
+    /// Whether the last due merge of each tree found no disk space.
+    lacked_space: [AtomicBool; 3],
 }
 
 impl MergeState {
-    fn run(&self, stopped: &Receiver<()>) {
-        let (mut merged_version, mut pause) = (None, POLL_INTERVAL);
-        while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            // A merge also makes a new manifest version, so this repeats until nothing is left to merge.
-            let version = self.keyspace.tree.current_version().id();
-            pause = POLL_INTERVAL;
-            if merged_version != Some(version) && self.has_free_space() {
-                merged_version = Some(version);
-                let merge_lock = self.merge_lock.lock();
-                self.merge();
-                MutexGuard::unlock_fair(merge_lock);
-                pause = Duration::ZERO;
-            }
-        }
+    pub(super) fn count_flush(&self) {
+        self.polls_since_flush.store(0, Ordering::Relaxed);
     }
 
-    /// False on a disk that another process has filled. Client writes are refused well before that.
-    fn has_free_space(&self) -> bool {
-        disk_reserve::free_bytes(self.keyspace.path())
-            > FREE_BYTES_MIN.max(disk_reserve::reserved_bytes() / 2).min(self.keyspace.disk_space())
-    }
-
-    /// Runs the most urgent merge, if there is one.
-    fn merge(&self) {
-        let gc_seqno = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        if !self.has_failed.load(Ordering::Relaxed)
-            && let Err(error) = self.keyspace.tree.compact(Arc::new(Leveled::default()), gc_seqno)
-        {
-            error!("the store takes no more writes", error = engine_error(FAILED)(error.into()).to_string());
-            self.has_failed.store(true, Ordering::Relaxed);
-        }
+    fn l0_tables_due(&self) -> u8 {
+        if self.polls_since_flush.load(Ordering::Relaxed) < IDLE_POLLS { L0_TABLES_BUSY } else { L0_TABLES_IDLE }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::FileExt as _;
-
-    use super::*;
-    use crate::mvcc::filter::CompactionFloor;
-    use crate::storage::{Engine, Keyspace, Storage};
-
-    #[test]
-    fn tables_are_merged_without_the_worker_and_a_failure_stops_the_store() {
-        for is_corrupt in [false, true] {
-            let dir = tempfile::tempdir().unwrap();
-            let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
-            let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
-            let tree = &inner.kv.tree;
-            for number in 0..5 {
-                tree.insert("k", vec![number], inner.database.supervisor.seqno.next());
-                tree.flush_active_memtable(0).unwrap();
-                for table in tree.current_version().iter_tables().filter(|_| is_corrupt && number == 1) {
-                    std::fs::File::options().write(true).open(&*table.path).unwrap().write_all_at(b"rot", 0).unwrap();
-                }
+impl FjallEngine {
+    pub(super) fn run_merges(&self, stopped: &Receiver<()>) {
+        throttle::lower_priority(NICENESS);
+        // Whether the last merge has changed a tree. Another one may then be due below L0.
+        let mut has_changed = [true; 3];
+        let pause = |has_changed: [bool; 3]| if has_changed.contains(&true) { Duration::ZERO } else { POLL_INTERVAL };
+        while stopped.recv_timeout(pause(has_changed)) == Err(RecvTimeoutError::Timeout) && self.check().is_ok() {
+            self.merges.polls_since_flush.fetch_add(1, Ordering::Relaxed);
+            for (keyspace, has_changed) in Keyspace::ALL.into_iter().zip(&mut has_changed) {
+                let rewritten = self.merges.rewritten.lock();
+                let merge = self.next_merge(keyspace, *rewritten == Some(keyspace), *has_changed);
+                // A failure is logged, and stops the store.
+                *has_changed = merge.is_some_and(|merge| self.merge(keyspace, merge).unwrap_or(false));
+                MutexGuard::unlock_fair(rewritten);
             }
-            let is_over = || tree.table_count() <= 2 || storage.persist().is_err();
-            (0..600).take_while(|_| !is_over()).for_each(|_| std::thread::sleep(POLL_INTERVAL));
-            assert!(is_over());
-            let mut batch = storage.batch();
-            batch.put(Keyspace::Kv, "k", "v");
-            assert_eq!(batch.commit().is_err(), is_corrupt);
+            self.delete_unused().ok();
+        }
+    }
+
+    fn next_merge(&self, keyspace: Keyspace, is_rewritten: bool, has_changed: bool) -> Option<Merge> {
+        let (l0_tables, count) = (self.merges.l0_tables_due(), |level| self.trees.table_count(keyspace, level));
+        let is_l0_due = count(0) >= usize::from(l0_tables);
+        let above_gap = || (1..LAST_LEVEL).find(|level| count(*level) > 0 && count(level + 1) == 0);
+        let merge = match is_rewritten {
+            true => is_l0_due.then_some(Merge::Join(0, 1)),
+            false => above_gap()
+                .map(|level| Merge::Move(level, level + 1))
+                .or((is_l0_due || has_changed).then_some(Merge::Leveled { l0_tables })),
+        };
+        if merge.is_none() || self.has_merge_space(keyspace) {
+            return merge;
+        }
+        // Each flush adds a run to L0, however small it is. Commits must not stop at their number while these tables fit.
+        let joined_bytes = self.trees.level_bytes(keyspace, 0) + self.trees.level_bytes(keyspace, 1);
+        (is_l0_due && disk_reserve::free_bytes(&self.path) > 2 * joined_bytes).then_some(Merge::Join(0, 1))
+    }
+
+    /// False on a disk that another process has filled. Client writes are refused well before that.
+    fn has_merge_space(&self, keyspace: Keyspace) -> bool {
+        let needed_bytes = FREE_BYTES_MIN.max(disk_reserve::reserved_bytes() / 2).min(self.trees.table_bytes(keyspace));
+        let free_bytes = disk_reserve::free_bytes(&self.path);
+        let has_space = free_bytes > needed_bytes;
+        if !self.merges.lacked_space[keyspace as usize].swap(!has_space, Ordering::Relaxed) && !has_space {
+            let error = StorageError::NoSpace { needed_bytes, free_bytes };
+            warn!("the store can't merge all its tables, so writes may slow down or stop", error = error.to_string());
+        }
+        has_space
+    }
+
+    /// A failed merge stops the store, as it does in fjall. Only a restart removes the files that it leaves.
+    fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<bool, StorageError> {
+        self.check()?;
+        self.tables.poll(self.trees.all(), false);
+        let has_changed = self.trees.merge(keyspace, merge).map_err(|error| self.fail(error))?;
+        self.publish_trees(|_| ());
+        Ok(has_changed)
+    }
+
+    /// Deletes tables and value files that no view reads any more.
+    fn delete_unused(&self) -> Result<(), StorageError> {
+        // Writes are refused before the disk is full, and obsolete tables must not be the cause.
+        let is_low_on_space = disk_reserve::available_bytes(&self.path) < disk_reserve::reserved_bytes();
+        self.tables.poll(self.trees.all(), is_low_on_space);
+        self.values.delete_retired();
+        self.trees.forget_unused().map_err(|error| self.fail(error))
+    }
+
+    /// Rewrites all tables. The new ones are written next to the old ones, and `kv` leaves at most `live_bytes`.
+    pub(super) fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
+        let [kv, rev, sys] = Keyspace::ALL.map(|keyspace| self.trees.table_bytes(keyspace));
+        let needed_bytes = live_bytes.min(kv) + rev + sys;
+        // Leaves the reserve for writes free, unless the disk is already below it.
+        let is_above_reserve = self.check_free_space(disk_reserve::reserved_bytes()).is_ok();
+        let reserve_bytes = if is_above_reserve { disk_reserve::reserved_bytes() } else { 0 };
+        self.check_free_space(needed_bytes + needed_bytes / NEW_RECORDS_DIVISOR + reserve_bytes)?;
+        for keyspace in Keyspace::ALL {
+            let rewritten = filters::rewriting(self.trees.tree(keyspace), || self.rewrite_tree(keyspace));
+            *self.merges.rewritten.lock() = None;
+            rewritten?;
+        }
+        self.delete_unused()?;
+        self.tables.free(&self.trees.all());
+        Ok(())
+    }
+
+    fn rewrite_tree(&self, keyspace: Keyspace) -> Result<(), StorageError> {
+        let has_tables = |level: &u8| self.trees.table_count(keyspace, *level) > 0;
+        let mut rewritten = self.merges.rewritten.lock();
+        for upper in [1, 0].into_iter().filter(has_tables) {
+            self.merge(keyspace, Merge::Join(upper, 2))?;
+        }
+        *rewritten = Some(keyspace);
+        drop(rewritten);
+        let levels: Vec<u8> = (2..LAST_LEVEL).filter(has_tables).chain([LAST_LEVEL]).collect();
+        match levels[..] {
+            [_] if has_tables(&LAST_LEVEL) => self.merge(keyspace, Merge::Join(LAST_LEVEL - 1, LAST_LEVEL)).map(drop),
+            _ => levels.windows(2).try_for_each(|pair| self.merge(keyspace, Merge::Join(pair[0], pair[1])).map(drop)),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Holds a reference to each table, so that its file is deleted off the request path.
 //!
-//! lsm-tree 3.1 deletes a replaced table's file when it drops the table, under the lock that every read and write takes. A file
-//! of 64 MB takes milliseconds, and a major compaction replaces all files. With the reference held here, the file outlives
-//! fjall's last use. A background job then deletes it, and frees its disk space gradually.
+//! lsm-tree 3.1 deletes a replaced table's file when it drops the table, under the lock that every read takes. A file
+//! of 64 MB takes milliseconds, and a rewrite replaces all files. With the reference held here, the file outlives
+//! fjall's last use. The merge thread then deletes it, and frees its disk space gradually.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -14,7 +14,9 @@ use kuorum_base::files::{FileLimits, disk_reserve, removal};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
-use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
+use super::StorageError;
+use super::corruption::check_table;
+use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
 const TRAILER_BYTES: u64 = 32 << 10;
@@ -23,7 +25,7 @@ const TRAILER_BYTES_MAX: u64 = 8 << 20;
 const START_FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The tables of one or more trees, by tree index.
-// A lock, since a background job polls and the disk thread frees all. It is held while a few files are unlinked.
+// A lock, since the merge thread polls and the disk thread frees all. It is held while a few files are unlinked.
 #[derive(Default)]
 pub(super) struct Tables(Mutex<Vec<TreeTables>>);
 
@@ -86,8 +88,13 @@ fn release(table: Table) {
     }
 }
 
+/// Verifies the tables of a tree, and calls `pause` with the bytes read since the last call.
+pub(super) fn check(tree: &AnyTree, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+    read_each(tree, |table| check_table(&table.path, table.checksum().into_u128(), pause))
+}
+
 /// Calls `read`, which may be slow, with each table of a tree. Skips those that are replaced before their turn.
-pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Result<(), E>) -> Result<(), E> {
+fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Result<(), E>) -> Result<(), E> {
     let ids: Vec<_> = tree.current_version().iter_tables().map(Table::id).collect();
     for id in ids {
         let Some(table) = tree.current_version().iter_tables().find(|table| table.id() == id).cloned() else {
@@ -101,7 +108,7 @@ pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Resul
 
 /// Prefetches the trailers of a tree's new tables into the page cache. `records` estimates the records in all of them.
 ///
-/// At the end of a major compaction, fjall reads all these trailers under the lock that every read and write takes. The first of
+/// At the end of a rewrite, fjall reads all these trailers under the lock that every read takes. The first of
 /// hundreds were written minutes earlier.
 pub(super) fn prefetch_trailers(tree: &AnyTree, records: u64) {
     let old: HashSet<_> = tree.current_version().iter_tables().map(|table| Arc::clone(&table.path)).collect();

@@ -1,17 +1,14 @@
-//! The thread that syncs fjall's files while they grow.
+//! The thread that syncs tables and value files while they grow.
 //!
-//! fjall 3.1 syncs its journal before each flush, and the last table of each LSM compaction, under locks that every write takes.
-//! The OS may hold tens of megabytes of dirty pages until then, and writes stall while the disk takes them. This thread syncs
-//! these files continuously, so that little is left to sync under a lock.
+//! fjall syncs the last table of each merge under a lock that every read takes, and a flush syncs the value files. The OS may hold
+//! tens of megabytes of dirty pages until then, and WAL syncs stall while the disk takes them. This thread syncs these files
+//! continuously, so that little is left.
 //!
-//! An LSM compaction may write faster than the disk. Each sync would then be larger than the last, and delay WAL syncs. So
-//! compactions and flushes wait for this thread, see [`WritePacer`].
-//!
-//! The thread keeps the journals open, so that their space is freed gradually once fjall has unlinked them.
+//! A merge may write faster than the disk. Each sync would then be larger than the last. So merges and flushes wait for this
+//! thread, see [`WritePacer`].
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,6 +18,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use kuorum_base::files::removal;
 
 use super::tables;
+use super::values::VALUES_DIR;
 
 /// The pause after a sync. It doubles with each idle round, up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -31,12 +29,8 @@ const GROWN_BYTES: u64 = 256 << 10;
 /// gets 40 MB a second.
 const AHEAD_BYTES: usize = 1 << 20;
 const WAIT_MAX: Duration = Duration::from_millis(25);
-/// How many of the newest files in a directory are tracked. The growing tables are those of one compaction and of concurrent
-/// flushes. fjall has some sixteen journals at most.
-const TABLES_MAX: usize = 4;
-const JOURNALS_MAX: usize = 32;
-/// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
+/// How many of the newest files in a directory are tracked: those of a rewrite, a merge and a flush.
+const FILES_MAX: usize = 4;
 
 /// The thread runs until this is dropped.
 pub(super) struct WriteBack(Arc<WriteBackState>);
@@ -50,8 +44,8 @@ struct WriteBackState {
 impl WriteBack {
     /// Starts the thread for the store in this directory. If it can't be spawned, only tail latency suffers.
     pub(super) fn start(store: &Path) -> Self {
-        let mut dirs = Vec::from(tables::dirs(store).map(|dir| SyncedDir::new(dir, TABLES_MAX)));
-        dirs.push(SyncedDir::new(store.to_owned(), JOURNALS_MAX));
+        let dirs = tables::dirs(store).into_iter().chain([store.join(VALUES_DIR)]);
+        let mut dirs: Vec<_> = dirs.map(SyncedDir::new).collect();
         // A rendezvous channel, so a send succeeds only between two rounds.
         let (wake, wakes) = bounded(0);
         std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut dirs, &wakes)).ok();
@@ -108,7 +102,7 @@ fn run(dirs: &mut [SyncedDir], wakes: &Receiver<()>) {
     while wakes.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
         let mut synced = false;
         for synced_dir in &mut *dirs {
-            // fjall syncs the same files, and reports their errors.
+            // Their writers sync the same files, and report their errors.
             synced |= synced_dir.sync().unwrap_or(false);
         }
         pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
@@ -118,7 +112,6 @@ fn run(dirs: &mut [SyncedDir], wakes: &Receiver<()>) {
 /// A directory with numbered files, the newest of which grow.
 struct SyncedDir {
     path: PathBuf,
-    files_max: usize,
     /// The directory's mtime when it was last listed.
     changed: Option<SystemTime>,
     newest: Vec<GrowingFile>,
@@ -131,8 +124,8 @@ struct GrowingFile {
 }
 
 impl SyncedDir {
-    fn new(path: PathBuf, files_max: usize) -> Self {
-        Self { path, files_max, changed: None, newest: Vec::new() }
+    fn new(path: PathBuf) -> Self {
+        Self { path, changed: None, newest: Vec::new() }
     }
 
     /// Syncs the files that have grown. Returns whether there were any.
@@ -144,8 +137,7 @@ impl SyncedDir {
         }
         let mut synced = false;
         for growing in &mut self.newest {
-            // A journal has its full length from the start, but takes no blocks until it is written.
-            let bytes = growing.file.metadata()?.blocks() * BLOCK_BYTES;
+            let bytes = growing.file.metadata()?.len();
             if bytes >= growing.synced_bytes + GROWN_BYTES {
                 growing.file.sync_data()?;
                 growing.synced_bytes = bytes;
@@ -159,11 +151,11 @@ impl SyncedDir {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name();
-            let number = name.to_str().and_then(|name| name.strip_suffix(".jnl").unwrap_or(name).parse::<u64>().ok());
+            let number = name.to_str().and_then(|name| name.parse::<u64>().ok());
             numbers.extend(number.map(|number| (number, name)));
         }
         numbers.sort_unstable_by(|one, other| other.cmp(one));
-        numbers.truncate(self.files_max);
+        numbers.truncate(FILES_MAX);
         for old in self.newest.extract_if(.., |growing| numbers.iter().all(|(number, _)| *number != growing.number)) {
             removal::free_in_background(Arc::new(old.file));
         }
@@ -187,13 +179,12 @@ mod tests {
     #[test]
     fn the_newest_files_are_synced_once_they_have_grown() {
         let dir = tempfile::tempdir().unwrap();
-        let mut synced_dir = SyncedDir::new(dir.path().to_owned(), 4);
-        for name in ["8", "9", "10.jnl", "11", "12", "notes"] {
-            // fjall preallocates a journal.
-            File::create(dir.path().join(name)).unwrap().set_len(64 * GROWN_BYTES).unwrap();
+        let mut synced_dir = SyncedDir::new(dir.path().to_owned());
+        for name in ["8", "9", "10", "11", "12", "notes"] {
+            File::create(dir.path().join(name)).unwrap();
         }
         let grow = |name: &str, bytes: u64| {
-            let mut file = fs::OpenOptions::new().write(true).open(dir.path().join(name)).unwrap();
+            let mut file = fs::OpenOptions::new().append(true).open(dir.path().join(name)).unwrap();
             file.write_all(&vec![1; usize::try_from(bytes).unwrap()]).unwrap();
         };
         let mut synced = || {
@@ -204,7 +195,7 @@ mod tests {
             (any, numbers)
         };
         assert_eq!(synced(), (false, vec![]));
-        for name in ["8", "10.jnl"] {
+        for name in ["8", "10"] {
             grow(name, GROWN_BYTES);
         }
         grow("11", GROWN_BYTES / 2);

@@ -8,7 +8,7 @@ use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{Applier, CompactionQueue, ProposalResult};
-use kuorum_state::cluster::{ClusterId, MemberIdentity, Members};
+use kuorum_state::cluster::{ClusterId, Fence, Level, MemberIdentity, Members};
 use kuorum_state::command::{AdmissionStamp, Command};
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
@@ -92,7 +92,7 @@ impl TestNode {
         });
         let identity = MemberIdentity { cluster_id, member_id };
         let snapshots = snapshot_transfer::SnapshotReceiver::new(
-            PathBuf::new(),
+            (PathBuf::new(), Fence::in_memory(Level::MAX)),
             identity,
             0,
             Arc::clone(&shared),

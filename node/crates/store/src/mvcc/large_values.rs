@@ -1,0 +1,149 @@
+//! The upkeep of value files: which values are live, their garbage collection and scrub, and the conversion of an older store.
+//!
+//! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one scan of `kv`
+//! marks the live pointers, and no count of garbage has to survive a crash.
+
+use std::ops::Bound;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use kuorum_base::files::disk_reserve;
+
+use crate::mvcc::long_scan;
+use crate::mvcc::record::{self, BAD_VERSION, StoredValue};
+use crate::mvcc::store::{RATIO_ONE, Store};
+use crate::storage::values::{self, Layout, Pointer, Tolerance};
+use crate::storage::{CollectionStats, Keyspace, StorageError};
+
+/// The bytes of records that one step of a conversion reads. It moves them in one commit.
+const STEP_BYTES: usize = if cfg!(any(test, feature = "testing")) { 64 << 10 } else { 2 << 20 };
+
+/// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to move.
+#[derive(Default)]
+pub(super) struct ConversionCursor {
+    /// The last record that was read.
+    last: Option<Bytes>,
+    /// Whether the disk was found to have space for all of it.
+    has_space: bool,
+}
+
+/// The state of the conversion after a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Conversion {
+    Scanning,
+    /// The step has moved values.
+    Moving,
+    /// The step has rewritten the tables without them. That was the last one.
+    Rewritten,
+    Done,
+}
+
+impl Store {
+    /// Frees the values of versions that physical compactions have made obsolete. At most half of any file is garbage then.
+    pub fn collect_values(&self) -> Result<CollectionStats, StorageError> {
+        let _alone = self.0.rewriting.lock();
+        self.collect(Tolerance::Half).map(|(stats, _)| stats)
+    }
+
+    /// Returns the size of the live values too. The caller holds the lock `rewriting`.
+    pub(super) fn collect(&self, tolerance: Tolerance) -> Result<(CollectionStats, u64), StorageError> {
+        let sealed = self.0.storage.seal_values();
+        if sealed.is_empty() {
+            return Ok((CollectionStats::default(), 0));
+        }
+        // No record that is missing from the scan may come back after a crash.
+        self.persist()?;
+        let live = self.live_values()?;
+        let stats = self.0.storage.collect_values(sealed, &live, tolerance)?;
+        Ok((stats, live.iter().map(|pointer| u64::from(pointer.value_bytes)).sum()))
+    }
+
+    /// Verifies all live values, and calls `pause` with the bytes read since the last call.
+    pub(super) fn check_values(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+        if self.0.storage.layout() == Layout::Inline {
+            return Ok(());
+        }
+        self.0.storage.view().values().check_files()?;
+        let floor = self.0.floor.get();
+        for pointer in self.live_values()? {
+            // A view for each value, so that garbage collection can delete files meanwhile.
+            let checked = self.0.storage.view().values().check(pointer);
+            match checked {
+                Err(StorageError::MissingValue { .. }) if self.0.floor.get() != floor => {}
+                checked => pause(checked?),
+            }
+        }
+        Ok(())
+    }
+
+    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most.
+    fn live_values(&self) -> Result<Vec<Pointer>, StorageError> {
+        let (mut live, mut obsolete) = (Vec::new(), self.0.floor.filters()());
+        let all = (Bound::Unbounded, Bound::Unbounded);
+        long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |_, key, record| {
+            let is_obsolete = obsolete.should_drop(key);
+            live.extend(Pointer::of(record).filter(|_| !is_obsolete));
+            Ok(())
+        })?;
+        live.sort_unstable();
+        Ok(live)
+    }
+
+    /// Takes one step toward a store that has all large values in value files. Earlier releases can't read it after the first.
+    ///
+    /// # Errors
+    /// `NoSpace` while the disk has no space for a second copy of the tables. New values go to value files all the same.
+    pub fn convert_values(&self) -> Result<Conversion, StorageError> {
+        let storage = &self.0.storage;
+        match storage.layout() {
+            Layout::Converted => return Ok(Conversion::Done),
+            Layout::Inline => storage.set_layout(Layout::Apart)?,
+            Layout::Apart | Layout::Converting => {}
+        }
+        // A physical compaction must not remove a record between its read and its commit, which would bring it back.
+        let cursor = &mut *self.0.rewriting.lock();
+        let after = cursor.last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let (mut batch, mut moved_bytes, mut read_bytes, mut last) = (storage.batch(), 0, 0, None);
+        let mut obsolete = self.0.floor.filters()();
+        for found in storage.view().scan(Keyspace::Kv, (after, Bound::Unbounded)) {
+            let (key, record) = found?;
+            if !obsolete.should_drop(&key)
+                && !record::is_tombstone(&record)
+                && let (_, StoredValue::Inline(value)) = record::stored_version(&record).ok_or(BAD_VERSION)?
+                && values::is_large(value)
+            {
+                batch.put_version(&key, &record[..record.len() - value.len()], &record.slice_ref(value));
+                moved_bytes += value.len() as u64;
+            }
+            read_bytes += key.len() + record.len();
+            if read_bytes >= STEP_BYTES {
+                last = Some(Bytes::copy_from_slice(&key));
+                break;
+            }
+        }
+        if moved_bytes > 0 {
+            let needed_bytes = if cursor.has_space { moved_bytes } else { storage.version_table_bytes() };
+            self.check_free_space(needed_bytes + 2 * disk_reserve::reserved_bytes())?;
+            cursor.has_space = true;
+            if storage.layout() == Layout::Apart {
+                storage.set_layout(Layout::Converting)?;
+            }
+            batch.commit()?;
+        }
+        if last.is_some() {
+            cursor.last = last;
+            return Ok(if moved_bytes > 0 { Conversion::Moving } else { Conversion::Scanning });
+        }
+        let has_moved = storage.layout() == Layout::Converting;
+        if has_moved {
+            self.rewrite(Tolerance::Half)?;
+        }
+        storage.set_layout(Layout::Converted)?;
+        // The size on disk was too low while it left out the copies.
+        self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);
+        Ok(if has_moved { Conversion::Rewritten } else { Conversion::Done })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,255 @@
+//! Tests of value files: their space, their readers, and their corruption. `tests/power_cut` has their crashes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::mvcc::filter::CompactionFloor;
+use crate::mvcc::query::RangeQuery;
+use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
+use crate::storage::Storage;
+use crate::storage::tests::Noise;
+
+const KEYS: u32 = 200;
+const VALUE_BYTES: usize = 8 << 10;
+const LIVE_BYTES: u64 = KEYS as u64 * VALUE_BYTES as u64;
+
+type Values = BTreeMap<Bytes, Bytes>;
+
+struct TestStore {
+    store: Store,
+    writer: StoreWriter,
+    values: Values,
+    random: StdRng,
+    dir: tempfile::TempDir,
+}
+
+fn open(dir: &Path) -> Result<(Store, StoreWriter), StorageError> {
+    let floor = CompactionFloor::new();
+    let storage = Storage::open(&dir.join("store"), floor.filters())?;
+    mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 100)).map(|(store, writer, _)| (store, writer))
+}
+
+fn read(store: &Store) -> Result<Values, ReadError> {
+    let all = RangeQuery { key: "\0".into(), range_end: "\0".into(), ..RangeQuery::default() };
+    Ok(store.range(&all)?.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect())
+}
+
+fn convert(store: &Store) {
+    while store.convert_values().unwrap() != Conversion::Done {}
+}
+
+fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(dir.join("store/values")).unwrap().flatten();
+    let files = entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len())));
+    files.filter(|(path, bytes)| *bytes > 0 && !path.ends_with("synced")).collect()
+}
+
+impl TestStore {
+    /// A store with all keys, whose values are in value files if it `is_converted`.
+    fn new(is_converted: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, writer) = open(dir.path()).unwrap();
+        if is_converted {
+            convert(&store);
+        }
+        let mut test = Self { store, writer, values: Values::new(), random: StdRng::seed_from_u64(1), dir };
+        (0..KEYS).for_each(|key| test.put(key));
+        test
+    }
+
+    fn put(&mut self, key: u32) {
+        let value = Noise(self.random.random()).bytes(VALUE_BYTES);
+        self.put_value(key, value);
+    }
+
+    fn put_value(&mut self, key: u32, value: Bytes) {
+        let mut txn = self.writer.txn();
+        txn.put(key.to_string().into(), value.clone(), 0);
+        txn.finish();
+        self.writer.commit(LastApplied::default()).unwrap();
+        self.values.insert(key.to_string().into(), value);
+    }
+
+    /// Overwrites random keys, and removes the history.
+    fn churn(&mut self, puts: u32) -> CollectionStats {
+        for _ in 0..puts {
+            let key = self.random.random_range(0..KEYS);
+            self.put(key);
+        }
+        self.writer.compact(self.writer.revision()).unwrap();
+        self.writer.commit(LastApplied::default()).unwrap();
+        self.store.compact_physically(self.store.compacted(), &mut || {}).unwrap();
+        self.store.collect_values().unwrap()
+    }
+
+    fn file_bytes(&self) -> u64 {
+        files(self.dir.path()).iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    fn close(self) -> (tempfile::TempDir, Values) {
+        (self.dir, self.values)
+    }
+}
+
+#[test]
+fn garbage_stays_below_half_and_a_defragmentation_frees_the_rest() {
+    let mut test = TestStore::new(true);
+    let (mut copied_bytes, mut put_bytes) = (0, 0);
+    for puts in [1, 300, 7, 50, 1, 1, 1, 100, 300, 20, 20, 20, 90] {
+        copied_bytes += test.churn(puts).copied_bytes;
+        put_bytes += u64::from(puts) * VALUE_BYTES as u64;
+        assert!(
+            test.file_bytes() <= 2 * LIVE_BYTES && files(test.dir.path()).len() < 25,
+            "{:?}",
+            files(test.dir.path())
+        );
+    }
+    assert!((1..put_bytes).contains(&copied_bytes), "{copied_bytes} copied for {put_bytes} put");
+    assert!(test.store.reclaimable_bytes() > LIVE_BYTES / 10);
+    test.store.defragment().unwrap();
+    let sizes = test.store.sizes();
+    for bytes in [test.file_bytes(), sizes.allocated_bytes, sizes.in_use_bytes] {
+        assert!((LIVE_BYTES..LIVE_BYTES * 106 / 100).contains(&bytes), "{bytes} for {LIVE_BYTES}");
+    }
+    let (dir, values) = test.close();
+    assert!(read(&open(dir.path()).unwrap().0).unwrap() == values);
+}
+
+#[test]
+fn an_export_keeps_its_values_and_leaves_out_collected_ones() {
+    let mut test = TestStore::new(true);
+    test.churn(300);
+    let (mut records, then) = (test.store.export().unwrap().into_records(), test.values.clone());
+    let hash = test.store.hash(0).unwrap().hash;
+    test.churn(2_000);
+    assert!(test.file_bytes() > 2 * LIVE_BYTES, "the export holds files");
+    let records: Vec<_> = records.by_ref().map(Result::unwrap).collect();
+    for has_value_files in [false, true] {
+        let (dir, mut records) = (tempfile::tempdir().unwrap(), records.iter().cloned());
+        let options = MvccOptions { has_value_files, ..MvccOptions::new(dir.path().join("index"), 100) };
+        drop(
+            mvcc::import(&dir.path().join("store"), (b"own", Vec::new()), options, &mut || Ok(records.next())).unwrap(),
+        );
+        let (copy, _) = open(dir.path()).unwrap();
+        assert!(read(&copy).unwrap() == then && copy.hash(0).unwrap().hash == hash);
+        assert_eq!(dir.path().join("store/values").exists(), has_value_files);
+        assert_eq!(copy.0.storage.version_table_bytes() < LIVE_BYTES / 10, has_value_files);
+    }
+}
+
+#[test]
+fn a_conversion_changes_no_answer_and_never_counts_a_value_twice() {
+    let mut test = TestStore::new(false);
+    test.store.persist().unwrap();
+    let (revision, hash) = (test.store.revision(), test.store.hash(0).unwrap().hash);
+    let (mut steps, in_use_bytes) = (0, test.store.in_use_bytes());
+    while test.store.convert_values().unwrap() != Conversion::Done {
+        assert!(test.store.sizes().allocated_bytes < LIVE_BYTES * 110 / 100);
+        steps += 1;
+        if steps == 5 {
+            let (dir, values) = test.close();
+            let (store, writer) = open(dir.path()).unwrap();
+            test = TestStore { store, writer, values, random: StdRng::seed_from_u64(2), dir };
+        }
+    }
+    assert!(steps > 5 && test.store.0.storage.version_table_bytes() < LIVE_BYTES / 10);
+    assert_eq!((test.file_bytes(), test.store.in_use_bytes()), (LIVE_BYTES, in_use_bytes));
+    assert!(read(&test.store).unwrap() == test.values && test.store.hash(revision.0).unwrap().hash == hash);
+}
+
+#[test]
+fn a_start_cuts_off_the_values_that_no_table_points_to() {
+    let mut test = TestStore::new(true);
+    test.store.persist().unwrap();
+    let (values, crashed) = (test.values.clone(), tempfile::tempdir().unwrap());
+    (0..KEYS / 4).for_each(|key| test.put(key));
+    let copied =
+        std::process::Command::new("cp").arg("-r").arg(test.dir.path().join("store")).arg(crashed.path()).status();
+    assert!(copied.unwrap().success());
+    let (store, _) = open(crashed.path()).unwrap();
+    assert_eq!(files(crashed.path()).iter().map(|(_, bytes)| bytes).sum::<u64>(), LIVE_BYTES);
+    assert!(read(&store).unwrap() == values);
+}
+
+#[test]
+fn a_flush_fails_if_its_value_file_was_deleted() {
+    let test = TestStore::new(true);
+    fs::remove_file(files(test.dir.path()).into_iter().max().unwrap().0).unwrap();
+    let error = test.store.persist().unwrap_err().to_string();
+    assert!(error.contains("the file was deleted"), "{error}");
+}
+
+#[test]
+fn a_value_that_its_own_revision_replaces_is_kept_at_the_floor() {
+    let mut test = TestStore::new(true);
+    let mut txn = test.writer.txn();
+    for seed in [1, 2] {
+        txn.put("0".into(), Noise(seed).bytes(VALUE_BYTES), 0);
+    }
+    txn.finish();
+    test.writer.commit(LastApplied::default()).unwrap();
+    test.churn(0);
+    assert_eq!(test.store.live_values().unwrap().len(), KEYS as usize + 1);
+}
+
+#[test]
+fn values_that_compress_are_stored_compressed_even_after_others() {
+    let mut test = TestStore::new(true);
+    (0..KEYS).for_each(|key| test.put_value(key, format!("{key:>VALUE_BYTES$}").into()));
+    assert!(test.file_bytes() < LIVE_BYTES * 110 / 100, "{}", test.file_bytes());
+    let (dir, values) = test.close();
+    assert!(read(&open(dir.path()).unwrap().0).unwrap() == values);
+}
+
+#[test]
+fn values_stay_inline_while_their_file_cannot_be_written() {
+    let mut test = TestStore::new(true);
+    test.churn(1);
+    let (dir, away) = (test.dir.path().join("store/values"), test.dir.path().join("away"));
+    fs::rename(&dir, &away).unwrap();
+    (0..5).for_each(|key| test.put(key));
+    fs::rename(&away, &dir).unwrap();
+    test.churn(50);
+    let (dir, values) = test.close();
+    assert!(read(&open(dir.path()).unwrap().0).unwrap() == values);
+}
+
+#[test]
+fn a_damaged_value_file_is_never_served_and_the_scrub_finds_it() {
+    let mut test = TestStore::new(true);
+    test.churn(200);
+    test.store.defragment().unwrap();
+    (0..40).for_each(|key| test.put_value(key, [&Noise(key).bytes(2_000)[..], &[0; 4_000]].concat().into()));
+    let (dir, values) = test.close();
+    let (files, mut random, mut found) = (files(dir.path()), StdRng::seed_from_u64(3), 0);
+    for round in 0..200 {
+        let (path, _) = &files[random.random_range(0..files.len())];
+        let original = fs::read(path).unwrap();
+        let mut bytes = original.clone();
+        // Half of the flips are near the end, where a copy has its index.
+        let at = bytes.len() - 1 - random.random_range(0..bytes.len().min([100, usize::MAX][round % 2]));
+        bytes[at] ^= 1 << random.random_range(0..8);
+        match round % 20 {
+            0 => fs::remove_file(path),
+            1 => fs::write(path, &original[..at]),
+            _ => fs::write(path, bytes),
+        }
+        .unwrap();
+        let scrubbed = open(dir.path()).and_then(|(store, _)| {
+            let (answer, scrubbed) = (read(&store), store.check_tables(&mut |_| ()));
+            match answer {
+                Ok(answer) => assert!(answer == values, "{} at {at}", path.display()),
+                Err(error) => assert!(matches!(error, ReadError::Storage(_)) && scrubbed.is_err(), "{error}"),
+            }
+            scrubbed
+        });
+        found += usize::from(scrubbed.inspect_err(|error| assert!(error.is_corruption(), "{error}")).is_err());
+        fs::write(path, original).unwrap();
+    }
+    assert!(found > 190, "{found} were found");
+}

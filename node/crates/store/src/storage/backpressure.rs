@@ -1,0 +1,72 @@
+//! Slows commits down while flushes or merges are behind.
+//!
+//! Two things have a bound: the write buffer, and the runs in L0. Each leaves room for some more bytes. Below a threshold, commits
+//! get a rate in proportion to that room. So the delay grows smoothly, and a commit stops only if the disk does.
+
+use std::time::Duration;
+
+use super::buffer::FULL_BYTES;
+
+/// From this many runs in L0 on, merges count as behind. Each run costs a scan one more seek.
+pub(super) const L0_RUNS_MANY: usize = 16;
+/// Commits stop at this many runs. Earlier releases stop at 30, and must be able to continue with the store.
+const L0_RUNS_MAX: usize = 28;
+/// The time for which the room should last: some flushes, or a merge of L0.
+const BUFFER_HORIZON: Duration = Duration::from_millis(250);
+const L0_HORIZON: Duration = Duration::from_secs(4);
+/// The longest delay of one commit. A very large batch would otherwise wait for longer than the work ahead of it takes.
+const DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// How much is waiting for a flush or a merge.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog {
+    /// The weight of the active buffer. It may reach twice that of a full one.
+    pub(super) buffer_bytes: u64,
+    pub(super) l0_runs: usize,
+}
+
+impl Backlog {
+    /// Whether commits must wait.
+    pub(super) fn is_full(self) -> bool {
+        self.buffer_room() == 0 || self.l0_room() == 0
+    }
+
+    /// The pause after a commit that has added this weight.
+    pub(super) fn delay(self, added_bytes: u64) -> Duration {
+        let l0_threshold = (L0_RUNS_MAX - L0_RUNS_MANY) as u64 * FULL_BYTES;
+        let delay = |room: u64, threshold: u64, horizon: Duration| {
+            let at = |room: u64| horizon.as_nanos() * u128::from(added_bytes) / u128::from(room.max(1));
+            Duration::from_nanos(u64::try_from(at(room).saturating_sub(at(threshold))).unwrap_or(u64::MAX))
+        };
+        let for_buffer = delay(self.buffer_room(), FULL_BYTES, BUFFER_HORIZON);
+        for_buffer.max(delay(self.l0_room(), l0_threshold, L0_HORIZON)).min(DELAY_MAX)
+    }
+
+    fn buffer_room(self) -> u64 {
+        (2 * FULL_BYTES).saturating_sub(self.buffer_bytes)
+    }
+
+    fn l0_room(self) -> u64 {
+        (L0_RUNS_MAX.saturating_sub(self.l0_runs) as u64 * FULL_BYTES).saturating_sub(self.buffer_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_delay_grows_from_zero_with_either_backlog() {
+        let delay = |eighths: u64, l0_runs| {
+            let backlog = Backlog { buffer_bytes: FULL_BYTES / 8 * eighths, l0_runs };
+            (!backlog.is_full()).then(|| backlog.delay(FULL_BYTES / 1_000))
+        };
+        assert_eq!([delay(8, L0_RUNS_MANY - 1), delay(0, L0_RUNS_MANY)], [Some(Duration::ZERO); 2]);
+        let by_buffer: Vec<_> = (8..16).map(|eighths| delay(eighths, 0).unwrap()).collect();
+        let by_l0: Vec<_> = (L0_RUNS_MANY..L0_RUNS_MAX).map(|runs| delay(0, runs).unwrap()).collect();
+        for delays in [by_buffer, by_l0] {
+            assert!(delays.is_sorted_by(|a, b| a < b) && delays[1] < delays[delays.len() - 1] / 20, "{delays:?}");
+        }
+        assert_eq!([delay(16, 0), delay(0, L0_RUNS_MAX)], [None; 2]);
+    }
+}

@@ -1,0 +1,229 @@
+//! Tests of the engine through the storage interface.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::ops::RangeBounds;
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::mvcc::filter::CompactionFloor;
+
+/// Bytes that can't be compressed.
+pub struct Noise(pub u32);
+
+impl Noise {
+    pub(crate) fn bytes(&mut self, count: usize) -> Bytes {
+        let next = || {
+            self.0 = self.0.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            self.0.to_be_bytes()[0]
+        };
+        std::iter::repeat_with(next).take(count).collect()
+    }
+}
+
+#[test]
+fn scans_accept_bounds_longer_than_any_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
+    let longest = vec![b'm'; RECORD_KEY_BYTES_MAX];
+    let keys = [b"a".to_vec(), longest.clone(), b"n".to_vec()];
+    let mut batch = storage.batch();
+    for key in &keys {
+        batch.put(Keyspace::Kv, key.clone(), "1");
+    }
+    batch.commit().unwrap();
+    let view = storage.view();
+    let below = [&longest[..], b"a"].concat();
+    let above = [&longest[1..], b"n", b"a"].concat();
+    let ends = [&below, &above, &longest, &keys[0], &keys[2]];
+    let bounds = ends.map(|key| [Bound::Included(&key[..]), Bound::Excluded(&key[..])]).concat();
+    for (low, high) in bounds.iter().flat_map(|low| bounds.iter().map(|high| (*low, *high))) {
+        let found: Vec<Bytes> = view.scan(Keyspace::Kv, (low, high)).map(|record| record.unwrap().0).collect();
+        let within = |key: &&Vec<u8>| RangeBounds::<[u8]>::contains(&(low, high), &key[..]);
+        assert_eq!(found, keys.iter().filter(within).collect::<Vec<_>>());
+    }
+    assert!(view.get(Keyspace::Kv, &longest).unwrap().is_some());
+    assert_eq!(view.get(Keyspace::Kv, &below).unwrap(), None);
+    assert_eq!(storage.get(Keyspace::Kv, &below).unwrap(), None);
+}
+
+#[test]
+fn a_half_created_store_is_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (temporary, whole) = (dir.path().join("store.new"), dir.path().join("store"));
+    fs::create_dir_all(temporary.join("keyspaces")).unwrap();
+    fs::write(temporary.join("0.jnl"), "").unwrap();
+    let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
+    let mut batch = storage.batch();
+    batch.put(Keyspace::Sys, "a", "1");
+    batch.commit().unwrap();
+    storage.persist().unwrap();
+    drop(storage);
+    assert!(!temporary.exists());
+    let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
+    assert_eq!(storage.get(Keyspace::Sys, b"a").unwrap().unwrap(), "1");
+}
+
+#[test]
+fn foreign_entries_are_refused_by_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    drop(Storage::open(&store, CompactionFloor::new().filters()).unwrap());
+    for foreign in ["x.jnl", "7.jnl", "keyspaces/backup", "keyspaces/9", "keyspaces/1/tables/old"] {
+        let path = store.join(foreign);
+        fs::create_dir(&path).unwrap();
+        let error = Storage::open(&store, CompactionFloor::new().filters()).err().unwrap().to_string();
+        assert_eq!(error, format!("{}: not a part of the store; move it elsewhere", path.display()));
+        fs::remove_dir(&path).unwrap();
+    }
+    fs::write(store.join("x.jnl"), "").unwrap();
+    assert!(Storage::open(&store, CompactionFloor::new().filters()).is_err());
+    fs::remove_file(store.join("x.jnl")).unwrap();
+    // Plain files elsewhere do no harm.
+    fs::write(store.join("notes"), "").unwrap();
+    fs::write(store.join("keyspaces/notes"), "").unwrap();
+    Storage::open(&store, CompactionFloor::new().filters()).unwrap();
+}
+
+fn open(dir: &Path) -> Storage {
+    Storage::open(&dir.join("store"), CompactionFloor::new().filters()).unwrap()
+}
+
+fn put(storage: &Storage, keyspace: Keyspace, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+    let mut batch = storage.batch();
+    batch.put(keyspace, key, value);
+    batch.commit().unwrap();
+}
+
+fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    (0..3_000).take_while(|_| !is_done()).for_each(|_| std::thread::sleep(Duration::from_millis(10)));
+    assert!(is_done(), "{what}");
+}
+
+fn table_files(dir: &Path, keyspace: Keyspace) -> Vec<PathBuf> {
+    let tables = fs::read_dir(&tables::dirs(&dir.join("store"))[keyspace as usize + 1]).unwrap();
+    tables.map(|entry| entry.unwrap().path()).collect()
+}
+
+#[test]
+fn views_match_a_model_through_flushes_merges_and_restarts() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(1));
+    let (mut storage, mut model, mut views) = (open(dir.path()), BTreeMap::new(), Vec::new());
+    let key = |random: &mut StdRng| Bytes::from(random.random_range(0..400).to_string());
+    for step in 0..1_500 {
+        let mut batch = storage.batch();
+        for _ in 0..[1, 3, 100][random.random_range(0..3)] {
+            let (key, value) = (key(&mut random), Bytes::from(format!("{step} {}", random.random::<u8>())));
+            if random.random_ratio(1, 3) {
+                batch.remove(Keyspace::Sys, &key);
+                model.remove(&key);
+            } else {
+                batch.put(Keyspace::Sys, &key, &value);
+                model.insert(key, value);
+            }
+        }
+        batch.commit().unwrap();
+        match random.random_range(0..200) {
+            0 => {
+                drop((storage, std::mem::take(&mut views)));
+                storage = open(dir.path());
+            }
+            1 => storage.rewrite(0).unwrap(),
+            2..6 => storage.persist().unwrap(),
+            6..50 => views.push((storage.view(), model.clone())),
+            50..110 if !views.is_empty() => {
+                let (view, then) = views.swap_remove(random.random_range(0..views.len()));
+                let (low, high) = (key(&mut random), key(&mut random));
+                assert_eq!(view.get(Keyspace::Sys, &low).unwrap().as_ref(), then.get(&low));
+                let mut bound =
+                    |key| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][random.random_range(0..3)];
+                let bounds = (bound(&low[..]), bound(&high[..]));
+                let within = then.into_iter().filter(|(key, _)| RangeBounds::<[u8]>::contains(&bounds, &key[..]));
+                let expected: Vec<_> = within.collect();
+                assert!(view.scan(Keyspace::Sys, bounds).map(Result::unwrap).eq(expected.clone()), "step {step}");
+                assert!(view.scan_back(Keyspace::Sys, bounds).map(Result::unwrap).eq(expected.into_iter().rev()));
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn a_fast_writer_stays_within_the_bounds_of_the_buffer_and_of_l0() {
+    let (dir, mut noise) = (tempfile::tempdir().unwrap(), Noise(1));
+    let storage = open(dir.path());
+    for _ in 0..2_000 {
+        put(&storage, Keyspace::Kv, noise.bytes(8), noise.bytes(8 << 10));
+        let backlog = storage.fjall().unwrap().backlog();
+        assert!(backlog.buffer_bytes < 2 * buffer::FULL_BYTES + (9 << 10) && backlog.l0_runs < 30);
+    }
+    assert_eq!(storage.view().all(Keyspace::Kv).count(), 2_000);
+}
+
+#[test]
+fn small_flushes_leave_few_files_and_a_failed_merge_stops_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    let flush = |number: u32| {
+        let mut batch = storage.batch();
+        batch.put(Keyspace::Rev, number.to_be_bytes(), "change");
+        batch.put(Keyspace::Sys, "state", number.to_be_bytes());
+        batch.commit().and_then(|()| storage.persist())
+    };
+    for number in 0..100 {
+        flush(number).unwrap();
+        wait_until("merges catch up", || storage.fjall().unwrap().trees.table_count(Keyspace::Rev, 0) < 12);
+    }
+    for keyspace in [Keyspace::Rev, Keyspace::Sys] {
+        wait_until("tables are merged and deleted", || table_files(dir.path(), keyspace).len() < 25);
+    }
+    for table in table_files(dir.path(), Keyspace::Sys) {
+        fs::File::options().write(true).open(table).and_then(|mut file| file.write_all(b"rot")).ok();
+    }
+    assert!((100..200).any(|number| flush(number).is_err()));
+    assert!(storage.take_corruption_flag());
+}
+
+/// A filter that blocks the second merge of its thread, which in a rewrite is the long one.
+struct BlockingFilter(Option<crossbeam_channel::Receiver<()>>);
+
+impl RecordFilter for BlockingFilter {
+    fn should_drop(&mut self, _: &[u8]) -> bool {
+        self.0.take().map(|released| released.recv());
+        false
+    }
+}
+
+#[test]
+fn writes_go_on_and_are_merged_during_a_rewrite() {
+    let (dir, (release, released)) = (tempfile::tempdir().unwrap(), crossbeam_channel::bounded::<()>(0));
+    let (merges, released) = (Arc::new(AtomicU32::new(0)), AssertUnwindSafe(released));
+    let counted = Arc::clone(&merges);
+    let make_filter: FilterFactory = Arc::new(move || {
+        let is_rewrite = std::thread::current().name() != Some("merge");
+        let blocks = is_rewrite && counted.fetch_add(1, Ordering::Relaxed) == 1;
+        Box::new(BlockingFilter(blocks.then(|| released.clone())))
+    });
+    let (storage, mut noise) = (Storage::open(&dir.path().join("store"), make_filter).unwrap(), Noise(1));
+    put(&storage, Keyspace::Kv, "k", "old");
+    std::thread::scope(|threads| {
+        threads.spawn(|| storage.rewrite(0).unwrap());
+        wait_until("the rewrite begins", || merges.load(Ordering::Relaxed) == 2);
+        // More than L0 can hold.
+        for _ in 0..80 {
+            put(&storage, Keyspace::Kv, noise.bytes(8), vec![0; usize::try_from(buffer::FULL_BYTES).unwrap()]);
+        }
+        put(&storage, Keyspace::Kv, "k", "new");
+        drop(release);
+    });
+    let count = |level| storage.fjall().unwrap().trees.table_count(Keyspace::Kv, level);
+    wait_until("the new level moves down", || (1..5).all(|level| count(level) == 0) && count(5) > 0);
+    assert_eq!(storage.get(Keyspace::Kv, b"k").unwrap().unwrap(), "new");
+    assert_eq!(storage.view().all(Keyspace::Kv).count(), 81);
+}

@@ -1,0 +1,277 @@
+//! Value files: large values are written once, and stay out of the trees' merges.
+//!
+//! Values are appended to one endless address space, compressed if that pays. The record in `kv` ends in a [`Pointer`] instead
+//! of the value. An address never changes: garbage collection copies live values into a file that maps their addresses to new
+//! offsets. So it never writes to a tree, and has nothing to replay after a crash.
+//!
+//! The record of an obsolete version may outlive its value. Nobody may follow its pointer.
+//!
+//! ```text
+//! pointer  address u64, stored length u32, length u32, CRC-32C of the value u32    (equal lengths: not compressed, else LZ4)
+//! ```
+
+mod appender;
+mod collection;
+mod file;
+mod synced;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use kuorum_base::files::removal;
+use parking_lot::{Mutex, RwLock};
+use quick_cache::sync::Cache;
+
+pub(super) use self::appender::Appender;
+pub use self::collection::CollectionStats;
+pub(crate) use self::collection::Tolerance;
+pub(super) use self::file::ValueFile;
+pub(crate) use self::file::ValueFiles;
+use super::error::{StorageError, io_error};
+
+/// The directory below the store's.
+pub(super) const VALUES_DIR: &str = "values";
+/// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little more.
+const LARGE_BYTES: usize = 2 << 10;
+/// The size at which a file is sealed.
+const FILE_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 64 << 20 };
+/// The flag in the first byte of a record that ends in a pointer.
+const HAS_POINTER: u8 = 0x80;
+/// The marker files of [`Layout::Converting`] and [`Layout::Converted`].
+const CONVERTING: &str = "converting";
+const CONVERTED: &str = "converted";
+
+/// Where a store has its large values. It only moves forward. Earlier releases can read only the first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Layout {
+    /// All are in the trees.
+    Inline,
+    /// New ones go to value files.
+    Apart,
+    /// Older ones are being moved, and the trees still have their copies.
+    Converting,
+    Converted,
+}
+
+/// The place of a value. Pointers sort by address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Pointer {
+    address: u64,
+    stored_bytes: u32,
+    pub(crate) value_bytes: u32,
+    pub(crate) crc: u32,
+}
+
+pub(super) struct ValueDir {
+    path: PathBuf,
+    // A lock for a value that changes three times at most.
+    layout: RwLock<Layout>,
+    /// Open files, by their paths.
+    open: Cache<Arc<Path>, Arc<File>>,
+    /// The number of the last copy that garbage collection has made.
+    generation: AtomicU64,
+    /// Replaced files, until no view has them. A view ends on any thread, which must not wait for the deletion.
+    // A lock, since garbage collection adds files and the merge thread deletes them.
+    retired: Mutex<Vec<Arc<ValueFile>>>,
+    saw_corruption: Arc<AtomicBool>,
+}
+
+/// Reads the values of one view. It outlives the view, and keeps their files.
+pub(crate) struct ValueReader(Option<(Arc<ValueDir>, ValueFiles)>);
+
+pub(crate) fn is_large(value: &[u8]) -> bool {
+    value.len() >= LARGE_BYTES
+}
+
+pub(crate) fn has_pointer(record: &[u8]) -> bool {
+    record.first().is_some_and(|flags| flags & HAS_POINTER != 0)
+}
+
+impl Pointer {
+    pub(crate) const BYTES: usize = 20;
+
+    /// The pointer of a record of `kv`, if it has one.
+    pub(crate) fn of(record: &[u8]) -> Option<Self> {
+        record.last_chunk().filter(|_| has_pointer(record)).map(Self::decode)
+    }
+
+    pub(crate) fn decode(bytes: &[u8; Self::BYTES]) -> Self {
+        let mut rest = &bytes[..];
+        Self { address: rest.get_u64(), stored_bytes: rest.get_u32(), value_bytes: rest.get_u32(), crc: rest.get_u32() }
+    }
+
+    fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        let mut rest = &mut bytes[..];
+        rest.put_u64(self.address);
+        [self.stored_bytes, self.value_bytes, self.crc].into_iter().for_each(|number| rest.put_u32(number));
+        bytes
+    }
+
+    pub(super) fn to_record(self, head: &[u8]) -> Vec<u8> {
+        let mut record = [head, &self.encode()].concat();
+        record[0] |= HAS_POINTER;
+        record
+    }
+}
+
+impl ValueDir {
+    /// Opens the value files of a store, which may have none. Deletes those that a crash has left behind.
+    pub(super) fn open(
+        store: &Path,
+        files_max: usize,
+        saw_corruption: Arc<AtomicBool>,
+    ) -> Result<(Arc<Self>, ValueFiles, Appender), StorageError> {
+        let path = store.join(VALUES_DIR);
+        let exists = |name: &str| fs::exists(path.join(name)).map_err(io_error(&path));
+        let layout = match (exists(CONVERTED)?, exists(CONVERTING)?, exists(".")?) {
+            (true, ..) => Layout::Converted,
+            (_, true, _) => Layout::Converting,
+            (.., true) => Layout::Apart,
+            (false, false, false) => Layout::Inline,
+        };
+        let (mut files, mut generation, mut end) = (ValueFiles::default(), 0, 0);
+        if layout != Layout::Inline {
+            // The last process may have ended before it synced a name. Files are deleted on the strength of such names.
+            sync_dir(&path).and_then(|()| sync_dir(store))?;
+            (files, generation, end) = ValueFiles::load(&path)?;
+        }
+        let dir = Self {
+            path: path.clone(),
+            layout: RwLock::new(layout),
+            open: Cache::new(files_max),
+            generation: AtomicU64::new(generation),
+            retired: Mutex::default(),
+            saw_corruption,
+        };
+        Ok((Arc::new(dir), files, Appender::new(path, end)))
+    }
+
+    pub(super) fn layout(&self) -> Layout {
+        *self.layout.read()
+    }
+
+    /// Durable on return.
+    pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {
+        if self.layout() == Layout::Inline {
+            fs::create_dir_all(&self.path).map_err(io_error(&self.path))?;
+            synced::write(&self.path, 0)?;
+            self.path.parent().map_or(Ok(()), sync_dir)?;
+        }
+        let marker = match layout {
+            Layout::Converting => Some(CONVERTING),
+            Layout::Converted => Some(CONVERTED),
+            Layout::Inline | Layout::Apart => None,
+        };
+        if let Some(marker) = marker {
+            File::create(self.path.join(marker)).and_then(|file| file.sync_all()).map_err(io_error(&self.path))?;
+            sync_dir(&self.path)?;
+        }
+        if layout == Layout::Converted {
+            // The other marker counts for nothing now.
+            fs::remove_file(self.path.join(CONVERTING)).ok();
+        }
+        *self.layout.write() = layout;
+        Ok(())
+    }
+
+    /// Deletes the replaced files that no view has.
+    pub(super) fn delete_retired(&self) {
+        let unused: Vec<_> = self.retired.lock().extract_if(.., |file| Arc::strong_count(file) == 1).collect();
+        for file in unused {
+            self.open.remove(&file.path);
+            let opened = File::options().write(true).open(&file.path);
+            // After a failure, the next start deletes the file or finds it to be garbage.
+            if let (Ok(opened), Ok(())) = (opened, fs::remove_file(&file.path)) {
+                removal::free_in_background(Arc::new(opened));
+            }
+        }
+    }
+
+    /// Fills `out` from an offset of a file.
+    fn read_at(&self, file: &ValueFile, out: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        let opened = self.open.get_or_insert_with(&file.path, || File::open(&file.path).map(Arc::new));
+        opened.and_then(|opened| opened.read_exact_at(out, offset)).map_err(|source: io::Error| match source.kind() {
+            ErrorKind::NotFound => self.corrupt(file, offset, "the file is missing"),
+            ErrorKind::UnexpectedEof => self.corrupt(file, offset, "the file is too short"),
+            _ => io_error(&file.path)(source),
+        })
+    }
+
+    /// Returns `prefix`, followed by the verified value.
+    fn read(&self, files: &ValueFiles, pointer: Pointer, prefix: &[u8]) -> Result<Vec<u8>, StorageError> {
+        let (file, offset) = files.locate(pointer).ok_or_else(|| self.missing(pointer))?;
+        let mut out = vec![0; prefix.len() + pointer.value_bytes as usize];
+        let (head, value) = out.split_at_mut(prefix.len());
+        head.copy_from_slice(prefix);
+        let is_whole = if pointer.stored_bytes == pointer.value_bytes {
+            self.read_at(file, value, offset)?;
+            true
+        } else {
+            let mut compressed = vec![0; pointer.stored_bytes as usize];
+            self.read_at(file, &mut compressed, offset)?;
+            lz4_flex::block::decompress_into(&compressed, value).is_ok_and(|bytes| bytes == value.len())
+        };
+        let is_intact = is_whole && crc32c::crc32c(value) == pointer.crc;
+        if is_intact { Ok(out) } else { Err(self.corrupt(file, offset, "checksum mismatch")) }
+    }
+
+    fn missing(&self, pointer: Pointer) -> StorageError {
+        StorageError::MissingValue { path: self.path.clone(), address: pointer.address }
+    }
+
+    fn corrupt(&self, file: &ValueFile, offset: u64, what: &'static str) -> StorageError {
+        self.saw_corruption.store(true, Ordering::Relaxed);
+        StorageError::CorruptFile { path: file.path.to_path_buf(), offset, what }
+    }
+}
+
+impl ValueReader {
+    /// The reader of an engine that has no value files.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) const NONE: Self = Self(None);
+
+    pub(super) fn new(dir: &Arc<ValueDir>, files: &ValueFiles) -> Self {
+        Self(Some((Arc::clone(dir), files.clone())))
+    }
+
+    /// A record of `kv` with its value in place of its pointer. Other records stay as they are.
+    ///
+    /// # Errors
+    /// `MissingValue` if no file has the address. That is corruption, unless the version is obsolete.
+    pub(crate) fn inline(&self, record: Bytes) -> Result<Bytes, StorageError> {
+        let Some(pointer) = Pointer::of(&record) else { return Ok(record) };
+        let mut inline = self.read(pointer, &record[..record.len() - Pointer::BYTES])?;
+        inline[0] &= !HAS_POINTER;
+        Ok(inline.into())
+    }
+
+    /// Fails like [`ValueReader::inline`].
+    pub(crate) fn value(&self, pointer: Pointer) -> Result<Bytes, StorageError> {
+        self.read(pointer, &[]).map(Bytes::from)
+    }
+
+    /// Verifies one value, and returns its size on disk.
+    pub(crate) fn check(&self, pointer: Pointer) -> Result<usize, StorageError> {
+        self.read(pointer, &[]).map(|_| pointer.stored_bytes as usize)
+    }
+
+    /// Verifies the files' own structure.
+    pub(crate) fn check_files(&self) -> Result<(), StorageError> {
+        self.0.iter().try_for_each(|(_, files)| files.check())
+    }
+
+    fn read(&self, pointer: Pointer, prefix: &[u8]) -> Result<Vec<u8>, StorageError> {
+        let (dir, files) = self.0.as_ref().ok_or(StorageError::CorruptRecord { what: "a version has a pointer" })?;
+        dir.read(files, pointer, prefix)
+    }
+}
+
+fn sync_dir(path: &Path) -> Result<(), StorageError> {
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error(path))
+}

@@ -1,0 +1,181 @@
+//! Values of the size of pods: kills during their conversion and garbage collection, and flipped bytes in the store.
+//!
+//! `KUORUM_KILL_ROUNDS` and `KUORUM_FLIPS` say how many there are.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::client::Client;
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::member::Member;
+use kuorum_tests::random::{Random, count, seed};
+use kuorum_tests::subject::Subject;
+
+use crate::block_on;
+use crate::snapshot::{done, kuorum};
+
+const VALUE_BYTES: usize = 15_000;
+const WRITERS: usize = 4;
+const PAGE_KEYS: usize = 100;
+const DONE_WITHIN: Duration = Duration::from_secs(60);
+
+/// The last acknowledged version of each key. The next one may have been written too.
+struct Versions(Vec<AtomicU64>);
+
+fn key(number: usize) -> Bytes {
+    format!("pods/{number:05}").into()
+}
+
+/// Every third value compresses well.
+fn value(number: usize, version: u64) -> Bytes {
+    let mut random = Random::new(version << 32 | number as u64);
+    let noise =
+        (0..VALUE_BYTES / if version.is_multiple_of(3) { 32 } else { 8 }).flat_map(|_| random.number().to_le_bytes());
+    noise.chain(std::iter::repeat(0)).take(VALUE_BYTES).collect()
+}
+
+impl Versions {
+    async fn filled(member: &Member, keys: usize) -> Self {
+        let versions = Self((0..keys).map(|_| AtomicU64::new(0)).collect());
+        let fill = async |writer| {
+            let mut client = member.client();
+            for number in (writer..keys).step_by(WRITERS) {
+                versions.put(&mut client, number).await.unwrap();
+            }
+        };
+        futures::future::join_all((0..WRITERS).map(fill)).await;
+        versions
+    }
+
+    async fn put(&self, client: &mut Client, number: usize) -> Result<i64, tonic::Status> {
+        let version = self.0[number].load(Ordering::Relaxed) + 1;
+        let put = pb::PutRequest { key: key(number), value: value(number, version), ..pb::PutRequest::default() };
+        let revision = client.kv.put(put).await?.into_inner().header.unwrap().revision;
+        self.0[number].store(version, Ordering::Relaxed);
+        Ok(revision)
+    }
+
+    /// Overwrites one writer's keys until the member dies. The first writer also compacts, and the second defragments.
+    async fn churn(&self, mut client: Client, writer: usize, mut random: Random) -> Result<(), tonic::Status> {
+        loop {
+            let number = usize::try_from(random.below((self.0.len() / WRITERS) as u64)).unwrap() * WRITERS + writer;
+            let revision = self.put(&mut client, number).await?;
+            if writer == 0 && random.one_in(30) {
+                client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
+            } else if writer == 1 && random.one_in(100) {
+                client.maintenance.defragment(pb::DefragmentRequest {}).await?;
+            }
+        }
+    }
+
+    /// Reads all keys. Returns an error of the member, and panics on a wrong answer.
+    async fn check(&self, client: &mut Client) -> Result<(), tonic::Status> {
+        for (first, page) in (0..).step_by(PAGE_KEYS).zip(self.0.chunks(PAGE_KEYS)) {
+            let range = pb::RangeRequest { key: key(first), range_end: key(first + PAGE_KEYS), ..Default::default() };
+            let kvs = client.kv.range(range).await?.into_inner().kvs;
+            assert_eq!(kvs.len(), page.len(), "keys from {first} on");
+            for (number, (kv, acknowledged)) in (first..).zip(kvs.iter().zip(page)) {
+                let version = kv.version.cast_unsigned();
+                let before = acknowledged.swap(version, Ordering::Relaxed);
+                assert!((before..=before + 1).contains(&version), "key {number} has version {version}, not {before}");
+                assert!(kv.key == key(number) && kv.value == value(number, version), "key {number} has a wrong value");
+            }
+        }
+        Ok(())
+    }
+}
+
+fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
+    let below = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => files(&entry.path()),
+        metadata => metadata.map(|metadata| (entry.path(), metadata.len())).into_iter().collect(),
+    };
+    let mut found: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().flat_map(below).collect();
+    found.sort();
+    found
+}
+
+async fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let deadline = Deadline::after(DONE_WITHIN);
+    while !is_done() {
+        assert!(!deadline.has_passed(), "timeout until {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[test]
+fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
+    const KEYS: usize = 600;
+    let mut random = Random::new(seed("an_older_store_is_converted_after_finalizing_and_kills_lose_nothing"));
+    block_on(async {
+        let mut member = Member::started(&Subject::kuorum(), &["--max-feature-level=2"]).await;
+        let (versions, store) = (Versions::filled(&member, KEYS).await, member.data_dir().join("member/store"));
+        member.kill();
+        member.flags.clear();
+        member.start();
+        member.ready().await;
+        assert!(!store.join("values").exists(), "the last release must still be able to open the store");
+        done(kuorum(&["upgrade", "finalize", "--endpoints", &member.endpoint()]));
+        wait_until("the conversion begins", || member.log().contains("moving large values")).await;
+        for _ in 0..count("KUORUM_KILL_ROUNDS", 6) {
+            let churn = |writer| versions.churn(member.client(), writer, Random::new(random.number()));
+            let churn = futures::future::join_all((0..WRITERS).map(churn));
+            let kill = async {
+                tokio::time::sleep(Duration::from_millis(random.below(600))).await;
+                member.kill();
+            };
+            tokio::join!(churn, kill);
+            member.start();
+            versions.check(&mut member.ready().await).await.unwrap();
+        }
+        wait_until("the conversion ends", || store.join("values/converted").exists()).await;
+        let mut client = member.client();
+        let revision = versions.put(&mut client, 0).await.unwrap();
+        client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+        client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+        versions.check(&mut client).await.unwrap();
+        let bytes = |dir: &str| files(&store.join(dir)).iter().map(|(_, bytes)| bytes).sum::<u64>();
+        let live_bytes = (KEYS * VALUE_BYTES) as u64;
+        assert!(bytes("keyspaces/1") < live_bytes / 20 && (live_bytes / 2..live_bytes).contains(&bytes("values")));
+        assert!(!member.log().contains("\"level\":\"error\""), "{}", member.log());
+    });
+}
+
+#[test]
+fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
+    let mut random = Random::new(seed("a_flipped_byte_in_the_store_is_reported_and_never_served"));
+    block_on(async {
+        let mut member = Member::started(&Subject::kuorum(), &[]).await;
+        let (data, intact) = (member.data_dir().to_owned(), member.home().join("intact"));
+        wait_until("values are stored apart", || data.join("member/store/values/converted").exists()).await;
+        let versions = Versions::filled(&member, PAGE_KEYS).await;
+        member.signal("TERM");
+        member.exited_within(DONE_WITHIN).unwrap();
+        std::fs::rename(&data, &intact).unwrap();
+        for round in 0..count("KUORUM_FLIPS", 4) {
+            assert!(Command::new("cp").arg("-a").args([&intact, &data]).status().unwrap().success());
+            let (is_value, store) = (round % 2 == 0, data.join("member/store"));
+            let mut files = files(&if is_value { store.join("values") } else { store });
+            files.retain(|(_, bytes)| *bytes > 0);
+            let (path, bytes) = random.pick(&files);
+            let mut content = std::fs::read(path).unwrap();
+            content[usize::try_from(random.below(*bytes)).unwrap()] ^= 0xff;
+            std::fs::write(path, content).unwrap();
+            std::fs::remove_file(member.log_path()).unwrap();
+            member.start();
+            let is_whole = match member.ready_within(DONE_WITHIN).await {
+                Ok(mut client) => versions.check(&mut client).await.is_ok(),
+                Err(_) => false,
+            };
+            let name = if is_value { path.to_str().unwrap() } else { "member/store" };
+            wait_until(&format!("the log tells of {}", path.display()), || is_whole || member.log().contains(name))
+                .await;
+            member.kill();
+            std::fs::remove_dir_all(&data).unwrap();
+        }
+    });
+}

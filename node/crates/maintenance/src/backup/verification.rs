@@ -53,7 +53,8 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     let mut command = Command::new(OWN_BINARY);
     command.arg0("kuorum").args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
     command.arg("--work-dir").arg(work_dir).arg(dir);
-    command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env_clear().env(MEMBER_PID, std::process::id().to_string());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     // If the child exits before reading the keys, its stderr says why.
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
@@ -70,6 +71,10 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
 /// Lowers the child process's priority and makes it die with the member. Call it on the thread that does the work.
 pub fn prepare_child() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The signal does not come if the member is dead already.
+    if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != std::os::unix::process::parent_id().to_string()) {
+        return Err(io::Error::other("the member has ended"));
+    }
     rustix::process::nice(NICE_INCREMENT)?;
     throttle::enable_sleeping();
     Ok(())
@@ -92,6 +97,8 @@ pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<
 
 /// The directory for the restore, below this member's backup state directory.
 pub(super) const WORK_DIR: &str = "work";
+/// The variable that tells the child which process has started it.
+const MEMBER_PID: &str = "MEMBER_PID";
 
 pub(super) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
     super::ignore_not_found(removal::remove_dir_all(work_dir))

@@ -22,8 +22,9 @@ const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A few polls of the native schedule, and of the thread that calls plugins.
 const A_WHILE: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(100);
-const VALUE_BYTES: usize = 100_000;
-const VALUES: usize = 200;
+const VALUE_BYTES: usize = 1_600;
+const VALUES: usize = 12_800;
+const KEYS: usize = 64;
 
 async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
     let client = cluster.client(asked);
@@ -127,13 +128,18 @@ fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     });
 }
 
-/// Writes large values that no compression makes smaller. All but the last are history.
+/// Writes values that no compression makes smaller. All but the last of each key are history. They are too small for value files,
+/// whose space a compaction frees by itself.
 async fn fill(cluster: &Cluster, asked: usize) -> i64 {
-    let mut random = Random::new(1);
-    let mut revision = 0;
-    for _ in 0..VALUES {
-        let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_be_bytes()).collect();
-        revision = put(cluster, asked, "large", value).await.unwrap();
+    let (mut random, mut client, mut revision) = (Random::new(1), cluster.client(asked), 0);
+    let mut put = |key: usize| {
+        let value = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_be_bytes()).collect();
+        let put = pb::PutRequest { key: key.to_string().into(), value, ..pb::PutRequest::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    };
+    for _ in 0..VALUES / KEYS {
+        let txn = pb::TxnRequest { success: (0..KEYS).map(&mut put).collect(), ..pb::TxnRequest::default() };
+        revision = client.kv.txn(txn).await.unwrap().into_inner().header.unwrap().revision;
     }
     revision
 }

@@ -4,7 +4,7 @@
 set -euo pipefail
 
 if (($# < 2)); then
-  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover]" >&2
+  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files]" >&2
   exit 2
 fi
 golden=$(realpath "$(dirname "$0")")
@@ -163,7 +163,7 @@ transcript() { printf '%s\n' "${@:2}" >"$release/$1.txt"; }
 
 # The functions below write the data of the release.
 
-# A restart and a defragmentation put the early part into the engine's tables. The late part is in its journal.
+# A restart and a defragmentation put the early part into the engine's tables. The late part is not flushed.
 one_member() {
   begin
   local flags=()
@@ -275,8 +275,29 @@ takeover() {
   pack takeover data
 }
 
+# A copy from a garbage collection, an appended file, and a value that only the WAL vouches for. Digits compress, and base64 does not.
+value_files() {
+  begin
+  start "$binary"
+  await test -f data/member/store/values/converted
+  for _ in 1 2 3; do head -c 1536 /dev/urandom | base64 --wrap 0 | etcdctl put copied; done
+  etcdctl put compressed "$(printf '%02048d' 1)"
+  etcdctl compact --physical "$(revision)"
+  etcdctl defrag
+  ls data/member/store/values/copy-*
+  head -c 1536 /dev/urandom | base64 --wrap 0 | etcdctl put appended
+  stop TERM
+  start "$binary"
+  etcdctl put replayed "$(printf '%02048d' 2)"
+  transcript value-files 'unpack value-files' start 'get '{copied,compressed,appended,replayed} 'hash 0' \
+    "$(etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p')"
+  stop KILL
+  pack value-files data
+}
+
 one_member
 raft_snapshot
+if has value-files; then value_files; fi
 if has backups; then encrypted_backups; fi
 if has recordings; then recording; fi
 if has takeover; then takeover; fi

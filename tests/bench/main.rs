@@ -37,7 +37,7 @@ use workloads::TXN_BYTES_MAX;
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
-             [--upkeep-clients NUMBER] [--pods NUMBER] [--tls] [--kuorum-alone] [--profile]";
+             [--upkeep-clients NUMBER] [--pods NUMBER] [--turns NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -102,6 +102,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
             "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
             "--pods" => plan.pods = number::<std::num::NonZeroU64>(&value()?)?.get(),
+            "--turns" => plan.alternations = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),
         }

@@ -11,7 +11,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, load, put};
+use crate::{block_on, load};
 
 const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.

@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 2 << 20;
 /// How much garbage may stay in a file.
 #[derive(Clone, Copy)]
 pub(crate) enum Tolerance {
-    /// Half of it. So a collection never writes more than it frees.
+    /// Half of it. So a copy frees more than it writes, unless it joins small files.
     Half,
     /// One part in a hundred.
     Percent,

@@ -98,10 +98,6 @@ impl MvccOptions {
     fn sort_dir(&self) -> &Path {
         self.checkpoint_path.parent().unwrap_or(Path::new("."))
     }
-
-    fn sort_error(&self) -> impl FnOnce(std::io::Error) -> StorageError {
-        |source| StorageError::Io { path: self.sort_dir().to_owned(), source }
-    }
 }
 
 /// The last Raft log entry that is applied to the store.

@@ -128,6 +128,10 @@ pub fn has_entries(path: &Path) -> io::Result<bool> {
     }
 }
 
+fn sync_dir(path: &Path) -> Result<(), StorageError> {
+    fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(error::io_error(path))
+}
+
 /// The open store. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage(Engine);

@@ -88,9 +88,12 @@ fn run(parts: &DiskParts) {
             recv(parts.jobs) -> job => match job {
                 Ok(DiskJob::Defragment(done, _defragmenting)) => {
                     waiting = waiting.and_then(|to| compact(parts, to, waiting));
-                    let waits = || Err(Refusal::Internal(COMPACTION_WAITS.into()));
+                    let result = match defragment(parts) {
+                        Ok(()) if waiting.is_some() => Err(Refusal::Internal(COMPACTION_WAITS.into())),
+                        result => result,
+                    };
                     // The client may have disconnected. The store is defragmented regardless.
-                    drop(done.send(defragment(parts).and_then(|()| waiting.map_or(Ok(()), |_| waits()))));
+                    drop(done.send(result));
                 }
                 Err(_) => break,
             },

@@ -83,7 +83,7 @@ pub(super) fn hash(
     at: Revision,
     purpose: HashPurpose,
 ) -> Result<u32, StorageError> {
-    let sort_error = |source| store.options.sort_error()(source);
+    let sort_error = |source| StorageError::Io { path: store.options.sort_dir().to_owned(), source };
     let mut sorter = ExternalSorter::new(store.options.sort_dir());
     let mut any_visible = false;
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };

@@ -67,7 +67,7 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
     };
     let (number, rest) = current.split_first_chunk().expect("it is longer than a number");
     // The last process may have ended before it synced this name. fjall deletes the tables that the manifest does not list.
-    File::open(keyspace).and_then(|dir| dir.sync_all()).map_err(io_error(keyspace))?;
+    super::sync_dir(keyspace)?;
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     match fs::read(&manifest) {
         Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => Ok(()),

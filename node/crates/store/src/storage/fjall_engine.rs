@@ -8,7 +8,7 @@
 //!
 //! After a failed flush or merge, every commit fails and the process must stop.
 
-use std::fs::{self, File};
+use std::fs;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,7 +34,9 @@ use super::trees::{KEYSPACES_DIR, Trees, UNUSED_KEY};
 use super::values::{self, Appender, Layout, ValueDir, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
-use super::{BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, corruption, foreign, has_entries, journal};
+use super::{
+    BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, corruption, foreign, has_entries, journal, sync_dir,
+};
 
 /// Value files get the file descriptors of the store divided by this, and tables the rest.
 const VALUE_FILES_DIVISOR: usize = 4;
@@ -95,7 +97,7 @@ impl RunningEngine {
         }
         drop(Self::start(&temporary, Arc::clone(make_filter), BLOCK_CACHE_BYTES, false)?);
         fs::rename(&temporary, path).map_err(io_error(path))?;
-        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(io_error(path))
+        path.parent().map_or(Ok(()), sync_dir)
     }
 
     /// Opens the store without any check of fjall's files. `has_records` says whether its journals have any.
@@ -112,7 +114,7 @@ impl RunningEngine {
         let trees = Trees::open(path, hooks, cache_bytes, files_max - value_files_max)
             .map_err(|source| StorageError::Open { path: path.to_owned(), source: Box::new(source) })?;
         // fjall does not sync the names of the keyspaces that it creates.
-        File::open(path.join(KEYSPACES_DIR)).and_then(|dir| dir.sync_all()).map_err(io_error(path))?;
+        sync_dir(&path.join(KEYSPACES_DIR))?;
         // An ingestion first flushes what fjall has recovered from its journals.
         for keyspace in flusher::ORDER.into_iter().filter(|_| has_records) {
             trees.ingest(keyspace, [Ok((Bytes::from_static(UNUSED_KEY), None))].into_iter())?;

@@ -79,7 +79,8 @@ pub(super) fn clear(store: &Path) -> Result<(), StorageError> {
     let mut journals = journals(store)?;
     let newest = journals.pop();
     for older in &journals {
-        fs::remove_file(older).and_then(|()| File::open(store)?.sync_all()).map_err(io_error(older))?;
+        fs::remove_file(older).map_err(io_error(older))?;
+        super::sync_dir(store)?;
     }
     newest.map_or(Ok(()), |newest| truncate(&newest, 0))
 }

@@ -33,6 +33,7 @@ pub(crate) use self::collection::Tolerance;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
 use super::error::{StorageError, io_error};
+use super::sync_dir;
 
 /// The directory below the store's.
 pub(super) const VALUES_DIR: &str = "values";
@@ -270,8 +271,4 @@ impl ValueReader {
         let (dir, files) = self.0.as_ref().ok_or(StorageError::CorruptRecord { what: "a version has a pointer" })?;
         dir.read(files, pointer, prefix)
     }
-}
-
-fn sync_dir(path: &Path) -> Result<(), StorageError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error(path))
 }

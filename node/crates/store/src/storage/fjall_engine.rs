@@ -314,8 +314,8 @@ impl FjallEngine {
         let Sources { active, frozen, trees, value_files } = &*self.sources();
         let buffered: u64 = [active].into_iter().chain(frozen).map(|buffer| buffer.record_bytes()).sum();
         match self.values.layout() {
-            // The trees still have the values that were moved. Counting them twice could raise a NOSPACE alarm.
-            Layout::Converting => buffered + trees.table_bytes.max(value_files.bytes()),
+            // The buffers and trees still have the values that were moved. Counting them twice could raise a NOSPACE alarm.
+            Layout::Converting => (buffered + trees.table_bytes).max(value_files.bytes()),
             Layout::Inline | Layout::Apart | Layout::Converted => buffered + trees.table_bytes + value_files.bytes(),
         }
     }

@@ -163,6 +163,18 @@ fn a_conversion_changes_no_answer_and_never_counts_a_value_twice() {
 }
 
 #[test]
+fn a_conversion_counts_values_in_the_write_buffer_once() {
+    let mut test = TestStore::new(false);
+    test.store.persist().unwrap();
+    (KEYS..KEYS + 25).for_each(|key| test.put(key));
+    let before = test.store.sizes().allocated_bytes;
+    while test.store.convert_values().unwrap() != Conversion::Done {
+        let now = test.store.sizes().allocated_bytes;
+        assert!(now < before * 103 / 100, "{now} bytes, and {before} before");
+    }
+}
+
+#[test]
 fn a_start_cuts_off_the_values_that_no_table_points_to() {
     let mut test = TestStore::new(true);
     test.store.persist().unwrap();

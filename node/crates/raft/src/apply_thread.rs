@@ -215,6 +215,8 @@ impl ApplyLoop {
         }
         let applied = begun.elapsed();
         self.parts.tap.sync(&tapped);
+        // Before the commit, or a measurement in between would count this batch twice.
+        self.parts.sizes.add_allocated_bytes(bytes);
         let committed = self.parts.applier.commit(self.parts.applied);
         let committed = committed.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
@@ -234,7 +236,6 @@ impl ApplyLoop {
         );
         // Watchers get a change before its writer does, because etcd notifies inside the write.
         self.parts.feed.publish(committed);
-        self.parts.sizes.add_allocated_bytes(bytes);
         if !reconfigured.is_empty() {
             (self.parts.members_changed)();
         }

@@ -41,7 +41,7 @@ impl DiskUsage {
         self.0.disk_free_bytes.load(Ordering::Acquire)
     }
 
-    /// Adds bytes that were just written to disk. This is an estimate until the next measurement.
+    /// Adds bytes that are about to be written to disk. This is an estimate until the next measurement.
     pub fn add_allocated_bytes(&self, bytes: u64) {
         self.0.allocated_bytes.fetch_add(bytes, Ordering::AcqRel);
     }

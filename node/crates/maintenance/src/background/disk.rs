@@ -111,7 +111,7 @@ fn run(parts: &DiskParts) {
     }
 }
 
-/// What was logged of the conversion, so that each line comes once.
+/// Records the logged steps of the conversion, so that each line comes once.
 #[derive(Default)]
 struct ConversionLog {
     has_begun: bool,

@@ -63,7 +63,7 @@ pub(super) struct TreeState {
     pub(super) l0_runs: usize,
 }
 
-/// What a merge is to do. Levels between the two of a pair must be empty.
+/// The task of a merge. Levels between the two of a pair must be empty.
 #[derive(Clone, Copy)]
 pub(super) enum Merge {
     /// The most urgent step of leveled compaction. L0 is due with this many tables.

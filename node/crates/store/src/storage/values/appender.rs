@@ -38,7 +38,7 @@ pub(in crate::storage) struct Appender {
     is_failing: bool,
 }
 
-/// What a flush must sync.
+/// The files that a flush must sync.
 pub(in crate::storage) struct UnsyncedFiles {
     dir: PathBuf,
     end: u64,

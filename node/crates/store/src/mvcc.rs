@@ -42,8 +42,10 @@ mod selection;
 pub mod sink;
 pub(crate) mod startup;
 pub mod store;
+pub mod tree;
 pub mod usage;
 pub(crate) mod value_cache;
+mod versions;
 pub(crate) mod write_txn;
 pub mod writer;
 
@@ -66,6 +68,7 @@ pub use startup::{LoadedCheckpoint, open, open_with};
 pub use store::{KvHash, Store, StoreSizes};
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
+pub use versions::KeyVersions;
 pub use write_txn::WriteTxn;
 pub use writer::{CommittedBatch, StoreWriter};
 

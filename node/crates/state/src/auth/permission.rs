@@ -1,7 +1,7 @@
 //! A user's key permissions: the union of the permissions of the user's roles.
 //!
 //! Each role merges its own ranges, and its users share them. So memory grows with the sum of permissions and role grants, not
-//! with their product. The union is never built: a check walks the ranges of all roles.
+//! with their product. A check never builds the union: it walks the ranges of all roles.
 
 use std::sync::Arc;
 
@@ -42,6 +42,13 @@ impl Permissions {
     /// Whether `access` is permitted for every key in the range.
     pub(crate) fn permits(&self, access: KeyAccess, key: &[u8], range_end: &[u8]) -> bool {
         self.keys(access).covers(range_of(key, range_end))
+    }
+
+    /// The union of all roles' ranges. Takes time for each range, so it is not for checks.
+    pub fn union(&self, access: KeyAccess) -> KeyRanges {
+        let mut union = KeyRanges::default();
+        self.0.iter().flat_map(|role| role.keys().for_access(access).iter()).for_each(|range| union.insert(range));
+        union
     }
 
     pub fn keys(&self, access: KeyAccess) -> impl KeySet {

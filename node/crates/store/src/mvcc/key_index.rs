@@ -126,6 +126,11 @@ impl KeyIndex {
         Usage { keys: self.count(range) as u64, bytes }
     }
 
+    /// The key that lies `bytes` after `from`, if all keys and values were laid out in order. `None` beyond the last.
+    pub(crate) fn key_beyond(&self, from: &[u8], bytes: u64) -> Option<Vec<u8>> {
+        self.root.key_at_byte(self.root.bytes_before(from) + bytes)
+    }
+
     /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call takes
     /// time logarithmic in the number of keys, plus a scan of the leaves that have changed.
     pub(crate) fn field_bounds(&self, range: KeyRange<'_>) -> Option<FieldBounds> {

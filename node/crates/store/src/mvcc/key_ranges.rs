@@ -46,6 +46,11 @@ pub trait KeySet {
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
+    /// The set of all keys.
+    pub fn all() -> Self {
+        Self(BTreeMap::from([(Vec::new(), None)]))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -81,12 +86,25 @@ impl KeyRanges {
         other.iter().for_each(|range| self.insert(range));
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
+    pub fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
         self.0.iter().map(|(start, end)| end.as_ref().map_or(KeyRange::From(start), |end| KeyRange::Span(start, end)))
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
         self.containing_end(key).is_some()
+    }
+
+    /// The parts of `range` that are in the set, in order. `range` must not be a single key.
+    pub fn within<'a>(&'a self, range: KeyRange<'a>) -> impl Iterator<Item = KeyRange<'a>> {
+        let start = range.start();
+        let end = if let Bound::Excluded(end) = range.end() { Some(end) } else { None };
+        let first = self.at_or_before(start).map_or(start, |(from, _)| from);
+        let ranges = self.0.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
+        let parts = ranges.take_while(move |(from, _)| end.is_none_or(|end| from[..] < *end)).map(move |(from, to)| {
+            let from = start.max(from);
+            to.as_deref().into_iter().chain(end).min().map_or(KeyRange::From(from), |to| KeyRange::Span(from, to))
+        });
+        parts.filter(|part| !part.is_empty())
     }
 
     /// The parts of `range` that are not in the set, in order. `range` must not be a single key.

@@ -45,7 +45,7 @@ pub(super) const NO_VALUE: StorageError = StorageError::CorruptRecord { what: "a
 const STEPS_MAX: usize = 16;
 const STEP_BYTES: usize = 4 << 10;
 /// The most attempts at a read that compactions overtake.
-const READ_ATTEMPTS_MAX: usize = 16;
+pub(super) const READ_ATTEMPTS_MAX: usize = 16;
 /// The most attempts at a hash, which reads the whole store.
 const HASH_ATTEMPTS_MAX: usize = 4;
 /// The number of compaction hashes that are kept (etcd: hashStorageMaxSize).

@@ -113,6 +113,21 @@ impl InnerNode {
         self.sum_before(key, Leaf::bytes, |branch| branch.bytes, |leaf, slot| leaf.bytes_of(0..slot))
     }
 
+    /// The key that covers the byte at this offset: the inverse of [`InnerNode::bytes_before`].
+    pub(super) fn key_at_byte(&self, mut offset: u64) -> Option<Vec<u8>> {
+        let mut covers = |bytes: u64| offset.checked_sub(bytes).map(|rest| offset = rest).is_none();
+        let mut node = self;
+        loop {
+            match &node.children {
+                Branches(branches) => node = &branches.iter().find(|branch| covers(branch.bytes))?.node,
+                Leaves(leaves) => {
+                    let leaf = leaves.iter().find(|leaf| covers(leaf.bytes()))?;
+                    return (0..leaf.len()).find(|at| covers(leaf.bytes_of(*at..at + 1))).map(|at| leaf.key(at));
+                }
+            }
+        }
+    }
+
     /// Sums a quantity over the keys before `key`: over whole leaves and branches, and over the first keys of `key`'s leaf.
     #[inline]
     fn sum_before<T: Sum + AddAssign + Default>(

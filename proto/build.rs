@@ -8,7 +8,7 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use protox::prost::Message;
 
 /// Every file; imports alone would leave out those nobody imports.
-const FILES: [&str; 25] = [
+const FILES: [&str; 27] = [
     "authpb/auth.proto",
     "etcdserverpb/auth.proto",
     "etcdserverpb/cluster.proto",
@@ -20,7 +20,9 @@ const FILES: [&str; 25] = [
     "etcdserverpb/raft_internal.proto",
     "etcdserverpb/watch.proto",
     "kuorum/v1/backups.proto",
+    "kuorum/v1/keys.proto",
     "kuorum/v1/members.proto",
+    "kuorum/v1/monitor.proto",
     "kuorum/v1/plugin_log.proto",
     "kuorum/v1/plugins.proto",
     "kuorum/v1/quota.proto",

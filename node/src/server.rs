@@ -76,7 +76,6 @@ pub fn run(config: Config) -> Result<()> {
     let plugins = plugins::PluginSettings::read(&config.plugins)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls).map_err(anyhow::Error::msg)?;
-    let peer_credentials = security.peers.clone();
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
@@ -87,7 +86,7 @@ pub fn run(config: Config) -> Result<()> {
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
             let opened = corruption::open(config)?;
-            security.start_reloading().map_err(anyhow::Error::msg)?;
+            security.clone().start_reloading().map_err(anyhow::Error::msg)?;
             (listeners, opened)
         }
         None => follow::run(config, &security, &mut signals)?,
@@ -96,7 +95,7 @@ pub fn run(config: Config) -> Result<()> {
     let config = &location.config;
     let data_dir_id = data.id;
     start_metrics(config, &data);
-    let handles = SharedHandles::new(config, &data, (peer_credentials, logins), started);
+    let handles = SharedHandles::new(config, &data, (security, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let member = RunningMember::start(config, &handles, data, plugins)?;

@@ -75,7 +75,7 @@ pub mod leasepb {
 
 /// Kuorum's own messages and services.
 pub mod kuorum {
-    /// Plugins: the service, and what the log holds of them.
+    /// Plugins, backups, upgrades, monitoring and browsing, and what the log holds of them.
     pub mod v1 {
         tonic::include_proto!("kuorum.v1");
     }

@@ -64,7 +64,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         disk: node.background.clone(),
         started: handles.started,
     });
-    let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.peer_credentials.clone());
+    let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.tls.peers.clone());
     let compactions = config.gates.compact_hash_check.then_some(config.upkeep.compact_hash_check_interval);
     let intervals = CheckIntervals { compactions, full: config.upkeep.corrupt_check_interval };
     scheduler::start(async move || {

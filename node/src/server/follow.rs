@@ -116,7 +116,7 @@ pub(super) fn run(
     signals: &mut Signals,
 ) -> Result<(BoundListeners, (DataLocation, DataDir))> {
     metrics::register(config.http.metrics == MetricsDetail::Extensive);
-    let reloaded = MemberTls { clients: security.clients.clone(), peers: security.peers.clone() };
+    let reloaded = security.clone();
     reloaded.start_reloading().map_err(anyhow::Error::msg)?;
     let lock = takeover::lock_path(&config.member.data_dir, File::try_lock, "another process follows or serves")?;
     let etcd = EtcdFiles::of(config);

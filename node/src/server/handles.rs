@@ -10,7 +10,7 @@ use kuorum_base::files::memory::memory_bytes;
 use kuorum_config::{Config, LimitConfig};
 use kuorum_maintenance::backup;
 use kuorum_maintenance::loaded_plugins::LoadedPlugins;
-use kuorum_net::tls::TlsCredentials;
+use kuorum_net::tls::MemberTls;
 use kuorum_state::admission::{Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, tap::BackupTap};
@@ -43,7 +43,7 @@ pub(super) struct SharedHandles {
     pub(super) state: ReplicatedState,
     pub(super) space: SpaceLimits,
     pub(super) links: RaftLinks,
-    pub(super) peer_credentials: TlsCredentials,
+    pub(super) tls: MemberTls,
     pub(super) loaded_plugins: LoadedPlugins,
     pub(super) fallback: ScheduleFallback,
     /// Passes applied entries to backups.
@@ -80,11 +80,10 @@ pub(super) fn client_buffer_bytes_max(limits: &LimitConfig) -> usize {
 }
 
 impl SharedHandles {
-    /// `credentials` are for connections to other members.
     pub(super) fn new(
         config: &Config,
         data: &DataDir,
-        (credentials, logins): (TlsCredentials, TokenProvider),
+        (tls, logins): (MemberTls, TokenProvider),
         started: Instant,
     ) -> anyhow::Result<Self> {
         let state = ReplicatedState::new(config, data, logins);
@@ -104,8 +103,8 @@ impl SharedHandles {
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             fence: data.fence.clone(),
             founder_level: data.founder_level,
-            links: RaftLinks::new(config, data, credentials.clone())?,
-            peer_credentials: credentials,
+            links: RaftLinks::new(config, data, tls.peers.clone())?,
+            tls,
             state,
             space,
             loaded_plugins,

@@ -1,19 +1,21 @@
 //! Request handlers: everything that clients, HTTP endpoints and peers can ask of this member.
 //!
 //! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`], [`lock`],
-//! [`health`], [`plugin`], [`quota`], [`upgrade`]) are functions over messages. They know nothing of connections or framing, so gRPC and the
-//! JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
+//! [`health`], [`plugin`], [`quota`], [`upgrade`], [`keys`], [`monitor`]) are functions over messages. They know nothing of
+//! connections or framing, so gRPC and the JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
 //!
 //! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
 //! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
+//! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
 //! - [`peer_rpc`], [`member_space`] and [`backup_health`] are the peer RPCs.
 //!
-//! Apart from open streams, handlers keep no state between requests.
+//! Apart from open streams and that sample, handlers keep no state between requests.
 
+pub mod activity;
 pub mod auth;
 pub mod backup;
 mod backup_health;
@@ -24,6 +26,7 @@ pub(crate) mod encoded;
 pub(crate) mod full_disk;
 pub mod health;
 pub mod jwt;
+pub(crate) mod keys;
 pub mod kv;
 mod large_range;
 mod large_writes;
@@ -31,6 +34,7 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 mod member_space;
+pub(crate) mod monitor;
 pub mod peer_rpc;
 pub mod plugin;
 pub mod quota;
@@ -54,7 +58,9 @@ use std::time::{Duration, Instant};
 use kuorum_base::budget::{Budget, BudgetUse};
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_maintenance::loaded_plugins::LoadedPlugins;
+use kuorum_net::tls::MemberTls;
 use kuorum_proto::etcdserverpb::ResponseHeader;
+use kuorum_proto::kuorum::v1::BackupTarget;
 use kuorum_raft::consensus;
 use kuorum_raft::transport::Peers;
 use kuorum_state::admission::{Admitter, RequestLimits};
@@ -99,6 +105,10 @@ pub struct Node {
     pub peer_rpcs: peer_rpc::PeerRpcs,
     pub plugins: PluginRegistry,
     pub backups: kuorum_maintenance::backup::BackupHandle,
+    /// The target that the flags name. A plugin may replace its directory.
+    pub backup_target: BackupTarget,
+    pub activity: activity::Activity,
+    pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,

@@ -85,6 +85,14 @@ pub enum Method {
     QuotaShow,
     UpgradeStatus,
     UpgradeFinalize,
+    PluginDescribe,
+    KeysChildren,
+    KeysSearch,
+    KeysHistory,
+    MonitorStatus,
+    MonitorTop,
+    MonitorRefusals,
+    MonitorIdentity,
 }
 
 /// Who may call a method while authentication is enabled, as in etcd.
@@ -100,10 +108,10 @@ pub enum MethodAccess {
 
 /// One entry for each method, in the order of the enum.
 ///
-/// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, `Watch` and `LeaseKeepAlive`, the permissions
+/// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, Keys, `Watch` and `LeaseKeepAlive`, the permissions
 /// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
 /// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
-const TABLE: [(Method, &str, StreamingType, MethodAccess); 68] = {
+const TABLE: [(Method, &str, StreamingType, MethodAccess); 76] = {
     use Method::*;
     use MethodAccess::{Anyone, Authenticated, Root};
     use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
@@ -176,6 +184,14 @@ const TABLE: [(Method, &str, StreamingType, MethodAccess); 68] = {
         (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
         (UpgradeStatus, "/kuorum.v1.Upgrade/Status", Unary, Root),
         (UpgradeFinalize, "/kuorum.v1.Upgrade/Finalize", Unary, Root),
+        (PluginDescribe, "/kuorum.v1.Plugins/Describe", Unary, Root),
+        (KeysChildren, "/kuorum.v1.Keys/Children", Unary, Anyone),
+        (KeysSearch, "/kuorum.v1.Keys/Search", Unary, Anyone),
+        (KeysHistory, "/kuorum.v1.Keys/History", Unary, Anyone),
+        (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Root),
+        (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
+        (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
+        (MonitorIdentity, "/kuorum.v1.Monitor/Identity", Unary, Anyone),
     ]
 };
 
@@ -212,12 +228,18 @@ impl Method {
     /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that the read
     /// is serializable.
     pub fn is_for_learners(self) -> bool {
-        matches!(self, Self::Range | Self::Status | Self::Snapshot)
+        matches!(self, Self::Range | Self::Status | Self::Snapshot) || self.is_monitoring()
+    }
+
+    /// Whether the method belongs to the service `kuorum.v1.Monitor`.
+    pub fn is_monitoring(self) -> bool {
+        matches!(self, Self::MonitorStatus | Self::MonitorTop | Self::MonitorRefusals | Self::MonitorIdentity)
     }
 
     /// Whether the method returns stored data, which a member with corrupt data must not serve.
     pub fn reads_keys(self) -> bool {
         matches!(self, Self::Range | Self::RangeStream | Self::Txn | Self::Watch | Self::Snapshot)
+            || matches!(self, Self::KeysChildren | Self::KeysSearch | Self::KeysHistory)
     }
 
     /// The service's full name.

@@ -14,6 +14,7 @@ pub mod admission;
 pub mod reader;
 pub mod recorded;
 pub mod recorder;
+pub mod refusals;
 mod status;
 pub mod tail;
 

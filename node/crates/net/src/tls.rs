@@ -34,6 +34,7 @@ mod signature;
 mod trust;
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ use trust::{ClientVerifier, ServerVerifier, TrustPolicy};
 /// The interval at which the files are polled for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The credentials for all connections of this member.
+/// The credentials for all connections of this member. Cheap to clone.
+#[derive(Clone)]
 pub struct MemberTls {
     /// Also used by the HTTP and metrics endpoints.
     pub clients: TlsCredentials,
@@ -152,6 +154,20 @@ impl TlsCredentials {
             (Some(generated), Some(settings)) => generated.save(&settings.dir),
             _ => Ok(()),
         }
+    }
+
+    /// The certificates whose expiry would break new connections, each with its role and file. A generated one has no file.
+    pub fn in_use(&self) -> Vec<(&'static str, Option<&Path>, Certificate)> {
+        let (loaded, settings) = (self.0.loaded.read(), &self.0.settings);
+        let [own, calling] = [&settings.own, &settings.when_calling].map(|files| Some(&*files.as_ref()?.certificate));
+        let leaf = loaded.identity.as_ref().map(|identity| &identity.leaf);
+        let client_leaf = loaded.client_identity.as_ref().filter(|_| calling.is_some()).map(|identity| &identity.leaf);
+        let all = [
+            ("certificate", own, leaf),
+            ("certificate for outgoing connections", calling, client_leaf),
+            ("CA", settings.authorities.as_deref(), loaded.trust.main_ca(leaf)),
+        ];
+        all.into_iter().filter_map(|(role, file, certificate)| Some((role, file, certificate?.clone()))).collect()
     }
 
     /// Whether the source address of an incoming connection must match the SANs of its certificate.

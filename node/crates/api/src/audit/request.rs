@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use kuorum_base::method::Method;
+use kuorum_store::mvcc::key_range::prefix_end;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{Kind, MessageDescriptor};
 use serde::{Serialize, Serializer};
@@ -14,8 +15,9 @@ use serde_json::{Map, Value};
 use crate::http::gateway::request_of;
 
 /// The allowlist of logged fields. A new field may hold a secret, so it is not logged until it is listed here.
-const LOGGED_FIELDS: [&str; 25] = [
+const LOGGED_FIELDS: [&str; 26] = [
     "key",
+    "prefix",
     "range_end",
     "name",
     "user",
@@ -84,6 +86,10 @@ impl RequestSummary {
             request.scan(&nested, &mut queue, &mut left);
         }
         request.is_truncated |= is_truncated;
+        if matches!(method, Method::KeysChildren | Method::KeysSearch) && request.ranges.is_empty() {
+            // The empty prefix is not encoded.
+            request.ranges.push(RequestedKeys { key: Vec::new(), end: prefix_end(&[]) });
+        }
         request
     }
 
@@ -114,6 +120,7 @@ impl RequestSummary {
             match field.name() {
                 "key" => range.key = text.to_vec(),
                 "range_end" => range.end = text.to_vec(),
+                "prefix" => (range.key, range.end) = (text.to_vec(), prefix_end(text)),
                 // The keys of an election or a lock have its name as their prefix.
                 "name" if ["v3electionpb", "v3lockpb"].contains(&nested.message.package_name()) => {
                     (range.key, range.end) = ([text, b"/"].concat(), [text, b"0"].concat());
@@ -210,6 +217,7 @@ fn put(object: &mut Map<String, Value>, name: &str, value: Value, is_list: bool)
 #[cfg(test)]
 mod tests {
     use kuorum_proto::etcdserverpb as pb;
+    use kuorum_proto::kuorum::v1::SearchRequest;
     use prost::Message;
 
     use super::*;
@@ -275,6 +283,16 @@ mod tests {
         let asked =
             [("b/1", ""), ("b/", "b0"), ("a", "c"), ("a", "\0"), ("b/5", "b/6"), ("b", ""), ("a", "b/"), ("b0", "c")];
         assert_eq!(asked.map(|(key, end)| covers(key, end)), [true, true, true, true, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_search_covers_the_keys_below_its_prefix_and_its_text_is_not_logged() {
+        let read = |prefix: &'static str| {
+            let search = SearchRequest { prefix: prefix.into(), text: "secret".into(), ..SearchRequest::default() };
+            RequestSummary::read(Method::KeysSearch, &search.encode_to_vec(), false)
+        };
+        assert_eq!(["", "b", "b/x", "c"].map(|prefix| read(prefix).covers(b"b/")), [true, true, true, false]);
+        assert_eq!(serde_json::to_string(&read("b")).unwrap(), r#"[{"prefix":"b"}]"#);
     }
 
     #[test]

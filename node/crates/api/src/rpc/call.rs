@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::metrics::Counter;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use kuorum_base::method::{Method, StreamingType};
@@ -204,6 +205,8 @@ pub(super) struct CallRecorder {
     is_open: bool,
     /// Set only when the audit log is on.
     audited: Option<Box<AuditedCall>>,
+    /// Set only for streams, whose messages are sampled one by one.
+    stream: Option<(Arc<ApiContext>, Arc<Caller>)>,
 }
 
 impl CallRecorder {
@@ -211,11 +214,19 @@ impl CallRecorder {
         let (methods, method) = (&metrics::get().methods, call.method);
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
-        Self { method, started, is_open: true, audited: AuditedCall::begin(call) }
+        let stream = (method.kind() != StreamingType::Unary).then(|| (Arc::clone(&call.api), Arc::clone(&call.caller)));
+        Self { method, started, is_open: true, audited: AuditedCall::begin(call), stream }
     }
 
     pub(super) fn received(&self) {
         metrics::get().methods.count_received(self.method);
+    }
+
+    pub(super) fn received_on_stream(&self, message: &Bytes) {
+        self.received();
+        if let Some((api, caller)) = &self.stream {
+            service::activity::count(&api.node, caller, self.method, message);
+        }
     }
 
     pub(super) fn audited(&self) -> Option<&AuditedCall> {

@@ -36,7 +36,8 @@ use crate::service::encoded::EncodedResponse;
 use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::{
-    Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota, upgrade,
+    Node, activity, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin,
+    quota, upgrade,
 };
 
 /// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
@@ -82,6 +83,7 @@ fn immediate(response: Response<ReplyBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with a line for each method")]
 fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
     match call.method {
         Method::Range => unary(call, messages, kv::range),
@@ -128,6 +130,14 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::QuotaShow => unary(call, messages, quota::show),
         Method::UpgradeStatus => unary(call, messages, upgrade::status),
         Method::UpgradeFinalize => unary(call, messages, upgrade::finalize),
+        Method::PluginDescribe => unary(call, messages, plugin::describe),
+        Method::KeysChildren => unary(call, messages, keys::children),
+        Method::KeysSearch => unary(call, messages, keys::search),
+        Method::KeysHistory => unary(call, messages, keys::history),
+        Method::MonitorStatus => unary(call, messages, monitor::status),
+        Method::MonitorTop => unary(call, messages, monitor::top),
+        Method::MonitorRefusals => unary(call, messages, monitor::refusals),
+        Method::MonitorIdentity => unary(call, messages, monitor::identity),
         Method::Downgrade => unary(call, messages, maintenance::downgrade),
         Method::AuthEnable => unary(call, messages, auth::enable),
         Method::AuthDisable => unary(call, messages, auth::disable),
@@ -248,6 +258,7 @@ where
     let node = &call.api.node;
     let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
     metrics::get().client.received_bytes.increment(message.len() as u64);
+    activity::count(node, &call.caller, call.method, &message);
     let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
     let request = decode(node, message)?;
     let recorder = recorder.insert(CallRecorder::start(call));

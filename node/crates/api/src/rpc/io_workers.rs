@@ -245,6 +245,7 @@ impl IoWorker {
             tokio::spawn(fold_samples());
             let node = Arc::clone(&self.api.node);
             tokio::spawn(node.peer_rpcs.clone().serve(Arc::clone(&node)));
+            tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
             tokio::spawn(service::full_disk::monitor(node));
         }
         let routes = connection::Routers::new(&self.api);

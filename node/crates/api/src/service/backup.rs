@@ -3,13 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_maintenance::backup::{BackupId, BackupRequest, TakenBackup};
-use kuorum_proto::kuorum::v1::{Backup, BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
+use kuorum_config::BackupConfig;
+use kuorum_maintenance::backup::{BackupId, BackupRequest, Inventory, TakenBackup};
+use kuorum_proto::kuorum::v1::{
+    Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
+    BackupTarget,
+};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
 use super::caller::Caller;
+use super::thread_pool::PEER_CLIENT;
 use super::{Node, Result};
 
 /// How long `list` waits for a fresh listing of the backup target.
@@ -33,26 +38,76 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     Ok(BackupTakeResponse { backup: Some(backup), location })
 }
 
-pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
+pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
     let (listed, is_listed) = oneshot::channel();
     // The caller may have gone.
     node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
     // After a timeout the previous listing is returned.
     tokio::time::timeout(LIST_TIMEOUT, is_listed).await.ok();
     let status = node.backups.status();
-    let backup = |backup: ExistingBackup| Backup {
-        id: backup.id,
-        base: backup.base.unwrap_or_default(),
+    let target = target(&node);
+    // A list may have 50,000 backups.
+    let list = move || {
+        let inventory = Inventory::of_member(status.backups.clone());
+        let gap = |gap: kuorum_maintenance::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
+        let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
+        BackupListResponse {
+            backups: status.backups.iter().map(message).collect(),
+            trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
+            loss: status.loss.unwrap_or_default(),
+            under_way_bytes: status.progress_bytes.unwrap_or(0),
+            gaps: inventory.gaps().into_iter().map(gap).collect(),
+            unrestorable: unrestorable.map(|item| item.backup.id.clone()).collect(),
+            target,
+        }
+    };
+    node.pools.medium.run(caller.peer, list).await
+}
+
+/// Sums up this member's last listing. `None` if it takes no backups.
+pub(super) async fn report(node: &Node) -> Result<Option<BackupReport>> {
+    if target(node).is_none() {
+        return Ok(None);
+    }
+    let backups = node.backups.clone();
+    let report = move || {
+        let status = backups.status();
+        let verified = status.backups.iter().filter(|backup| backup.is_verified);
+        Some(BackupReport {
+            last: status.backups.iter().max_by_key(|backup| backup.order()).map(message),
+            last_verified: verified.max_by_key(|backup| backup.order()).map(message),
+            trouble: status.problem.unwrap_or_default(),
+            loss: status.loss.unwrap_or_default(),
+            gaps: u32::try_from(Inventory::of_member(status.backups).gaps().len()).unwrap_or(u32::MAX),
+        })
+    };
+    node.pools.medium.run(PEER_CLIENT, report).await
+}
+
+pub fn configured_target(config: &BackupConfig) -> BackupTarget {
+    let directory = config.dir.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
+    BackupTarget {
+        directory: directory.map(|dir| dir.display().to_string()).unwrap_or_default(),
+        plugin: String::new(),
+        is_encrypted: !config.recipients.is_empty(),
+    }
+}
+
+fn target(node: &Node) -> Option<BackupTarget> {
+    match node.loaded_plugins.backup_target() {
+        Some((plugin, _)) => Some(BackupTarget { directory: String::new(), plugin, ..node.backup_target.clone() }),
+        None => Some(node.backup_target.clone()).filter(|target| !target.directory.is_empty()),
+    }
+}
+
+fn message(backup: &ExistingBackup) -> Backup {
+    Backup {
+        id: backup.id.clone(),
+        base: backup.base.clone().unwrap_or_default(),
         revision: backup.revision,
         taken_ms: backup.taken_ms,
         bytes: backup.bytes,
         verified: backup.is_verified,
         raft_index: backup.index,
-    };
-    Ok(BackupListResponse {
-        backups: status.backups.into_iter().map(backup).collect(),
-        trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
-        loss: status.loss.unwrap_or_default(),
-        under_way_bytes: status.progress_bytes.unwrap_or(0),
-    })
+    }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build,
-//!           6 backup health), the request in protobuf
+//!           6 backup health, 7 report), the request in protobuf
 //! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, backup_health, cluster, lease, member_space, upgrade};
+use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -45,9 +45,11 @@ pub(super) enum PeerMethod {
     Build,
     /// Needs feature level 2.
     BackupHealth,
+    /// Only for a member whose build has said that it has reports.
+    Report,
 }
 
-const METHODS: [PeerMethod; 7] = [
+const METHODS: [PeerMethod; 8] = [
     PeerMethod::Renew,
     PeerMethod::TimeToLive,
     PeerMethod::Promote,
@@ -55,6 +57,7 @@ const METHODS: [PeerMethod; 7] = [
     PeerMethod::Defragment,
     PeerMethod::Build,
     PeerMethod::BackupHealth,
+    PeerMethod::Report,
 ];
 
 pub(super) struct PeerRequest {
@@ -181,6 +184,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
         PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
         PeerMethod::BackupHealth => call_local(&node, request, backup_health::health_local).await,
+        PeerMethod::Report => call_local(&node, request, monitor::report_local).await,
     };
     let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),

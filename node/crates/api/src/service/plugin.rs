@@ -16,12 +16,12 @@ use kuorum_plugin_host::{Manifest, PluginScope, RequestedLimits};
 use kuorum_proto::kuorum::v1::plugin_command::Change;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginExportRequest, PluginExportResponse,
-    PluginInspectRequest, PluginInspectResponse, PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress,
-    PluginLoadRequest, PluginMember, PluginMode, PluginPreparation, PluginRecordRequest, PluginRemove,
-    PluginRemoveRequest, PluginRemoveResponse, PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode,
-    PluginSetModeRequest, PluginTailLine, PluginTailRequest, PluginTailWhat, PluginUploadBegin, PluginUploadRequest,
-    PluginUploadResponse,
+    Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginDescribeRequest, PluginDescribeResponse,
+    PluginExportRequest, PluginExportResponse, PluginInspectRequest, PluginInspectResponse, PluginListRequest,
+    PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode, PluginPreparation,
+    PluginRecordRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse, PluginRevision, PluginRollback,
+    PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest, PluginTailWhat,
+    PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::auth::AuthState;
@@ -202,27 +202,58 @@ fn describe_change(change: &Change) -> (&'static str, String, u64) {
     }
 }
 
+pub(crate) async fn describe(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: PluginDescribeRequest,
+) -> Result<PluginDescribeResponse> {
+    let describe = |component: &[u8]| {
+        let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
+        Ok(PluginDescribeResponse {
+            kv_read_asked: manifest.kv_read.iter().map(|prefix| prefix.0.clone().into()).collect(),
+            http_asked: manifest.server_names().map(str::to_owned).collect(),
+            files_asked: manifest.files.iter().map(|directory| directory.name.clone()).collect(),
+            name: manifest.name,
+            version: manifest.version,
+            description: manifest.description,
+        })
+    };
+    with_component(&node, &caller, request.sha256, describe).await
+}
+
+/// Reads an uploaded component in a thread pool, and passes it to `work`.
+async fn with_component<T: Send + 'static>(
+    node: &Node,
+    caller: &Caller,
+    sha256: Bytes,
+    work: impl FnOnce(&[u8]) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    // The component may have been uploaded through another member.
+    node.consensus.read_barrier().await?;
+    let bytes = node.plugins.component_bytes(&sha256).ok_or(PluginChangeError::NoComponent)?;
+    let store = node.store.get();
+    let read = move || {
+        let component = apply::plugin::component(&store, &sha256, bytes);
+        work(&component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?)
+    };
+    node.pools.long.run(caller.peer, read).await?
+}
+
 /// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
 /// same result.
 async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<()> {
-    // The component may have been uploaded through another member.
-    node.consensus.read_barrier().await?;
-    let bytes = node.plugins.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
-    let (store, trusted_keys, load) = (node.store.get(), node.trusted_keys.clone(), load.clone());
-    let check = move || {
-        let component = apply::plugin::component(&store, &load.sha256, bytes);
-        let component =
-            component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?;
+    let (sha256, trusted_keys, load) = (load.sha256.clone(), node.trusted_keys.clone(), load.clone());
+    let check = move |component: &[u8]| {
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-        let manifest = Manifest::of_file(&component).map_err(Refusal::InvalidPlugin)?;
+        let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
         manifest.allow(&load.name, &load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
         let outside = load.outside.unwrap_or_default();
         manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
-        trusted_keys.check(&component, &load.signature).map_err(Refusal::NotTrusted)?;
-        PluginScope::of(&component).map_err(Refusal::InvalidPlugin)
+        trusted_keys.check(component, &load.signature).map_err(Refusal::NotTrusted)?;
+        PluginScope::of(component).map_err(Refusal::InvalidPlugin)
     };
-    if node.pools.long.run(caller.peer, check).await??.guards_deletes() {
+    if with_component(node, caller, sha256, check).await?.guards_deletes() {
         upgrade::require(node, Feature::CheckedDeletes).await?;
     }
     Ok(())

@@ -134,7 +134,7 @@ async fn ask_all(node: &Node, members: Vec<Member>, mark: Level) -> Vec<UpgradeM
 }
 
 /// Asks one member. `None` for a build from before feature levels.
-async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Option<MemberBuild>> {
+pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Option<MemberBuild>> {
     let (request, is_local) = (MemberBuildRequest { mark_level: mark.0 }, member == node.header_fields.member_id);
     for _ in 0..POLLS_MAX {
         match is_local.then_some(true).or_else(|| node.peers.knows_levels(member)) {
@@ -166,6 +166,7 @@ pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Re
         marked_level: fence.marked().0,
         founder_level: founder_level.0,
         failure: failure.map(|error| error.to_string()).unwrap_or_default(),
+        has_reports: true,
     })
 }
 

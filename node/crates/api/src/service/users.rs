@@ -18,7 +18,7 @@ use kuorum_state::auth::token::{SimpleTokens, TokenStatus, TokenUse};
 use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights};
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::key_ranges::KeySet as _;
+use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
 
 use super::caller::Caller;
 use super::jwt::Jwt;
@@ -82,12 +82,37 @@ impl Authorization {
         }
     }
 
+    /// The caller's user, unless the caller has all rights.
+    pub(super) fn limited_user(&self) -> Option<&Author> {
+        self.users.as_ref().filter(|users| users.check_root(&self.author).is_err()).map(|_| &self.author)
+    }
+
+    /// The keys that the caller may read. Takes time for each of the user's permissions.
+    pub(super) fn readable(&self) -> Result<KeyRanges> {
+        match (&self.users, self.limited_user()) {
+            (Some(users), Some(author)) => readable(users, author),
+            _ => Ok(KeyRanges::all()),
+        }
+    }
+
     /// The caller with user name and roles, as plugins see it. `None` for an anonymous caller.
     pub(super) fn named(&self, caller: &Caller) -> Option<Arc<Caller>> {
         let users = self.users.as_ref().filter(|_| !self.author.is_anonymous())?;
         let roles = users.roles_of(&self.author.user).unwrap_or_default().to_vec();
         Some(caller.with_user(self.author.user.clone(), roles))
     }
+}
+
+pub(super) fn readable(users: &AuthState, author: &Author) -> Result<KeyRanges> {
+    Ok(match users.rights(author)? {
+        KeyRights::All => KeyRanges::all(),
+        KeyRights::Some(permissions) => permissions.union(KeyAccess::Read),
+    })
+}
+
+/// Authenticates a caller whose answer will be cut down to the keys that it may read.
+pub(super) async fn permit_browsing(node: &Node, caller: &Caller) -> Result<Authorization> {
+    permit(node, caller, |users, author| users.check_root(author).or_else(|_| users.rights(author).map(drop))).await
 }
 
 /// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.
@@ -142,12 +167,16 @@ async fn checked(
 
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
+    known_name(node, caller, TokenUse::Refresh)
+}
+
+pub(super) fn known_name(node: &Node, caller: &Caller, lookup: TokenUse) -> Option<String> {
     if let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.token_provider, &caller.token)
         && !jwt.is_cached(token)
     {
         return None;
     }
-    let author = author_of(node, caller, &node.users.auth.view()).ok()?;
+    let author = identify(node, caller, &node.users.auth.view(), lookup).ok()?;
     Some(author.user).filter(|name| !name.is_empty())
 }
 

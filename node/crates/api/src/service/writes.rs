@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::thread_pool::ThreadPool;
-use super::{Node, Result, full_disk, quota, reads, refusal_of, users};
+use super::{Node, Result, activity, full_disk, quota, reads, refusal_of, users};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const ATTEMPTS_MAX: usize = 16;
@@ -84,7 +84,7 @@ impl AdmissionPool {
 /// every write allocates and moves this future.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
     let mut retries = AdmissionRetries::new(node);
-    loop {
+    let refusal = loop {
         let epoch = policy_versions(node);
         match propose_once(node, caller, &write, &retries).await {
             Err(Refusal::OverLimit(mut over)) => {
@@ -92,12 +92,17 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 if users::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {
                     over.hide_usage();
                 }
-                return Err(Refusal::OverLimit(over));
+                break Refusal::OverLimit(over);
             }
-            Err(refusal) => Box::pin(retries.on_refusal(node, refusal, epoch)).await?,
+            Err(refusal) => match Box::pin(retries.on_refusal(node, refusal, epoch)).await {
+                Ok(()) => {}
+                Err(refusal) => break refusal,
+            },
             result => return result,
         }
-    }
+    };
+    activity::refused(node, caller, &write, &refusal);
+    Err(refusal)
 }
 
 /// This member's policy epoch and auth revision.

@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kuorum_base::clock;
 use kuorum_plugin_host::{AdmissionInput, AdmissionResult, CallCost, Op, PluginLogListener, PolicyKind, Verdict};
-use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat};
+use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat, RefusedWrite};
 use kuorum_state::policy::held_back::HeldBack;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
+use super::refusals::{self, RefusalLog};
 use super::{ActivePlugin, Enforcement};
 
 /// The lines that are buffered for a slow listener.
@@ -22,7 +23,7 @@ const LINES_MAX: usize = 1_024;
 /// The rate limit for lines with the verdict "allow". Nobody can read more.
 const ALLOWED_PER_SECOND_MAX: u32 = 200;
 /// How many bytes of a key are shown.
-const KEY_BYTES_MAX: usize = 256;
+pub(super) const KEY_BYTES_MAX: usize = 256;
 
 /// Sends lines to all listeners. Cheap to clone.
 #[derive(Clone)]
@@ -33,6 +34,7 @@ struct BroadcastState {
     lines: broadcast::Sender<Arc<PluginTailLine>>,
     // A lock, since every I/O worker sends lines. It is taken only while there are listeners, to update a small map.
     allowed: Mutex<AllowRateLimit>,
+    shadow_denials: RefusalLog,
 }
 
 /// The rate limiter for lines with the verdict "allow".
@@ -49,7 +51,8 @@ struct AllowRateLimit {
 impl Default for Broadcaster {
     fn default() -> Self {
         let (lines, _) = broadcast::channel(LINES_MAX);
-        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed: Mutex::default() }))
+        let (allowed, shadow_denials) = Default::default();
+        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed, shadow_denials }))
     }
 }
 
@@ -66,8 +69,20 @@ impl Broadcaster {
         TailListener { broadcaster: self.clone(), plugin, lines, left_out: 0 }
     }
 
+    /// The last writes that plugins in shadow would have refused. They are kept whether or not anybody listens.
+    pub fn shadow_denials(&self) -> &RefusalLog {
+        &self.0.shadow_denials
+    }
+
     /// Sends the verdict of an admission plugin.
     pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, result: &AdmissionResult) {
+        if let (Enforcement::Shadow, Verdict::Deny { message, .. }) = (plugin.enforcement, &result.verdict) {
+            let PluginTailLine { operation, key, plugin, revision, .. } = line_about(plugin, input);
+            let caller = input.peer.parse().ok().map(|peer| refusals::caller_name(input.user, input.cert_cn, peer));
+            let message = message.clone();
+            let denial = RefusedWrite { caller, operation, key, message, plugin, revision, ..RefusedWrite::default() };
+            self.0.shadow_denials.add(denial);
+        }
         if !self.has_listeners() {
             return;
         }

@@ -122,6 +122,11 @@ impl Certificate {
     pub fn not_after(&self) -> String {
         time_text(self.validity[1])
     }
+
+    /// The last valid second, in Unix time.
+    pub fn not_after_s(&self) -> i64 {
+        self.validity[1]
+    }
 }
 
 impl fmt::Display for Certificate {

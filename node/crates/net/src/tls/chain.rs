@@ -46,12 +46,16 @@ impl CertificatePool {
         self.0.is_empty()
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Certificate> {
+        self.0.values().flatten()
+    }
+
     fn contains(&self, certificate: &Certificate) -> bool {
         self.0.get(&certificate.subject.der).into_iter().flatten().any(|known| known.signature == certificate.signature)
     }
 
     /// The certificates whose subject is the child's issuer. Those with a matching key id come first.
-    fn issuers_of(&self, child: &Certificate) -> Vec<&Certificate> {
+    pub(super) fn issuers_of(&self, child: &Certificate) -> Vec<&Certificate> {
         let wanted = &child.extensions.issuer_key_id;
         let mut issuers: Vec<_> = self.0.get(&child.issuer.der).into_iter().flatten().collect();
         issuers.sort_by_key(|issuer| {

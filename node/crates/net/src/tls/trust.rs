@@ -39,6 +39,15 @@ pub(super) struct TrustPolicy {
 }
 
 impl TrustPolicy {
+    /// The CA that the CA file stands for: the issuer of `leaf`, or else the one that ends last. A file may keep retired CAs.
+    pub(super) fn main_ca(&self, leaf: Option<&Certificate>) -> Option<&Certificate> {
+        let roots = self.roots.as_ref()?;
+        let issuers = leaf.map(|leaf| roots.issuers_of(leaf)).unwrap_or_default();
+        // The first issuers have the right key. Of those, a renewed one ends last.
+        let same_key = issuers.iter().filter(|issuer| issuer.key_der == issuers[0].key_der).copied();
+        same_key.max_by_key(|ca| ca.not_after_s()).or_else(|| roots.iter().max_by_key(|ca| ca.not_after_s()))
+    }
+
     pub(super) fn new(
         contents: &TlsFiles,
         settings: &SecurityConfig,

@@ -92,10 +92,14 @@ impl Manifest {
 
     /// The names of the requested servers and directories that are not granted.
     pub fn external_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
-        let servers = self.http.iter().map(|requested| requested.name.as_str());
-        let servers = servers.filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
+        let servers = self.server_names().filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
         let directories = self.files.iter().map(|requested| requested.name.as_str());
         servers.chain(directories.filter(|name| !granted.files.iter().any(|grant| grant.name == *name))).collect()
+    }
+
+    /// The names of the servers that the plugin asks to reach.
+    pub fn server_names(&self) -> impl Iterator<Item = &str> {
+        self.http.iter().map(|requested| requested.name.as_str())
     }
 }
 

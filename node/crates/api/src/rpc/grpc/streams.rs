@@ -86,7 +86,7 @@ async fn next<Q: Message + Name + Default>(
 /// Counts and decodes a stream message.
 pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, recorder: &CallRecorder) -> Result<Q, RpcError> {
     metrics::get().client.received_bytes.increment(message.len() as u64);
-    recorder.received();
+    recorder.received_on_stream(&message);
     if let Some(audited) = recorder.audited() {
         audited.keep_request(&message);
     }

@@ -1,0 +1,270 @@
+//! This member's recent activity: a sample of its calls, its load, and the writes that it refused.
+//!
+//! The sample is a ring of reservoirs, one for each 20 seconds. A reservoir holds a uniform sample of a fixed size, so memory
+//! does not depend on the load or on the number of keys and callers. A call that is not sampled costs an atomic addition and a
+//! random number. Unlike counters by prefix, a sample can be grouped at any depth and filtered by a user's permissions later.
+
+pub(super) mod top;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kuorum_base::clock::now_ms;
+use kuorum_base::method::Method;
+use kuorum_base::metrics;
+use kuorum_maintenance::loaded_plugins::refusals::{RefusalLog, caller_name};
+use kuorum_proto::etcdserverpb::request_op::Request;
+use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
+use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest};
+use kuorum_proto::kuorum::v1::{CallerName, LoadPoint, RefusedWrite};
+use kuorum_state::admission::WriteRequest;
+use kuorum_state::auth::token::TokenUse;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::key_range::prefix_end;
+use parking_lot::Mutex;
+use prost::Message as _;
+use rand::seq::IndexedRandom as _;
+use tokio::time::MissedTickBehavior;
+
+use super::caller::Caller;
+use super::{Node, status, users};
+
+/// Calls in one reservoir. A caller with 1% of the calls of five minutes is estimated within about a tenth.
+const SAMPLES_MAX: usize = 1_024;
+const RESERVOIR_MS: u64 = 20_000;
+/// The time that the sample and the load reach back.
+const WINDOW_MS_MAX: u64 = 300_000;
+const LOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The keys of a transaction that are kept, and the bytes of each. With these, a sample takes at most about 2 KiB.
+const KEYS_MAX: usize = 4;
+const KEY_BYTES_MAX: usize = 128;
+/// Nested transactions are left out once this many operations are collected.
+const TXN_OPERATIONS_MAX: usize = 1_024;
+
+#[derive(Default)]
+pub struct Activity {
+    /// The calls since the current reservoir began.
+    calls: AtomicU64,
+    // A lock, since every I/O worker samples. Under load it is taken for a few calls in a thousand.
+    recent: Mutex<Recent>,
+    pub(super) refusals: RefusalLog,
+}
+
+#[derive(Default)]
+struct Recent {
+    current: Reservoir,
+    /// The oldest first. Shared, so that a query holds the lock only to copy pointers.
+    past: VecDeque<Arc<Reservoir>>,
+    /// Each point with its time.
+    load: VecDeque<(u64, LoadPoint)>,
+}
+
+#[derive(Clone, Default)]
+struct Reservoir {
+    began_ms: u64,
+    /// The calls that the samples stand for.
+    calls: u64,
+    samples: Vec<Arc<Sample>>,
+}
+
+struct Sample {
+    caller: CallerName,
+    keys: Vec<KeyUse>,
+    request_bytes: usize,
+}
+
+/// A key or a range that a call reads or writes.
+#[derive(Clone, PartialEq)]
+struct KeyUse {
+    key: Bytes,
+    /// As on the wire.
+    range_end: Bytes,
+    /// An operation as a refusal names it. `None` for a read.
+    write: Option<&'static str>,
+}
+
+/// Counts a request, or a message of a stream.
+pub(crate) fn count(node: &Node, caller: &Caller, method: Method, message: &Bytes) {
+    if method.is_monitoring() {
+        return;
+    }
+    if let Some(slot) = node.activity.next_slot() {
+        let keys = keys_of(node, method, message.clone()).unwrap_or_default();
+        let sample = Sample { caller: name(node, caller), keys: shortened(&keys), request_bytes: message.len() };
+        node.activity.keep(slot, sample);
+    }
+}
+
+/// Remembers a refused write. One that may still be applied is not refused.
+pub(super) fn refused(node: &Node, caller: &Caller, write: &WriteRequest, refusal: &Refusal) {
+    let plugin = match refusal {
+        Refusal::Timeout | Refusal::Stopped => return,
+        Refusal::Denied(denial) => denial.plugin.clone(),
+        Refusal::NoVerdict(no_verdict) => no_verdict.plugin.clone(),
+        _ => String::new(),
+    };
+    let first = match write {
+        WriteRequest::Put(put) => Some(KeyUse::put(put)),
+        WriteRequest::DeleteRange(delete) => Some(KeyUse::delete(delete)),
+        WriteRequest::Txn(txn) => keys_of_txn(txn).into_iter().find(|key| key.write.is_some()),
+        WriteRequest::LeaseGrant { .. } => None,
+    };
+    let other = if matches!(write, WriteRequest::Txn(_)) { "txn" } else { "lease-grant" };
+    node.activity.refusals.add(RefusedWrite {
+        caller: Some(name(node, caller)),
+        operation: first.as_ref().and_then(|first| first.write).unwrap_or(other).to_owned(),
+        key: first.map(|first| first.key).unwrap_or_default(),
+        message: status::text(refusal).into_owned(),
+        plugin,
+        ..RefusedWrite::default()
+    });
+}
+
+/// Records the load, and begins each new reservoir. Runs on one I/O worker.
+pub(crate) async fn keep_time(node: Arc<Node>) {
+    let mut ticks = tokio::time::interval(LOAD_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.tick().await;
+    let (mut last_ms, mut counted) = (now_ms(node.started), 0);
+    node.activity.recent.lock().current.began_ms = last_ms;
+    loop {
+        ticks.tick().await;
+        let (now_ms, latencies) = (now_ms(node.started), &metrics::get().recent);
+        let (calls, is_new) = node.activity.advance(now_ms);
+        let point = LoadPoint {
+            age_ms: 0,
+            calls: calls - counted,
+            span_ms: now_ms - last_ms,
+            write_p99_us: latencies.writes.p99_us(),
+            fsync_p99_us: latencies.fsyncs.p99_us(),
+            db_bytes: node.sizes().allocated_bytes,
+        };
+        (last_ms, counted) = (now_ms, if is_new { 0 } else { calls });
+        let load = &mut node.activity.recent.lock().load;
+        load.retain(|(at_ms, _)| now_ms - at_ms < WINDOW_MS_MAX);
+        load.push_back((now_ms, point));
+    }
+}
+
+impl Activity {
+    /// Counts a call. Returns its place in the reservoir, if it gets one (Vitter's algorithm R).
+    fn next_slot(&self) -> Option<usize> {
+        let before = self.calls.fetch_add(1, Ordering::Relaxed);
+        let slot = if before < SAMPLES_MAX as u64 { before } else { rand::random_range(0..=before) };
+        usize::try_from(slot).ok().filter(|slot| *slot < SAMPLES_MAX)
+    }
+
+    fn keep(&self, slot: usize, sample: Sample) {
+        let samples = &mut self.recent.lock().current.samples;
+        if samples.len() < SAMPLES_MAX {
+            samples.push(Arc::new(sample));
+        } else {
+            samples[slot] = Arc::new(sample);
+        }
+    }
+
+    /// Ends the current reservoir if it is due. Returns its calls, and whether it has ended.
+    fn advance(&self, now_ms: u64) -> (u64, bool) {
+        let recent = &mut *self.recent.lock();
+        if now_ms - recent.current.began_ms < RESERVOIR_MS {
+            return (self.calls.load(Ordering::Relaxed), false);
+        }
+        let ended = std::mem::replace(&mut recent.current, Reservoir { began_ms: now_ms, ..Reservoir::default() });
+        let calls = self.calls.swap(0, Ordering::Relaxed);
+        recent.past.push_back(Arc::new(Reservoir { calls, ..ended }));
+        recent.past.retain(|past| now_ms - past.began_ms <= WINDOW_MS_MAX + RESERVOIR_MS);
+        (calls, true)
+    }
+
+    /// The reservoirs that cover the time since `since_ms`, the newest first.
+    fn reservoirs(&self, since_ms: u64) -> Vec<Arc<Reservoir>> {
+        let recent = self.recent.lock();
+        let mut all = vec![Arc::new(Reservoir { calls: self.calls.load(Ordering::Relaxed), ..recent.current.clone() })];
+        for past in recent.past.iter().rev() {
+            if all[all.len() - 1].began_ms > since_ms {
+                all.push(Arc::clone(past));
+            }
+        }
+        all
+    }
+
+    pub(super) fn load(&self, now_ms: u64) -> Vec<LoadPoint> {
+        let aged = |(at_ms, point): &(u64, LoadPoint)| LoadPoint { age_ms: now_ms.saturating_sub(*at_ms), ..*point };
+        self.recent.lock().load.iter().map(aged).collect()
+    }
+}
+
+fn name(node: &Node, caller: &Caller) -> CallerName {
+    let user = node.users.auth.is_enabled().then(|| users::known_name(node, caller, TokenUse::Check)).flatten();
+    caller_name(user.as_deref(), caller.certificate.as_deref(), caller.peer)
+}
+
+/// The keys of a request. `None` if it has none, or can't be decoded.
+fn keys_of(node: &Node, method: Method, message: Bytes) -> Option<Vec<KeyUse>> {
+    let key = match method {
+        Method::Put => KeyUse::put(&PutRequest::decode(message).ok()?),
+        Method::DeleteRange => KeyUse::delete(&DeleteRangeRequest::decode(message).ok()?),
+        Method::Range | Method::RangeStream => {
+            RangeRequest::decode(message).map(|range| KeyUse::read(&range.key, &range.range_end)).ok()?
+        }
+        Method::Watch => match WatchRequest::decode(message).ok()?.request_union? {
+            RequestUnion::CreateRequest(create) => KeyUse::read(&create.key, &create.range_end),
+            RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_) => return None,
+        },
+        Method::Txn => return Some(keys_of_txn(&node.admitter.decode_txn(message).ok()?)),
+        _ => return None,
+    };
+    Some(vec![key])
+}
+
+/// The writes of both branches. The reads only if there are none: most are the read half of a compare-and-swap.
+fn keys_of_txn(txn: &TxnRequest) -> Vec<KeyUse> {
+    let (mut txns, mut keys) = (vec![txn], Vec::new());
+    while let Some(txn) = txns.pop().filter(|_| keys.len() < TXN_OPERATIONS_MAX) {
+        keys.extend(txn.compare.iter().map(|compare| KeyUse::read(&compare.key, &compare.range_end)));
+        for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
+            match request {
+                Request::RequestRange(range) => keys.push(KeyUse::read(&range.key, &range.range_end)),
+                Request::RequestPut(put) => keys.push(KeyUse::put(put)),
+                Request::RequestDeleteRange(delete) => keys.push(KeyUse::delete(delete)),
+                Request::RequestTxn(nested) => txns.push(nested),
+            }
+        }
+    }
+    if keys.iter().any(|key| key.write.is_some()) {
+        keys.retain(|key| key.write.is_some());
+    }
+    keys
+}
+
+/// Copies a few keys, chosen at random. A key that is cut becomes the range of its beginning, so it is shown only to a user who may
+/// read all that it could have been.
+fn shortened(keys: &[KeyUse]) -> Vec<KeyUse> {
+    let short = |KeyUse { key, range_end, write }: &KeyUse| {
+        let key_start = &key[..key.len().min(KEY_BYTES_MAX)];
+        let range_end = match (range_end.get(..KEY_BYTES_MAX), key.len() > KEY_BYTES_MAX) {
+            (Some(end), _) => prefix_end(end),
+            (None, true) if range_end.is_empty() => prefix_end(key_start),
+            (None, _) => range_end.to_vec(),
+        };
+        KeyUse { key: Bytes::copy_from_slice(key_start), range_end: range_end.into(), write: *write }
+    };
+    keys.sample(&mut rand::rng(), KEYS_MAX).map(short).collect()
+}
+
+impl KeyUse {
+    fn read(key: &Bytes, range_end: &Bytes) -> Self {
+        Self { key: key.clone(), range_end: range_end.clone(), write: None }
+    }
+
+    fn put(put: &PutRequest) -> Self {
+        Self { key: put.key.clone(), range_end: Bytes::new(), write: Some("put") }
+    }
+
+    fn delete(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Self {
+        Self { write: Some(if range_end.is_empty() { "delete" } else { "delete-range" }), ..Self::read(key, range_end) }
+    }
+}

@@ -1,0 +1,267 @@
+//! The service `kuorum.v1.Monitor`: the state and the activity of all members in one answer.
+//!
+//! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here needs a
+//! quorum. An answer names the members that it lacks.
+
+mod problems;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::metrics;
+use kuorum_maintenance::loaded_plugins::refusals::caller_name;
+use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
+use kuorum_proto::kuorum::v1::{
+    CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse, IdentityRequest, IdentityResponse,
+    MemberBuild, MemberReport, MemberStatus, PluginMode, PluginRevision, PolicyStatus, QuotaAlarm, ReadableRange,
+    RefusalsRequest, RefusalsResponse, RefusedWrite, ReportRequest, ReportResponse, Severity, TopRequest, TopResponse,
+};
+use kuorum_state::auth::Author;
+use kuorum_state::cluster::{Level, Member, MemberId};
+use kuorum_state::policy::plugins::revisions_of;
+use tokio::time::timeout;
+
+use super::activity::top::{self, Viewer};
+use super::caller::Caller;
+use super::member_space::call_member;
+use super::peer_rpc::PeerMethod;
+use super::thread_pool::PEER_CLIENT;
+use super::{Node, Result, backup, keys, upgrade, users};
+
+/// A member that takes longer for an answer counts as unreachable.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const READABLE_RANGES_MAX: usize = 128;
+
+struct MemberAnswer {
+    member: Member,
+    is_reachable: bool,
+    build: Option<MemberBuild>,
+    report: Option<ReportResponse>,
+}
+
+pub(crate) async fn status(
+    node: Arc<Node>,
+    _: Arc<Caller>,
+    request: ClusterStatusRequest,
+) -> Result<ClusterStatusResponse> {
+    // Taken before the members are asked, so that entries committed meanwhile do not count as lag.
+    let raft = node.consensus.status();
+    let answers = ask_all(&node, &ReportRequest { status: Some(request), ..ReportRequest::default() }).await;
+    let mut members: Vec<MemberStatus> = answers.into_iter().map(member_status).collect();
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let reports = || members.iter().filter_map(|member| member.report.as_ref());
+    let newest = reports().max_by_key(|report| (report.term, report.leader != 0));
+    let leader = newest.map_or(raft.leader.map_or(0, |leader| leader.0), |report| report.leader);
+    let committed = reports().map(|report| report.committed).max().unwrap_or(0);
+    // A member that is cut off knows no newer commit index than its own.
+    let committed = if raft.is_leader { raft.committed.get() } else { committed };
+    let backups = || reports().filter_map(|report| report.backups.as_ref());
+    let last_backup = backups().filter_map(|backups| backups.last.clone()).max_by_key(|it| (it.revision, it.taken_ms));
+    let verified = backups().filter_map(|backups| backups.last_verified.clone());
+    let last_verified_backup = verified.max_by_key(|it| (it.revision, it.taken_ms));
+    for member in &mut members {
+        member.is_leader = member.id == leader;
+        member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
+    }
+    let warning = node.plugins.quota().decision().filter(|decision| decision.alarm() == QuotaAlarm::Warn);
+    let mut status = ClusterStatusResponse {
+        cluster_id: node.header().cluster_id,
+        member_id: node.header_fields.member_id.0,
+        members,
+        alarms: node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm).collect(),
+        quota_warning: warning.map(|decision| decision.reason),
+        policies: policies(&node),
+        last_backup,
+        last_verified_backup,
+        now_ms: unix_ms(),
+        ..ClusterStatusResponse::default()
+    };
+    status.problems = problems::find(&status);
+    let worst = status.problems.first().map(|problem| problem.severity());
+    status.set_health(worst.filter(|worst| *worst != Severity::Note).unwrap_or(Severity::Ok));
+    Ok(status)
+}
+
+fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
+    let MemberBuild { version, commit, level, level_max, .. } = build.unwrap_or_default();
+    MemberStatus {
+        id: member.id.0,
+        name: label(&member),
+        is_learner: member.is_learner,
+        client_urls: member.client_urls,
+        is_reachable,
+        version,
+        commit,
+        level,
+        level_max,
+        report: report.and_then(|report| report.status),
+        ..MemberStatus::default()
+    }
+}
+
+fn cluster_alarm(alarm: &AlarmMember) -> ClusterAlarm {
+    let name = AlarmType::try_from(alarm.alarm).map_or_else(|_| alarm.alarm.to_string(), |it| it.as_str_name().into());
+    ClusterAlarm { alarm: name, member_id: alarm.member_id }
+}
+
+fn policies(node: &Node) -> Vec<PolicyStatus> {
+    let plugins = node.plugins.list();
+    let standings = node.loaded_plugins.statuses(&plugins);
+    let policy = |(name, revision): (&str, &PluginRevision)| {
+        let standing = standings.iter().find(|it| it.name == name && it.revision == revision.number);
+        let kinds = standing.map(|standing| standing.kinds.clone()).unwrap_or_default();
+        PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds }
+    };
+    plugins.iter().flat_map(revisions_of).map(policy).filter(|policy| policy.mode() != PluginMode::Off).collect()
+}
+
+pub(crate) async fn top(node: Arc<Node>, caller: Arc<Caller>, request: TopRequest) -> Result<TopResponse> {
+    keys::check_length(&request.prefix)?;
+    let asked = ReportRequest { top: Some(request.clone()), ..ReportRequest::default() };
+    let (reports, missing) = reports_for(&node, &caller, asked).await?;
+    let rankings = reports.into_iter().filter_map(|(_, report)| report.top).collect();
+    Ok(TopResponse { missing, ..top::merge(&request, rankings) })
+}
+
+pub(crate) async fn refusals(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: RefusalsRequest,
+) -> Result<RefusalsResponse> {
+    let asked = ReportRequest { refusals: Some(request), ..ReportRequest::default() };
+    let (reports, missing) = reports_for(&node, &caller, asked).await?;
+    let mut all = RefusalsResponse { missing, ..RefusalsResponse::default() };
+    for (member, report) in reports {
+        let RefusalsResponse { refused, shadow, .. } = report.refusals.unwrap_or_default();
+        let named = |write| RefusedWrite { member: member.clone(), ..write };
+        all.refused.extend(refused.into_iter().map(named));
+        all.shadow.extend(shadow.into_iter().map(named));
+    }
+    for writes in [&mut all.refused, &mut all.shadow] {
+        writes.sort_by_key(|write| Reverse(write.at_ms));
+    }
+    Ok(all)
+}
+
+pub(crate) async fn identity(node: Arc<Node>, caller: Arc<Caller>, _: IdentityRequest) -> Result<IdentityResponse> {
+    let permit = users::permit(&node, &caller, |_, _| Ok(())).await?;
+    let auth_enabled = node.users.auth.is_enabled();
+    let member = node.members.get(node.header_fields.member_id).as_ref().map(label).unwrap_or_default();
+    let describe = move || {
+        if permit.limited_user().is_some_and(Author::is_anonymous) {
+            return Ok(IdentityResponse { auth_enabled, ..IdentityResponse::default() });
+        }
+        let readable = permit.readable()?;
+        let ranges = readable.iter().take(READABLE_RANGES_MAX).map(keys::wire_range);
+        let readable = ranges.map(|(key, range_end)| ReadableRange { key, range_end }).collect();
+        let is_root = permit.limited_user().is_none();
+        Ok(IdentityResponse { auth_enabled, user: permit.author.user, is_root, readable, member })
+    };
+    node.pools.medium.run(caller.peer, describe).await?
+}
+
+/// Asks all members under the caller's permissions. Returns the reports by member name, and the names of the other members.
+async fn reports_for(
+    node: &Node,
+    caller: &Caller,
+    request: ReportRequest,
+) -> Result<(Vec<(String, ReportResponse)>, Vec<String>)> {
+    let permit = users::permit_browsing(node, caller).await?;
+    let user = permit.limited_user().map(|author| author.user.clone());
+    let request = ReportRequest { user, auth_revision: permit.author.revision, ..request };
+    let (mut reports, mut missing) = (Vec::new(), Vec::new());
+    for MemberAnswer { member, report, .. } in ask_all(node, &request).await {
+        match report {
+            Some(report) => reports.push((label(&member), report)),
+            None => missing.push(label(&member)),
+        }
+    }
+    permit.confirm(node).map(|()| (reports, missing))
+}
+
+async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberAnswer> {
+    join_all(node.members.list().into_iter().map(|member| async move {
+        let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, upgrade::ask(node, member.id, Level(0))).await else {
+            return MemberAnswer { member, is_reachable: false, build: None, report: None };
+        };
+        let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
+        let report = if has_reports { report_of(node, member.id, request).await } else { None };
+        MemberAnswer { member, is_reachable: has_reports == report.is_some(), build, report }
+    }))
+    .await
+}
+
+async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Option<ReportResponse> {
+    timeout(ANSWER_TIMEOUT, call_member(node, member, PeerMethod::Report, request, report_local)).await.ok()?.ok()
+}
+
+fn label(member: &Member) -> String {
+    if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
+}
+
+pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResponse> {
+    let mut response = ReportResponse::default();
+    // The name as the sample has it.
+    let user = request.user.as_deref().map(|user| caller_name(Some(user), None, PEER_CLIENT).user);
+    if let Some(status) = request.status {
+        response.status = Some(member_report(node, status).await?);
+    }
+    if request.refusals.is_some() {
+        let mut refused = node.activity.refusals.list();
+        refused.retain(|write| user.is_none() || write.caller.as_ref().map(|caller| &caller.user) == user.as_ref());
+        let shadow = user.is_none().then(|| node.loaded_plugins.broadcaster().shadow_denials().list());
+        response.refusals = Some(RefusalsResponse { refused, shadow: shadow.unwrap_or_default(), missing: Vec::new() });
+    }
+    if let Some(top) = request.top.clone() {
+        let (window, users) = (node.activity.window(&top, now_ms(node.started)), node.users.auth.view());
+        let author = request.user.clone().map(|user| Author { user, revision: request.auth_revision });
+        let rank = move || -> Result<_> {
+            // Fails if this member's users are not those that the serving member checked.
+            let readable = author.map(|author| users::readable(&users, &author)).transpose()?;
+            Ok(window.rank(&top, user.zip(readable).map(|(user, readable)| Viewer { user, readable }).as_ref()))
+        };
+        response.top = Some(node.pools.medium.run(PEER_CLIENT, rank).await??);
+    }
+    Ok(response)
+}
+
+async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<MemberReport> {
+    let (raft, sizes, store, uptime_ms) =
+        (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
+    Ok(MemberReport {
+        leader: raft.leader.map_or(0, |leader| leader.0),
+        term: raft.term.get(),
+        committed: raft.committed.get(),
+        applied: raft.applied.get(),
+        revision: store.revision().0,
+        keys: store.key_count(),
+        db_bytes: sizes.allocated_bytes,
+        in_use_bytes: sizes.allocated_in_use_bytes(),
+        quota_bytes: node.admitter.quota_bytes().unwrap_or(0),
+        disk_free_bytes: node.admitter.disk_free_bytes(),
+        is_disk_full: node.admitter.is_disk_full(),
+        is_defragmenting: node.background.is_defragmenting(),
+        uptime_ms,
+        fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
+        certificates: certificates(node),
+        standings: node.loaded_plugins.statuses(&node.plugins.list()),
+        load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
+        backups: backup::report(node).await?,
+    })
+}
+
+fn certificates(node: &Node) -> Vec<CertificateStatus> {
+    let mut all = Vec::new();
+    for (port, credentials) in [("client port", &node.tls.clients), ("peer port", &node.tls.peers)] {
+        all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {
+            role: format!("{port}'s {role}"),
+            file: file.map(|file| file.display().to_string()).unwrap_or_default(),
+            not_after_s: certificate.not_after_s(),
+            subject: certificate.subject.text,
+        }));
+    }
+    all
+}

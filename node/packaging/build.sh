@@ -76,7 +76,7 @@ stage() {
   "$binary" completions fish >"$share/fish/vendor_completions.d/kuorum.fish"
   "$binary" man "$share/man/man1" >/dev/null
   gzip --no-name -9 "$share"/man/man1/*
-  install -D -m 644 "$root/LICENSE" "$share/doc/kuorum/LICENSE"
+  install -D -m 644 -t "$share/doc/kuorum" "$root/LICENSE" "$root"/node/console/vendor/LICENSE-*
   gzip --no-name -9 <"$root/node/CHANGELOG.md" >"$share/doc/kuorum/changelog.gz"
 }
 
@@ -111,7 +111,7 @@ stage_image() { # stage_image DIRECTORY
   chmod 1777 "$tree/tmp"
   cp "$prefix/bin/kuorum" "$tree/usr/local/bin"
   ln -s kuorum "$tree/usr/local/bin/etcd"
-  install -D -m 644 "$root/LICENSE" "$tree/usr/share/doc/kuorum/LICENSE"
+  install -D -m 644 -t "$tree/usr/share/doc/kuorum" "$root/LICENSE" "$root"/node/console/vendor/LICENSE-*
 
   libraries=$(ldd "$binary" | grep -o '/[^ ]*')
   # Before 2.34, glibc loads these to resolve a host name.

@@ -1,8 +1,9 @@
 //! HTTP endpoints: health, version and metrics on client and metrics URLs; version and members on peer URLs.
 //!
 //! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] has the
-//! JSON mapping of gRPC calls.
+//! JSON mapping of gRPC calls, and [`console`] the files and checks of Kuorum's web page.
 
+pub mod console;
 pub mod gateway;
 pub mod health;
 mod origin;
@@ -24,7 +25,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use axum::middleware::{self, Next};
 use axum::routing::any;
-use kuorum_config::{ETCD_VERSION, HttpConfig};
+use kuorum_config::{ETCD_VERSION, HttpConfig, Url};
 use kuorum_state::cluster::Members;
 use serde::Serialize;
 
@@ -42,24 +43,47 @@ const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 /// The wildcard in `--cors` and `--host-whitelist`.
 const ALL: &str = "*";
 
-/// The allowed origins and hosts, and whether profiling is enabled.
+/// The allowed origins and hosts, and whether profiling and the console are enabled.
 #[derive(Clone, Debug)]
 pub struct HttpAccess {
     origins: Origins,
     hosts: BTreeSet<String>,
     profiles: bool,
+    console: bool,
+    /// The hosts of the advertised client URLs.
+    advertised: BTreeSet<String>,
 }
 
 impl From<&HttpConfig> for HttpAccess {
     fn from(config: &HttpConfig) -> Self {
-        Self { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
+        let (origins, hosts) = (Origins::new(&config.cors), config.host_whitelist.clone());
+        Self { origins, hosts, profiles: config.profiles, console: config.console, advertised: BTreeSet::new() }
     }
 }
 
 impl HttpAccess {
-    /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request.
+    pub(crate) fn with_advertised(self, urls: &[Url]) -> Self {
+        Self { advertised: urls.iter().map(|url| url.host().trim_matches(['[', ']']).to_owned()).collect(), ..self }
+    }
+
+    pub(crate) fn has_console(&self) -> bool {
+        self.console
+    }
+
+    /// Whether the console is served under this host name without TLS. The wildcard of `--host-whitelist` names no host here.
+    pub(crate) fn is_console_host(&self, name: &str) -> bool {
+        let is_named = self.advertised.iter().chain(&self.hosts).any(|known| known.eq_ignore_ascii_case(name));
+        self.is_whitelisted(name) && (console::is_loopback(name) || (is_named && name != ALL))
+    }
+
+    fn is_whitelisted(&self, name: &str) -> bool {
+        self.hosts.is_empty() || self.hosts.iter().any(|known| known == ALL || known == name)
+    }
+
+    /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request. The console has a
+    /// stricter check of its own.
     pub(crate) fn check_origin(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
-        self.origins.check(path, headers)
+        if console::has_path(path) { Ok(()) } else { self.origins.check(path, headers) }
     }
 }
 
@@ -185,7 +209,7 @@ pub struct OverTls;
 async fn check_access(State(access): State<Arc<HttpAccess>>, request: Request, next: Next) -> Response<Body> {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     // With TLS, the browser's certificate check already prevents DNS rebinding.
-    if request.extensions().get::<OverTls>().is_none() && !is_known_host(&access, host) {
+    if request.extensions().get::<OverTls>().is_none() && !access.is_whitelisted(host_name(host)) {
         let message = format!("host {host:?} is not in --host-whitelist");
         return error(StatusCode::MISDIRECTED_REQUEST, &message);
     }
@@ -202,14 +226,14 @@ async fn check_access(State(access): State<Arc<HttpAccess>>, request: Request, n
     response
 }
 
-fn is_known_host(access: &HttpAccess, host: &str) -> bool {
+/// The value of a `Host` header without its port and brackets.
+fn host_name(host: &str) -> &str {
     let name = match host.rsplit_once(':') {
         // A colon inside brackets belongs to an IPv6 address.
         Some((name, port)) if !port.ends_with(']') => name,
         _ => host,
     };
-    let name = name.trim_matches(['[', ']']);
-    access.hosts.is_empty() || access.hosts.iter().any(|known| known == ALL || known == name)
+    name.trim_matches(['[', ']'])
 }
 
 /// The response to a request from a disallowed origin.
@@ -267,7 +291,8 @@ mod tests {
 
     fn access(origins: &[&str], hosts: &[&str]) -> HttpAccess {
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
-        HttpAccess { origins: Origins::new(&set(origins)), hosts: set(hosts), profiles: false }
+        let (origins, hosts, advertised) = (Origins::new(&set(origins)), set(hosts), set(&["db"]));
+        HttpAccess { origins, hosts, profiles: false, console: true, advertised }
     }
 
     fn request(method: &str, path: &str) -> Request {
@@ -317,6 +342,16 @@ mod tests {
         }
         let (code, _, headers) = check(&access(&["*"], &["*"]), request("POST", "//version?a=b"));
         assert!(code == 307 && headers.iter().any(|header| header == "location"), "{code} {headers:?}");
+    }
+
+    #[test]
+    fn the_console_is_served_under_no_host_that_dns_rebinding_could_bring() {
+        let served = |whitelist: &[&str]| {
+            let hosts = ["localhost", "127.0.0.2", "::1", "db", "proxy", "localhost.evil.test", "*", ""];
+            hosts.into_iter().filter(|host| access(&["*"], whitelist).is_console_host(host)).collect::<Vec<_>>()
+        };
+        assert_eq!(served(&["*"]), ["localhost", "127.0.0.2", "::1", "db"]);
+        assert_eq!(served(&["proxy", "localhost"]), ["localhost", "proxy"]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
 //! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inbound`] and [`authority`] rewrite input for h2.
-//! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] feeds it calls in JSON.
+//! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in JSON.
 //! - [`reply`] frames responses, and [`audited`] reports calls to the audit log.
 //!
 //! gRPC framing is our own, on top of hyper. Only the status type comes from tonic.
@@ -17,6 +17,7 @@ mod call;
 mod client;
 mod connection;
 mod connection_slots;
+mod console;
 mod error;
 mod establish;
 mod frame;
@@ -71,7 +72,7 @@ impl RpcOptions {
             message_bytes_max: config.limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES,
             slow_unary: config.upkeep.slow_unary_request,
             election_timeout: config.raft.election_timeout,
-            access: (&config.http).into(),
+            access: http::HttpAccess::from(&config.http).with_advertised(&config.cluster.advertise_client_urls),
             has_gateway: config.http.gateway,
             audit,
         }

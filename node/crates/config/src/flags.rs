@@ -203,6 +203,7 @@ const AUTH: &[Flag] = &[
 
 #[rustfmt::skip]
 const MONITORING: &[Flag] = &[
+    works("enable-console", Bool, "false", "Serve Kuorum's web console at /console/ on the client URLs. Its users have the rights that they have through the API."),
     works("enable-pprof", Bool, "false", "Serve CPU and I/O statistics of each thread at /debug/pprof/ on the client URLs."),
     works("metrics", Text, "basic", "Detail of the metrics: basic, or extensive for histograms of gRPC handling time."),
     works("listen-metrics-urls", Urls, "", "URLs to listen on for /metrics and health endpoints."),

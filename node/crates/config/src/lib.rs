@@ -226,6 +226,8 @@ pub struct HttpConfig {
     pub gateway: bool,
     /// Whether `/debug/pprof/` is served.
     pub profiles: bool,
+    /// Whether `/console/` is served.
+    pub console: bool,
     pub metrics: MetricsDetail,
 }
 

@@ -526,6 +526,7 @@ fn http(settings: &mut Settings) -> HttpConfig {
         host_whitelist: settings.list("host-whitelist").into_iter().collect(),
         gateway: settings.bool("enable-grpc-gateway"),
         profiles: settings.bool("enable-pprof"),
+        console: settings.bool("enable-console"),
         metrics,
     }
 }

@@ -38,7 +38,7 @@ use super::inbound::{CountedBody, InboundSocket, PollCounter};
 use super::io_workers::{AcceptedSocket, ApiContext, becomes_true};
 use super::listen::ListenerRole;
 use super::reply::{self, OpenReply, ReplyBody};
-use super::{gateway, grpc};
+use super::{console, gateway, grpc};
 use crate::http::{self, ForeignOrigin};
 
 /// The buffer size of an HTTP/1.1 connection, which bounds the request head.
@@ -79,7 +79,8 @@ impl Routers {
     pub(super) fn new(api: &Arc<ApiContext>) -> Self {
         let node = &api.node;
         Self {
-            client: http::client_routes(Arc::clone(node), &api.options.access, gateway::routes(api)),
+            client: http::client_routes(Arc::clone(node), &api.options.access, gateway::routes(api))
+                .merge(console::routes(api)),
             metrics: http::metrics_routes(Arc::clone(node)),
             peer: http::peer_routes(Arc::clone(node)),
         }

@@ -93,7 +93,7 @@ fn error_body(status: &Status) -> ErrorBody<'_> {
     ErrorBody { code: status.code().into(), message: status.message() }
 }
 
-async fn call(api: Arc<ApiContext>, method: Method, request: Request) -> Result<Response<Body>, Status> {
+pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request) -> Result<Response<Body>, Status> {
     let client = Arc::clone(client_of(&request));
     let has_end = request.extensions().get::<EndlessBody>().is_none();
     let (head, body) = request.into_parts();

@@ -101,6 +101,7 @@ pub fn serve(
     let (audit, options) = (options.audit.clone(), options.clone());
     let calls = Arc::new(CallCounter::within(&node.budget));
     let api = ApiContext { node, options, stopping: stop.clone(), leaderless, gateway_permits, partials, calls };
+    let console_urls = if api.options.access.has_console() { console_urls(&bound)? } else { Vec::new() };
     let mut leaderless_sender = Some(leaderless_sender);
     let mut queues = Vec::new();
     let mut threads = Vec::new();
@@ -116,10 +117,19 @@ pub fn serve(
     let for_clients =
         bound.listeners.iter().filter(|(_, it)| matches!(it.role, ListenerRole::Client | ListenerRole::Grpc));
     let addresses = for_clients.map(|(listener, endpoint)| Ok((listener.address()?, !endpoint.allows_plain)));
-    let opener = ClientOpener { open, worker: queues[0].clone(), addresses: addresses.collect::<io::Result<_>>()? };
+    let addresses = addresses.collect::<io::Result<_>>()?;
+    let opener = ClientOpener { open, worker: queues[0].clone(), addresses, console_urls };
     let acceptor =
         std::thread::Builder::new().name("accept".into()).spawn(move || accept_all(bound, queues, stop, opened))?;
     Ok((ApiServer { stopping, acceptor, workers: threads, audit }, opener))
+}
+
+fn console_urls(bound: &BoundListeners) -> io::Result<Vec<String>> {
+    let url = |(listener, endpoint): &(Listener, ListenEndpoint)| {
+        Ok(format!("{}://{}/console/", if endpoint.allows_plain { "http" } else { "https" }, listener.address()?))
+    };
+    let has_pages = |role| matches!(role, ListenerRole::Client | ListenerRole::ClientHttp);
+    bound.listeners.iter().filter(|(_, endpoint)| has_pages(endpoint.role)).map(url).collect()
 }
 
 /// Starts accepting client connections.
@@ -128,6 +138,7 @@ pub struct ClientOpener {
     worker: SocketQueue,
     /// The gRPC addresses, and whether each requires TLS.
     addresses: Vec<(String, bool)>,
+    console_urls: Vec<String>,
 }
 
 impl ClientOpener {
@@ -157,6 +168,9 @@ impl ClientOpener {
                 false => "serving client traffic insecurely; this is strongly discouraged!",
             };
             info!(message, traffic = "grpc+http", address = address.as_str());
+        }
+        for url in &self.console_urls {
+            info!("serving the console", url = url.as_str());
         }
     }
 }

@@ -1,0 +1,138 @@
+// The restore points on a time line, and the command that restores the chosen one. The console itself restores nothing.
+
+import { call, useAction, useCall, useLoad } from '../api.js';
+import { visible } from '../bytes.js';
+import { count, number, plural, size, time } from '../format.js';
+import { href } from '../route.js';
+import { Badge, Card, Empty, Failure, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
+import { useState } from '../vendor/hooks.js';
+
+/** @typedef {import('../messages.js').Backup} Backup */
+/** @typedef {import('../messages.js').Backups} Listing */
+/** @typedef {{ atMs: number, revision?: string }} Moment */
+
+/** Each listing makes the member list its target, which may be a request to S3. */
+const POLL_MS = 10_000;
+const BACKUP_TIMEOUT_MS = 7_200_000;
+const PAGE_ROWS = 25;
+/** Places for marks on the time line. Backups that share one are drawn as one. */
+const MARKS = 240;
+
+/** @param {import('../ui.js').ViewProps} props */
+export function Backups({ params, identity }) {
+  const listing = useCall('Backups/List', {}, POLL_MS);
+  const status = useCall('Monitor/Status', {}, POLL_MS);
+  const [taken, setTaken] = useState(/** @type {Backup | undefined} */ (undefined));
+  const action = useAction();
+  const take = async () => {
+    setTaken(undefined);
+    setTaken((await call('Backups/Take', {}, { timeoutMs: BACKUP_TIMEOUT_MS })).backup);
+    listing.reload();
+  };
+  const members = status.data?.members ?? [];
+  const others = members.filter((member) => member.id !== status.data?.member_id);
+  const problems = status.data?.problems?.filter(({ code }) => ['backup-failed', 'backup-lost', 'backup-old'].includes(code));
+  const draw = (/** @type {Listing} */ data) => {
+    const elsewhere = visible(others.filter((member) => member.report?.backups?.last).map((member) => member.name).join(', '));
+    if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} isCluster=${members.length > 1} />`;
+    return html`<section class="card"><${Empty}>
+      ${data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-dir</code>, or activate a plugin such as backup-s3.`}
+      ${elsewhere && ` These members know of backups, and their consoles list them: ${elsewhere}.`}
+    <//></section>`;
+  };
+  return html`<div class="heading"><h1>Backups</h1>
+      ${listing.data?.target && html`<button class="primary" aria-busy=${action.isBusy} onClick=${() => action.run(take)}>${action.isBusy ? 'Backing up…' : 'Back up now'}</button>`}
+    </div>
+    <${Failure} error=${action.error} isWrite />
+    ${taken && html`<${Notice} tone="ok" title="Backed up">to revision ${count(taken.revision)}.<//>`}
+    ${listing.data?.under_way_bytes && html`<${Notice} title="A backup is under way.">${size(listing.data.under_way_bytes)} are written.<//>`}
+    ${problems?.map(({ member, text, advice }) => html`<${Notice} tone="warning" title=${sentence(member ? `Member ${member} ${text}` : text)}>${sentence(advice)}<//>`)}
+    ${whenLoaded(listing, draw)}`;
+}
+
+/** @param {{ listing: Listing, backups: Backup[], params: import('../route.js').Params, isCluster: boolean }} props */
+function RestorePoints({ listing, backups, params, isCluster }) {
+  const [rows, setRows] = useState(PAGE_ROWS);
+  const [byId, broken] = [new Map(backups.map((backup) => [backup.id, backup])), new Set(listing.unrestorable)];
+  const restorable = backups.filter((backup) => !broken.has(backup.id)).sort((a, b) => number(a.taken_ms) - number(b.taken_ms));
+  const gaps = (listing.gaps ?? []).map(({ before, after }) => [before, after].map((id) => number(byId.get(id)?.taken_ms)));
+  const row = (/** @type {Backup} */ { id, base, revision, taken_ms, bytes, verified }) => [
+    broken.has(id) ? time(taken_ms) : html`<a href=${href('backups', { revision })}>${time(taken_ms)}</a>`,
+    base ? 'incremental' : 'full',
+    count(revision),
+    size(bytes),
+    broken.has(id) ? html`<${Badge} tone="critical">base is missing<//>` : html`<${Badge} tone=${verified ? 'ok' : ''}>${verified ? 'verified' : 'unverified'}<//>`,
+  ];
+  const { directory, plugin, is_encrypted } = listing.target ?? {};
+  return html`
+    ${restorable.length > 0 && html`<${Restore} target=${listing.target ?? {}} restorable=${restorable} gaps=${gaps} params=${params} isCluster=${isCluster} />`}
+    <${Card} title=${plural(backups.length, 'backup')} aside="${is_encrypted ? 'encrypted, ' : ''}${visible(plugin ? `through ${plugin}` : directory && `in ${directory}`)}">
+      <${Table} label="Backups" columns=${['*Taken', 'Kind?', '>Revision', '>Size?', '>State']} rows=${backups.slice(-rows).reverse().map(row)} />
+      ${backups.length > rows && html`<div class="buttons end"><button onClick=${() => setRows(rows * 4)}>Show more</button></div>`}
+    <//>`;
+}
+
+/** @param {{ target: NonNullable<Listing['target']>, restorable: Backup[], gaps: number[][], params: import('../route.js').Params, isCluster: boolean }} props */
+function Restore({ target, restorable, gaps, params, isCluster }) {
+  const newest = restorable[restorable.length - 1];
+  const [first, last] = [restorable[0], newest].map((backup) => number(backup.taken_ms));
+  const named = params.revision ? restorable.findLast((backup) => backup.revision === params.revision) : newest;
+  const typed = Date.parse(params.time ?? '');
+  const moment = /** @type {Moment} */ (Number.isNaN(typed) ? { atMs: number(named?.taken_ms), revision: named?.revision } : { atMs: typed });
+  // The URL is replaced, so that dragging does not fill the browser's history.
+  const choose = (/** @type {number} */ atMs) => Number.isFinite(atMs) && location.replace(href('backups', { time: new Date(atMs).toISOString() }));
+  const share = (/** @type {number} */ atMs) => (last === first ? 1 : (atMs - first) / (last - first));
+  const marks = /** @type {Map<number, { isFull: boolean, isVerified?: boolean }>} */ (new Map());
+  for (const { taken_ms, base, verified } of restorable) {
+    const place = Math.round(share(number(taken_ms)) * MARKS);
+    marks.set(place, { isFull: marks.get(place)?.isFull || !base, isVerified: marks.get(place)?.isVerified || verified });
+  }
+  const gap = gaps.find(([from, to]) => from < moment.atMs && moment.atMs < to);
+  let result = html`<${Command} target=${target} moment=${moment} isCluster=${isCluster} />`;
+  if (gap) result = html`<${Notice} tone="critical" title="This moment lies in a gap.">Nothing between ${time(gap[0])} and ${time(gap[1])} can be restored.<//>`;
+  if (moment.atMs < first || moment.atMs > last) {
+    result = html`<${Notice} tone="critical" title="No backup covers this moment.">Choose one from ${time(first)} to ${time(last)}.<//>`;
+  }
+  /** @typedef {{ currentTarget: HTMLInputElement }} InputEvent */
+  return html`<${Card} title="Restore points" aside=${gaps.length > 0 ? html`<${Badge} tone="warning">${plural(gaps.length, 'gap')}<//>` : 'no gaps'}>
+    <div class="timeline">
+      <div class="track">
+        ${gaps.map(([from, to]) => html`<i class="gap" title="Gap from ${time(from)} to ${time(to)}" style=${{ left: `${100 * share(from)}%`, width: `${100 * (share(to) - share(from))}%` }} />`)}
+        ${[...marks].map(([place, { isFull, isVerified }]) =>
+          html`<i class="mark ${isFull ? 'full' : ''} ${isVerified ? 'verified' : ''}" style=${{ left: `${(100 * place) / MARKS}%` }} />`)}
+      </div>
+      <input type="range" aria-label="Moment to restore" aria-valuetext=${time(moment.atMs)} min="0" max=${MARKS} value=${share(moment.atMs) * MARKS} disabled=${first === last}
+        onInput=${(/** @type {InputEvent} */ event) => choose(first + Math.round(((last - first) * event.currentTarget.valueAsNumber) / MARKS))} />
+      <div class="times"><span>${time(first)}</span><span>${time(last)}</span></div>
+    </div>
+    <ul class="legend"><li><i class="mark full" />full</li><li><i class="mark" />incremental</li><li><i class="mark full verified" />verified</li><li><i class="gap" />gap</li></ul>
+    <label class="moment">Moment, in UTC <input type="datetime-local" step="1" value=${moment.atMs > 0 ? new Date(moment.atMs).toISOString().slice(0, 19) : ''}
+      onChange=${(/** @type {InputEvent} */ event) => choose(Date.parse(`${event.currentTarget.value}Z`))} /></label>
+    ${result}
+  <//>`;
+}
+
+/** A word for a POSIX shell. @param {string} word */
+const quoted = (word) => (/^[\w./:=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/** @param {{ target: NonNullable<Listing['target']>, moment: Moment, isCluster: boolean }} props */
+function Command({ target: { directory = '', plugin, is_encrypted }, moment: { atMs, revision }, isCluster }) {
+  const source = useLoad(async (signal) => {
+    if (!plugin) return [directory];
+    const { source: from = '', config = '{}', outside: { http = [], files = [] } = {} } = (await call('Plugins/Inspect', { name: plugin }, { signal })).plugin.current ?? {};
+    const credentials = http.flatMap((it) => (it.credentials ? ['--credentials', `${it.name}=${it.credentials}`] : []));
+    return [
+      ...[from.startsWith('builtin:') ? from : `${plugin}.wasm`, '--config-json', config.replace(/\n\s*/g, '')],
+      ...http.flatMap((it) => ['--http', `${it.name}=${it.url}`]),
+      ...(credentials.length > 0 ? [...credentials, '--credentials-file', 'CREDENTIALS_FILE'] : []),
+      ...files.flatMap((it) => ['--files', `${it.name}=PATH`]),
+    ];
+  }, [directory, plugin]);
+  return whenLoaded(source, (from) => {
+    const point = revision ? ['--revision', revision] : ['--time', new Date(atMs).toISOString()];
+    const words = ['kuorum', 'snapshot', 'restore', '--from', ...from, ...point, ...(is_encrypted ? ['--identity', 'KEY_FILE'] : []), '--data-dir', 'restored.etcd'];
+    return html`<pre class="value command" tabindex="0" aria-label="Restore command">${visible(words.map(quoted).join(' '))}</pre>
+      <p class="muted">It writes a new data directory, and leaves this cluster as it is. ${(plugin || is_encrypted) && 'Replace the words in capitals. '}
+        ${isCluster && 'To restore several members, give each the same moment and its own cluster flags, as "Backup and restore" in the manual shows.'}</p>`;
+  });
+}

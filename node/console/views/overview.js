@@ -1,0 +1,124 @@
+// The overview: what `kuorum status` says, the load of each member, and the first rows of `kuorum top`.
+
+import { useCall } from '../api.js';
+import { visible } from '../bytes.js';
+import { Chart } from '../chart.js';
+import { count, decimal, duration, enumName, hexId, number, percent, plural, size, time } from '../format.js';
+import { href } from '../route.js';
+import { Badge, Bar, Card, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
+import { CallerTable, Missing, RefusalTable } from './activity.js';
+import { LargestTable, useLargest } from './space.js';
+
+/** @typedef {import('../messages.js').Status} Status */
+/** @typedef {import('../messages.js').LoadPoint} LoadPoint */
+
+const STATUS_MS = 2_000;
+const TOP_MS = 5_000;
+const ROWS = 5;
+
+/** @type {Status | undefined} */
+let lastStatus;
+
+/** The other members, each with a client URL, as of the last status that the page saw. @returns {string[][]} */
+export const otherMembers = () =>
+  (lastStatus?.members ?? []).flatMap(({ id, name, client_urls: urls = [] }) => {
+    const url = urls.find((it) => /^https?:\/\//.test(it));
+    return url && id !== lastStatus?.member_id ? [[name, url]] : [];
+  });
+
+export function Overview() {
+  const status = useCall('Monitor/Status', { with_load: true }, STATUS_MS);
+  const top = useCall('Monitor/Top', { limit: ROWS }, TOP_MS);
+  const refusals = useCall('Monitor/Refusals', {}, TOP_MS);
+  const largest = useLargest('', ROWS);
+  lastStatus = status.data ?? lastStatus;
+  const more = (/** @type {string} */ view, /** @type {string} */ text) => html`<a href=${href(view)}>${text}</a>`;
+  return html`
+    ${!status.data && html`<h1>Overview</h1>`}
+    ${whenLoaded(status, (data) => html`<${Health} status=${data} isStale=${Boolean(status.error)} /><${Tiles} status=${data} /><${Charts} status=${data} /><${Members} status=${data} />`)}
+    <div class="columns">
+      <${Card} title="Largest prefixes" aside=${more('space', 'Map of the space')}>
+        ${whenLoaded(largest, (data) => html`<${LargestTable} largest=${data} rows=${ROWS} />`)}
+      <//>
+      <${Card} title="Busiest callers" aside=${more('activity', 'All activity')}>
+        ${whenLoaded(top, (data) => html`<${CallerTable} top=${data} isShort /><${Missing} members=${data.missing} />`)}
+      <//>
+    </div>
+    <${Card} title="Refused writes" aside=${more('activity', 'All refusals')}>
+      ${whenLoaded(refusals, (data) => html`<${RefusalTable} writes=${data.refused?.slice(0, ROWS)} hasPolicies /><${Missing} members=${data.missing} />`)}
+    <//>`;
+}
+
+/** @param {{ status: Status, isStale: boolean }} props */
+function Health({ status, isStale }) {
+  const health = isStale ? 'unknown' : enumName(status.health, 'ok');
+  const title = { ok: 'The cluster is healthy', warning: 'The cluster needs attention', unknown: 'The health is unknown' }[health];
+  const problem = (/** @type {import('../messages.js').Problem} */ { severity, member, text, advice }) => {
+    const subject = member && (/^(its|the) /.test(text) ? `Member ${member}: ` : `Member ${member} `);
+    return html`<${Notice} tone=${enumName(severity, 'note')} title=${sentence((subject ?? '') + text)}>${sentence(advice)}<//>`;
+  };
+  return html`<div class="heading">
+      <h1><i class="dot ${health}" />${title ?? 'The cluster is failing requests'}</h1>
+      <span class="muted">cluster ${hexId(status.cluster_id)}</span>
+    </div>
+    ${status.problems?.map(problem)}`;
+}
+
+/** @param {{ status: Status }} props */
+function Tiles({ status }) {
+  const reports = status.members.flatMap((member) => member.report ?? []);
+  const most = (/** @type {'revision' | 'db_bytes'} */ field) => reports.toSorted((a, b) => number(b[field]) - number(a[field]))[0] ?? {};
+  const [newest, fullest] = [most('revision'), most('db_bytes')];
+  const modes = (status.policies ?? []).map((policy) => enumName(policy.mode, 'off'));
+  const enforced = modes.filter((mode) => mode === 'enforce').length;
+  const age = (/** @type {import('../messages.js').Backup} */ backup) => `${duration(number(status.now_ms) - number(backup.taken_ms))} ago`;
+  const { last_backup: last, last_verified_backup: verified } = status;
+  const tiles = [
+    ['keys', 'Keys', count(newest.keys), `at revision ${count(newest.revision)}`],
+    ['space', 'Size', size(fullest.db_bytes), fullest.quota_bytes ? `${percent(fullest.db_bytes, fullest.quota_bytes)} of the ${size(fullest.quota_bytes)} quota` : 'no quota'],
+    ['policies', 'Policies', `${enforced} enforced`, `${modes.length - enforced} in shadow`],
+    ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}` : 'no backups'],
+  ];
+  return html`<div class="tiles">${tiles.map(([view, name, value, detail]) => html`<a class="card" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
+}
+
+/** @param {{ status: Status }} props */
+function Charts({ status: { members } }) {
+  const millis = (/** @type {number} */ micros) => `${decimal(micros / 1000)} ms`;
+  /** @type {[string, (point: LoadPoint) => number | undefined, (value: number) => string][]} */
+  const charts = [
+    ['Requests per second', (point) => (1000 * number(point.calls)) / Math.max(1, number(point.span_ms)), decimal],
+    ['Write latency, p99', (point) => point.write_p99_us, millis],
+    ['WAL fsync, p99', (point) => point.fsync_p99_us, millis],
+    ['Database size', (point) => number(point.db_bytes), size],
+  ];
+  return html`<div class="charts">${charts.map(([title, valueOf, format]) =>
+    html`<${Chart} title=${title} members=${members} valueOf=${valueOf} format=${format} isBytes=${format === size} />`)}</div>`;
+}
+
+/** @param {{ status: Status }} props */
+function Members({ status }) {
+  const row = (/** @type {import('../messages.js').Member} */ member) => {
+    const { report } = member;
+    const role = member.is_leader ? 'leader' : member.is_learner ? 'learner' : 'follower';
+    const ends = report?.certificates?.map((certificate) => number(certificate.not_after_s) * 1000) ?? [];
+    const figures = report && [
+      count(member.lag),
+      html`${size(report.db_bytes)}${report.quota_bytes && html`<${Bar} part=${report.db_bytes} whole=${report.quota_bytes} />`}`,
+      size(report.disk_free_bytes),
+      ends.length > 0 ? time(Math.min(...ends)).slice(0, 10) : 'no TLS',
+      duration(report.uptime_ms),
+    ];
+    return [
+      html`<b>${visible(member.name)}</b>`,
+      html`<${Badge} tone=${!member.is_reachable ? 'critical' : member.is_leader ? 'accent' : ''}>${member.is_reachable ? role : 'unreachable'}<//>
+        ${report?.is_defragmenting && html` <${Badge}>defragmenting<//>`}`,
+      member.version ? visible(`${member.version} (${member.commit?.slice(0, 7)})`) : '–',
+      ...(figures ?? Array(5).fill('–')),
+    ];
+  };
+  const reachable = status.members.filter((member) => member.is_reachable).length;
+  return html`<${Card} title="Members" aside="${reachable} of ${plural(status.members.length, 'member')} answer">
+    <${Table} label="Members" columns=${['Member', 'Role', 'Build?', '>Lag', '>Size', '>Disk free?', '>Certificates until?', '>Up?']} rows=${status.members.map(row)} />
+  <//>`;
+}

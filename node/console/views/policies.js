@@ -1,0 +1,187 @@
+// The plugins, and one plugin with its revisions, its verdicts, and the buttons that change its mode.
+
+import { call, useAction, useCall, useStream } from '../api.js';
+import { fromText, fromWire, show, toHex, visible } from '../bytes.js';
+import { enumName, number, plural, size, time, timeOfDay } from '../format.js';
+import { href } from '../route.js';
+import { Badge, Card, Confirm, Empty, Facts, Failure, KeyLink, Notice, Table, html, useFeed, whenLoaded } from '../ui.js';
+import { Hidden, ValueDiff, isSecret, linesOf } from '../value.js';
+import { useState } from '../vendor/hooks.js';
+import { Missing, RefusalTable } from './activity.js';
+
+/** @typedef {import('../messages.js').Revision} Revision */
+/** @typedef {import('../messages.js').Inspected} Inspected */
+/** @typedef {import('../messages.js').Standing} Standing */
+/** @typedef {import('../messages.js').TailLine} TailLine */
+/** @typedef {{ verb: keyof typeof CHANGES, revision: Revision, seen: Inspected }} Question */
+
+const POLL_MS = 2_000;
+/** Each change with the mode that it sets, and its effect. */
+const CHANGES = {
+  Activate: ['PLUGIN_MODE_ENFORCE', 'All members will enforce it, from the next write on.'],
+  Shadow: ['PLUGIN_MODE_SHADOW', 'Members will call it and record its verdicts, but not enforce them.'],
+  'Turn off': ['PLUGIN_MODE_OFF', 'Members will stop calling it.'],
+  'Roll back': ['', 'It takes the place of the current revision, in the same mode.'],
+};
+
+/** @param {{ mode?: string }} props */
+function Mode({ mode }) {
+  const name = enumName(mode, 'off');
+  return html`<${Badge} tone=${{ enforce: 'ok', shadow: 'accent' }[name]}>${name === 'enforce' ? 'enforced' : name}<//>`;
+}
+
+/** @param {Standing[] | undefined} standings @param {string} name @param {Revision} [revision] */
+const standingOf = (standings, name, revision) => standings?.find((it) => it.name === name && it.revision === revision?.number);
+
+/** @param {Standing} [standing] */
+const healthOf = (standing) => (standing?.backup_failures ? 'backups fail' : enumName(standing?.health, 'preparing').replace('tried', 'quarantined'));
+
+/** @param {string} health */
+const toneOf = (health) => ({ ok: 'ok', preparing: '' })[health] ?? 'critical';
+
+export function Policies() {
+  const draw = (/** @type {import('../messages.js').Plugins} */ { plugins, standings }) => {
+    if (!plugins) {
+      return html`<${Empty}>No plugin is loaded. Upload one, or run <code>kuorum plugin builtins</code> to see those that come with Kuorum.<//>`;
+    }
+    const slot = (/** @type {Revision | undefined} */ it) => (it ? html`${it.number} <${Mode} mode=${it.mode} />` : '–');
+    const rows = plugins.map(({ name, current, candidate }) => {
+      const standing = standingOf(standings, name, current ?? candidate);
+      return [
+        html`<a href=${href('policy', { name })}><b>${name}</b></a><small class="muted block">${visible(standing?.description)}</small>`,
+        standing?.kinds?.join(', '),
+        slot(current),
+        slot(candidate),
+        html`<${Badge} tone=${toneOf(healthOf(standing))}>${healthOf(standing)}<//>`,
+      ];
+    });
+    return html`<${Table} label="Plugins" columns=${['*Plugin', 'Kind?', 'Current', 'Candidate?', 'Health']} rows=${rows} />`;
+  };
+  return html`<div class="heading"><h1>Policies</h1><a class="button primary" href=${href('upload')}>Upload a plugin</a></div>
+    <section class="card">${whenLoaded(useCall('Plugins/List', { serializable: true }, POLL_MS), draw)}</section>`;
+}
+
+/** @param {import('../ui.js').ViewProps} props */
+export function Policy({ params: { name = '' }, identity }) {
+  const inspected = useCall('Plugins/Inspect', { name }, POLL_MS);
+  const status = useCall('Monitor/Status', {}, 2 * POLL_MS);
+  const [question, setQuestion] = useState(/** @type {Question | undefined} */ (undefined));
+  const draw = (/** @type {Inspected} */ seen) => {
+    const { current, candidate, previous, changes = [] } = seen.plugin;
+    const standing = standingOf(seen.standings, name, current ?? candidate);
+    const slots = /** @type {[string, Revision | undefined][]} */ ([['Candidate', candidate], ['Current', current], ['Previous', previous]]);
+    const ask = (/** @type {Question['verb']} */ verb, /** @type {Revision} */ revision) => setQuestion({ verb, revision, seen });
+    const shadowed = [candidate, current].filter((it) => it?.mode === 'PLUGIN_MODE_SHADOW').map((it) => it?.number);
+    const change = (/** @type {typeof changes[0]} */ it) => [time(it.at_ms), it.change, it.revision ?? '', visible(it.user ?? it.remote)];
+    return html`<p class="muted">${[standing?.kinds?.join(', '), visible(standing?.description)].filter(Boolean).join(' · ')}</p>
+      ${standing?.backup_failures?.map((it) => html`<${Notice} tone="critical" title="Backups fail on ${visible(it.member_name)}:">${visible(it.cause)}<//>`)}
+      <div class="columns">${slots.map(([slot, revision]) => revision &&
+        html`<${RevisionCard} key=${revision.number} slot=${slot} revision=${revision} seen=${seen} members=${status.data?.members} ask=${ask} />`)}</div>
+      ${shadowed.length > 0 && standing?.kinds?.includes('admission') && html`<${WouldRefuse} name=${name} revisions=${shadowed} />`}
+      <${Verdicts} name=${name} member=${identity.member} />
+      <${Card} title="Changes"><${Table} label="Changes" columns=${['Time', 'Change', '>Revision?', '*By?']} rows=${changes.map(change).reverse()} /><//>`;
+  };
+  return html`<div class="heading">
+      <h1 class="path"><a class="top" href=${href('policies')}>Policies</a>${show(name)}</h1>
+      ${inspected.data && html`<div class="buttons"><a class="button" href=${href('upload', { from: name })}>Change configuration</a><a class="button" href=${href('upload')}>Upload a revision</a></div>`}
+    </div>
+    ${whenLoaded(inspected, draw)}
+    ${question && html`<${ChangeDialog} question=${question} onChange=${inspected.reload} onClose=${() => setQuestion(undefined)} />`}`;
+}
+
+/**
+ * @param {{ slot: string, revision: Revision, seen: Inspected, members?: import('../messages.js').Member[],
+ *   ask: (verb: Question['verb'], revision: Revision) => void }} props
+ */
+function RevisionCard({ slot, revision, seen, members, ask }) {
+  const [isShown, setShown] = useState(false);
+  const { name } = seen.plugin;
+  const [mode, config] = [revision.mode ?? 'PLUGIN_MODE_OFF', fromText(revision.config ?? '{}')];
+  const verbs = /** @type {Question['verb'][]} */ (slot === 'Previous' ? ['Roll back'] : ['Shadow', 'Activate', 'Turn off']);
+  const health = seen.members.toSorted((a, b) => (a.name ?? '').localeCompare(b.name ?? '')).map(({ ID, name: member }) => {
+    const ack = revision.acks?.find((it) => it.member_ID === ID);
+    const report = members?.find((it) => it.id === ID);
+    const standing = standingOf(report?.report?.standings, name, revision);
+    let state = !ack ? 'preparing' : ack.failure ? 'failed' : 'ok';
+    if (state === 'ok' && standing?.health) state = healthOf(standing);
+    if (report && !report.is_reachable) state = 'unreachable';
+    return html`<${Badge} tone=${toneOf(state)}>${visible(member)}: ${state}<//> `;
+  });
+  const failures = new Set(revision.acks?.flatMap((ack) => ack.failure ?? ack.unusable ?? []));
+  const { http = [], files = [] } = revision.outside ?? {};
+  const grants = [...http.map((it) => `${it.name}=${it.url}`), ...files.map((it) => `${it.name}=${it.directory}`)];
+  return html`<${Card} title="${slot}: revision ${revision.number}" aside=${html`<${Mode} mode=${revision.mode} />`}>
+    ${[...failures].map((failure) => html`<${Notice} tone="critical" title="It can't be activated:">${visible(failure)}<//>`)}
+    <${Facts} facts=${[
+      ['Health', health],
+      ['Version', visible(standingOf(seen.standings, name, revision)?.version)],
+      ['Component', html`<span class="key">${toHex(fromWire(revision.sha256)).slice(0, 12)}</span>, ${size(revision.component_bytes)}${revision.signature && ', signed'}`],
+      ['Source', visible(revision.source)],
+      ['Reads', revision.kv_read?.map((prefix) => show(fromWire(prefix)) || 'all keys').join(', ')],
+      ['Reaches', visible(grants.join(', '))],
+    ]} />
+    ${isSecret('', config) && !isShown ? html`<${Hidden} onShow=${() => setShown(true)} />`
+      : html`<pre class="value config" tabindex="0" aria-label="Configuration">${linesOf(config, 'json')}</pre>`}
+    <div class="buttons">${verbs.filter((verb) => CHANGES[verb][0] !== mode).map((verb) => html`<button onClick=${() => ask(verb, revision)}>${verb}…</button>`)}</div>
+  <//>`;
+}
+
+/** The change is refused if the policies are no longer those that the user saw. @param {{ question: Question, onChange: () => void, onClose: () => void }} props */
+function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose }) {
+  const [allowsMissing, setAllowsMissing] = useState(false);
+  const action = useAction();
+  const [[mode, effect], { name, current }] = [CHANGES[verb], seen.plugin];
+  const confirm = async () => {
+    const request = { name, expected_policy_epoch: seen.policy_epoch ?? 0, allow_missing_members: allowsMissing };
+    await (mode ? call('Plugins/SetMode', { ...request, mode, revision: revision.number }) : call('Plugins/Rollback', request));
+    onChange();
+    onClose();
+  };
+  const replaces = current && current !== revision && (verb === 'Activate' || verb === 'Roll back');
+  const endsEnforcement = revision.mode === 'PLUGIN_MODE_ENFORCE';
+  const unready = seen.members.length - (revision.acks ?? []).filter((ack) => !ack.failure).length;
+  const [before, after] = [current, revision].map((it) => fromText(it?.config ?? '{}'));
+  return html`<${Confirm} title="${verb} ${verb === 'Roll back' ? 'to ' : ''}revision ${revision.number} of ${name}?" verb=${verb} isDangerous=${endsEnforcement}
+    action=${action} onConfirm=${() => action.run(confirm)} onClose=${onClose}>
+    <p>${effect} ${endsEnforcement && html`<b>Its policy will no longer be enforced.</b>`}</p>
+    ${replaces && html`<p>It replaces revision ${current.number}, with ${current.sha256 === revision.sha256 ? 'the same' : 'another'} component${before === after && ' and the same configuration'}.</p>`}
+    ${replaces && before !== after && !isSecret('', before + after) && html`<${ValueDiff} before=${before} after=${after} />`}
+    ${unready > 0 && verb !== 'Turn off' && html`<label class="check"><input type="checkbox" checked=${allowsMissing} onChange=${() => setAllowsMissing(!allowsMissing)} />
+      Go on, although it is not ready on ${plural(unready, 'member')}</label>`}
+  <//>`;
+}
+
+/** @param {{ name: string, revisions: (string | undefined)[] }} props */
+function WouldRefuse({ name, revisions }) {
+  const draw = (/** @type {import('../messages.js').Refusals} */ { shadow, missing }) => html`<${Missing} members=${missing} />
+    <${RefusalTable} writes=${shadow?.filter((it) => it.plugin === name && revisions.includes(it.revision))} empty="It has refused no recent write." />`;
+  return html`<${Card} title="What it would refuse" aside="in shadow, on all members">${whenLoaded(useCall('Monitor/Refusals', {}, POLL_MS), draw)}<//>`;
+}
+
+/** @param {{ name: string, member?: string }} props */
+function Verdicts({ name, member }) {
+  const [lines, add] = /** @type {ReturnType<typeof useFeed<TailLine>>} */ (useFeed());
+  const [isOn, setOn] = useState(true);
+  const [hidesAllowed, setHidesAllowed] = useState(false);
+  const receive = (/** @type {TailLine} */ line) => void ((hidesAllowed && line.verdict === 'allow' && !line.what) || add(line));
+  const error = useStream('Plugins/Tail', () => [{ name }], receive, isOn);
+  const row = (/** @type {TailLine} */ line) => {
+    const what = line.what ? enumName(line.what, '') : (line.verdict ?? '');
+    const isShadow = line.mode === 'PLUGIN_MODE_SHADOW';
+    return [
+      timeOfDay(line.unix_ms),
+      html`<${Badge} tone=${{ allow: 'ok', warn: 'warning', deny: 'critical', failure: 'critical' }[what]}>${isShadow && what === 'deny' ? 'would deny' : (line.level ?? what)}<//>`,
+      `${line.revision}${isShadow ? ' (shadow)' : ''}`,
+      html`${line.operation} ${line.key && html`<${KeyLink} name=${fromWire(line.key)} isPrefix=${line.operation === 'delete-range'} />`}
+        <span class="block">${visible(line.text)}</span>
+        ${number(line.left_out) > 0 && html`<small class="muted">${plural(line.left_out, 'line')} before this one left out</small>`}`,
+    ];
+  };
+  const controls = html`<label class="check"><input type="checkbox" checked=${hidesAllowed} onChange=${() => setHidesAllowed(!hidesAllowed)} /> Skip allowed</label>
+    <button onClick=${() => setOn(!isOn)}>${isOn ? 'Pause' : 'Resume'}</button>`;
+  return html`<${Card} title="Verdicts on ${visible(member)}, as they happen" aside=${controls}>
+    <${Failure} error=${error} />
+    ${lines.length > 0 ? html`<div class="feed"><${Table} label="Verdicts" columns=${['UTC?', 'Verdict', 'Revision?', '*Request']} rows=${lines.map(row)} /></div>`
+      : html`<${Empty}>${isOn ? 'None yet. A member checks the writes that it receives itself, and only the leader asks for compaction and quota plans.' : 'Paused.'}<//>`}
+  <//>`;
+}

@@ -7,14 +7,18 @@
 
 mod access;
 pub mod backup;
+mod check;
+mod console;
 mod login;
 mod manual;
 pub mod member;
 pub mod plugin;
 pub mod snapshot;
+mod status;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod top;
 mod upgrade;
 mod usage;
 
@@ -40,6 +44,23 @@ pub use self::usage::server_flag_hint;
 #[derive(Parser, Debug)]
 #[command(name = "kuorum", bin_name = "kuorum", no_binary_name = true, disable_help_subcommand = true)]
 enum Cli {
+    /// Show the health of a running cluster, and what to do about each problem.
+    ///
+    /// The exit code is 0 if the cluster is healthy, and 1 if it has a problem or does not answer. With authentication on, this
+    /// needs root.
+    Status(Box<status::StatusArgs>),
+    /// Show which prefixes are largest and busiest, and who calls most.
+    ///
+    /// A prefix includes those below it. Sizes count keys and their current values. Calls are estimated from a sample on each
+    /// member. A user who is not root sees only the keys that they may read.
+    Top(Box<top::TopArgs>),
+    /// Serve the web console on this machine, for any cluster that the command can reach.
+    ///
+    /// The members need no flag. The console uses the command's client certificate and user, and prints a link that works once.
+    Console(Box<console::ConsoleArgs>),
+    /// Check whether a machine suits a member.
+    #[command(subcommand)]
+    Check(check::CheckCommand),
     /// Write, test and operate plugins.
     ///
     /// The commands from new to replay run locally and need no cluster.
@@ -138,6 +159,10 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
 /// Returns false if the command has failed and has already printed why.
 fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Result<bool> {
     match cli {
+        Cli::Status(arguments) => return status::execute(*arguments),
+        Cli::Top(arguments) => top::execute(*arguments)?,
+        Cli::Console(arguments) => console::execute(*arguments)?,
+        Cli::Check(command) => return check::execute(command),
         Cli::Plugin(arguments) => return plugin::execute(*arguments),
         Cli::Quota(arguments) => plugin::quota::execute(*arguments)?,
         Cli::Snapshot(command) => snapshot::execute(*command)?,

@@ -6,7 +6,7 @@
 //! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place, and `follow` while it runs.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
-//! `upgrade` raises the feature level.
+//! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,6 +20,7 @@ mod greedy;
 mod leases;
 mod loss;
 mod membership;
+mod monitoring;
 mod predecessor;
 mod replacement;
 mod run_books;

@@ -25,8 +25,11 @@ struct Edge {
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
     Edge { name: "tonic", allowed: &["net/channel", "node/cli", "api/rpc", "api/service/status"] },
-    Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server"] },
-    Edge { name: "hyper", allowed: &["api/rpc", "api/http", "node/server", "node/cli/plugin/registry"] },
+    Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server", "node/cli/console"] },
+    Edge {
+        name: "hyper",
+        allowed: &["api/rpc", "api/http", "node/server", "node/cli/console", "node/cli/plugin/registry"],
+    },
     // The state machine, the Raft driver and the services reach the disk only through the store and the WAL.
     Edge {
         name: "std::fs",
@@ -95,6 +98,8 @@ const EDGES: [Edge; 8] = [
             "maintenance/backup/runner/lineage",
             "api/service",
             "node/server",
+            "node/cli/check",
+            "node/cli/console",
             "node/cli/plugin",
         ],
     },

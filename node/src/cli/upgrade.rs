@@ -1,6 +1,6 @@
 //! `kuorum upgrade`: shows the builds and feature levels of a running cluster, and raises its level.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::kuorum::v1::upgrade_client::UpgradeClient;
@@ -9,10 +9,9 @@ use kuorum_proto::kuorum::v1::{
     UpgradeStatusResponse,
 };
 use serde_json::{Value, json};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::plugin::arguments::{ClusterFlags, OutputFormat};
-use super::plugin::connection::MemberConnection;
 use super::plugin::output;
 
 #[derive(Args, Debug)]
@@ -56,32 +55,11 @@ pub(super) fn execute(UpgradeArgs { output, command }: UpgradeArgs) -> Result<()
     Ok(())
 }
 
-/// Calls the first member that responds and has the service. During an upgrade, some do not have it yet.
 fn call<T>(
     cluster: &ClusterFlags,
     call: impl AsyncFn(UpgradeClient<AuthChannel>) -> Result<Response<T>, Status>,
 ) -> Result<T> {
-    let mut members = cluster.resolve()?;
-    super::block_on(async {
-        loop {
-            let mut connection = MemberConnection::open(&members).await?;
-            let client = UpgradeClient::new(connection.service.clone());
-            let answer = connection.call(async |_| match call(client).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                answer => answer.map(|response| response.map(Some)),
-            });
-            if let Some(answer) = answer.await? {
-                return Ok(answer);
-            }
-            let old = connection.endpoint;
-            members.endpoints.retain(|endpoint| *endpoint != old);
-            if members.endpoints.is_empty() {
-                return Err(anyhow!(
-                    "{old} runs a build without feature levels: upgrade it, or name an upgraded member"
-                ));
-            }
-        }
-    })
+    cluster.call_upgraded("feature levels", async |service| call(UpgradeClient::new(service)).await)
 }
 
 fn show(status: &UpgradeStatusResponse) {

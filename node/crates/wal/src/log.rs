@@ -16,7 +16,7 @@ use super::{
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
 /// so long to write that their sync gains little.
-const ZERO_FILL_BYTES: u64 = 192 << 10;
+pub const ZERO_FILL_BYTES: u64 = 192 << 10;
 const ZERO_FILL_BATCH_BYTES_MAX: usize = 64 << 10;
 /// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
 const RETAINED_BYTES_MAX: u64 = 8 << 30;

@@ -435,7 +435,7 @@ pub(super) fn location(text: &str) -> Result<ComponentLocation, String> {
 }
 
 /// Parses a key prefix, and warns if it looks like a glob.
-pub(super) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
+pub(in crate::cli) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
     super::wildcard::check(flag, text.as_bytes());
     Ok(ManifestKey::parse(text)?.0.into())
 }
@@ -449,7 +449,7 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
     nanoseconds.filter(|time| *time > 0).map(Duration::from_nanos).ok_or("expected a duration such as 90s, 10m or 1h")
 }
 
-fn seconds(text: &str) -> Result<Duration, &'static str> {
+pub(in crate::cli) fn seconds(text: &str) -> Result<Duration, &'static str> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| duration(text)).ok();
     time.filter(|time| time.as_secs() > 0).ok_or("expected seconds or a duration such as 2m, and at least 1s")
 }

@@ -3,12 +3,12 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::arguments::{ClusterEndpoints, ClusterFlags};
 use crate::cli::access::{CONNECT_TIMEOUT, certificate_hint};
@@ -27,13 +27,40 @@ impl ClusterFlags {
         let members = self.resolve()?;
         crate::cli::block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
+
+    /// Calls the first member that responds and has the service. During an upgrade, some lack it. `feature` names it in the error.
+    pub(in crate::cli) fn call_upgraded<T>(
+        &self,
+        feature: &str,
+        call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let mut members = self.resolve()?;
+        crate::cli::block_on(async {
+            loop {
+                let mut connection = MemberConnection::open(&members).await?;
+                let service = connection.service.clone();
+                let answer = connection.call(async |_| match call(service).await {
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                    answer => answer.map(|response| response.map(Some)),
+                });
+                if let Some(answer) = answer.await? {
+                    return Ok(answer);
+                }
+                let old = connection.endpoint;
+                members.endpoints.retain(|endpoint| *endpoint != old);
+                if members.endpoints.is_empty() {
+                    bail!("{old} runs a build without {feature}: upgrade it, or name an upgraded member");
+                }
+            }
+        })
+    }
 }
 
 pub(in crate::cli) struct MemberConnection {
     pub(super) client: Client,
     /// For clients of other services.
     pub(in crate::cli) service: AuthChannel,
-    channel: Channel,
+    pub(in crate::cli) channel: Channel,
     has_token: bool,
     pub(in crate::cli) endpoint: String,
     timeout: Duration,
@@ -123,7 +150,7 @@ impl MemberConnection {
     /// Makes a call, and waits for its response up to the command's timeout.
     pub(in crate::cli) async fn call<T>(
         &mut self,
-        call: impl AsyncFnOnce(&mut Client) -> Result<tonic::Response<T>, Status>,
+        call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
     ) -> Result<T> {
         match tokio::time::timeout(self.timeout, call(&mut self.client)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -152,7 +179,7 @@ pub(super) fn is_auth_error(status: &Status) -> bool {
 }
 
 /// Whether the connection failed, and not the member. Only transport errors have a source.
-fn is_transport_error(status: &Status) -> bool {
+pub(in crate::cli) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 

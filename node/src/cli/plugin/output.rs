@@ -81,7 +81,12 @@ pub(in crate::cli) fn table(rows: Vec<Vec<String>>) {
     }
 }
 
-pub(super) fn mode_text(mode: PluginMode) -> &'static str {
+/// Microseconds as milliseconds, with two decimals.
+pub(in crate::cli) fn millis_text(micros: u64) -> String {
+    format!("{}.{:02} ms", micros / 1_000, micros % 1_000 / 10)
+}
+
+pub(in crate::cli) fn mode_text(mode: PluginMode) -> &'static str {
     match mode {
         PluginMode::Off => "off",
         PluginMode::Shadow => "shadow",
@@ -108,7 +113,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// A key as `--kv-read` takes it.
-pub(super) fn key_text(key: &[u8]) -> String {
+pub(in crate::cli) fn key_text(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with("hex:") && !text.contains(char::is_control) => text.to_owned(),
         Ok(_) | Err(_) => format!("hex:{}", hex(key)),

@@ -161,7 +161,7 @@ fn alarm_text(alarm: QuotaAlarm) -> &'static str {
 }
 
 /// A size in the largest unit that fits, with one decimal.
-pub(super) fn size_text(bytes: u64) -> String {
+pub(in crate::cli) fn size_text(bytes: u64) -> String {
     match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
         None => format!("{bytes} B"),
         Some((unit, shift)) => {
@@ -172,7 +172,7 @@ pub(super) fn size_text(bytes: u64) -> String {
 }
 
 /// A duration in its two largest units.
-fn time_text(seconds: u64) -> String {
+pub(in crate::cli) fn time_text(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),

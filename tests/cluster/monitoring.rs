@@ -1,0 +1,216 @@
+//! `kuorum status`, `kuorum top` and `kuorum check disk`, and the edges of the console's calls. A browser drives the console
+//! itself, in `tests/clients/console.py`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kuorum_proto::authpb::permission::Type;
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_proto::kuorum::v1::keys_client::KeysClient;
+use kuorum_proto::kuorum::v1::{ChildrenRequest, HistoryRequest, SearchRequest};
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::http1::Answer;
+use kuorum_tests::login::{add_role, add_user, enable, grant_permission, grant_role, log_in, make_all};
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{Printed, run_with};
+use kuorum_tests::subject::Subject;
+use serde_json::{Value, json};
+use tonic::{Code, Request};
+
+use crate::{block_on, put};
+
+const SEEN_WITHIN: Duration = Duration::from_secs(60);
+
+fn run(member: &Member, user: Option<&str>, words: &[&str]) -> Printed {
+    let variables = Vec::from_iter(user.map(|user| ("KUORUM_USER", user)));
+    run_with(&variables, &[words, &["--endpoints", &member.endpoint()]].concat())
+}
+
+/// The values of a field in a list of objects.
+fn column<'a>(rows: &'a Value, field: &str) -> Vec<&'a str> {
+    rows.as_array().unwrap().iter().map(|row| row[field].as_str().unwrap()).collect()
+}
+
+/// Waits until the status has this health, and returns it with the exit code.
+fn becomes(member: &Member, health: &str) -> (i32, Value) {
+    let deadline = Deadline::after(SEEN_WITHIN);
+    loop {
+        let printed = run(member, None, &["status", "--output", "json"]);
+        let status: Value = serde_json::from_str(&printed.out).unwrap_or_else(|_| panic!("{}", printed.err));
+        if status["health"] == health {
+            return (printed.code, status);
+        }
+        assert!(!deadline.has_passed(), "{status}");
+    }
+}
+
+#[test]
+fn status_names_each_fault_and_works_without_a_quorum() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+        let (code, status) = becomes(&cluster.members[0], "ok");
+        let mut roles = column(&status["members"], "role");
+        roles.sort_unstable();
+        assert_eq!((code, roles), (0, vec!["follower", "follower", "leader"]));
+        assert!(column(&status["problems"], "code").contains(&"no-backups"));
+
+        let alarm = pb::AlarmRequest { action: 1, member_id: cluster.ids().await[1], alarm: 1 };
+        cluster.client(0).maintenance.alarm(alarm).await.unwrap();
+        let (code, status) = becomes(&cluster.members[0], "critical");
+        assert_eq!((code, column(&status["problems"], "code")[0]), (1, "alarm-nospace"));
+        etcdctl(&cluster.members[0].endpoint(), &["alarm", "disarm"]);
+
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        cluster.members[follower].kill();
+        let (code, status) = becomes(&cluster.members[leader], "warning");
+        let problem = &status["problems"][0];
+        assert_eq!((code, &problem["code"]), (1, &json!("member-unreachable")));
+        assert_eq!(problem["member"], cluster.members[follower].name);
+        let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
+        assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
+
+        cluster.members[leader].kill();
+        let (code, status) = becomes(&cluster.members[3 - leader - follower], "critical");
+        assert_eq!((code, column(&status["problems"], "code")[0]), (1, "no-quorum"));
+        assert_eq!(run(&cluster.members[leader], None, &["status"]).code, 1);
+    });
+}
+
+#[test]
+fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4"]).await;
+        for number in 0..30 {
+            put(&mut cluster.client(number % 3), &format!("/a/hot/{}", number % 2), "v").await.unwrap();
+        }
+        put(&mut cluster.client(1), "/b/\u{1b}[2J/x", &"v".repeat(1_000)).await.unwrap();
+        let top = run(&cluster.members[0], None, &["top", "--output=json"]).json();
+        assert_eq!(column(&top["largest"], "name"), ["/b/", "hex:2f622f1b5b324a2f", "/a/", "/a/hot/"]);
+        assert_eq!(column(&top["busiest"], "name")[..2], ["/a/", "/a/hot/"]);
+        assert_eq!((&top["busiest"][1]["writes"], &top["callers"][0]["writes"]), (&json!(30), &json!(31)));
+        let below = run(&cluster.members[2], None, &["top", "/a/hot/", "--limit=1", "--output=json"]).json();
+        assert_eq!((column(&below["busiest"], "name"), &below["keys"]), (vec!["/a/hot/0"], &json!(2)));
+
+        let setup = [
+            add_user("root", "secret"),
+            grant_role("root", "root"),
+            add_user("ann", "hers"),
+            add_role("a"),
+            grant_permission("a", Type::Read, ("/a/hot/1", "")),
+            grant_role("ann", "a"),
+            enable(),
+        ];
+        make_all(&cluster.client(0).channel, &setup, None).await;
+        let own = run(&cluster.members[0], Some("ann:hers"), &["top", "--output=json"]).json();
+        assert_eq!((column(&own["largest"], "name"), &own["keys"]), (vec!["/a/", "/a/hot/"], &json!(1)));
+        assert_eq!(own["busiest"][0]["writes"], 15);
+        assert!(column(&own["callers"], "user").iter().all(|user| *user == "ann"), "{own}");
+        for (user, words) in
+            [(Some("ann:hers"), &["top", "/b/"][..]), (Some("ann:hers"), &["status"]), (None, &["top"])]
+        {
+            let refused = run(&cluster.members[0], user, words);
+            assert_eq!((refused.code, refused.out.as_str()), (1, ""), "{words:?}");
+        }
+    });
+}
+
+#[test]
+fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
+        let mut client = member.client();
+        for number in 0..40 {
+            put(&mut client, &format!("k{number:02}"), &format!("{}Needle", "x".repeat(100_000))).await.unwrap();
+        }
+        let setup = [
+            add_user("root", "secret"),
+            grant_role("root", "root"),
+            add_user("ann", "hers"),
+            add_role("a"),
+            grant_permission("a", Type::Read, ("k03", "k20")),
+            grant_permission("a", Type::Read, ("k25", "")),
+            grant_permission("a", Type::Write, ("k26", "k30")),
+            grant_permission("a", Type::Readwrite, ("k38", "\0")),
+            grant_role("ann", "a"),
+            enable(),
+        ];
+        make_all(&client.channel, &setup, None).await;
+        let token = log_in(&client.channel, "ann", "hers").await.unwrap();
+        let mut keys = KeysClient::with_interceptor(client.channel.clone(), move |mut request: Request<()>| {
+            request.metadata_mut().insert("token", token.parse().unwrap());
+            Ok(request)
+        });
+        let expected = Vec::from_iter((3..20).chain([25, 38, 39]).map(|number| Bytes::from(format!("k{number:02}"))));
+        let (mut listed, mut level) = (Vec::new(), ChildrenRequest { limit: 3, ..Default::default() });
+        while listed.is_empty() || !level.start.is_empty() {
+            let page = keys.children(level.clone()).await.unwrap().into_inner();
+            assert_eq!(page.keys, 20);
+            listed.extend(page.children.into_iter().map(|child| child.name));
+            level.start = page.next;
+        }
+        let search = SearchRequest { text: "needle".into(), in_values: true, ignore_case: true, ..Default::default() };
+        let (mut found, mut search) = (Vec::new(), SearchRequest { limit: 9, ..search });
+        while found.is_empty() || !search.start.is_empty() {
+            let page = keys.search(search.clone()).await.unwrap().into_inner();
+            assert!(page.matches.len() <= 9 && page.matches.iter().all(|it| it.excerpt.ends_with(b"xNeedle")));
+            found.extend(page.matches.into_iter().map(|found| found.key));
+            search.start = page.next;
+        }
+        assert_eq!((&listed, &found), (&expected, &expected));
+        let history = HistoryRequest { key: "k26".into(), ..Default::default() };
+        assert_eq!(keys.history(history).await.unwrap_err().code(), Code::PermissionDenied);
+        let astray = ChildrenRequest { prefix: "k0".into(), start: "k1".into(), ..Default::default() };
+        assert_eq!(keys.children(astray).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(keys.search(SearchRequest::default()).await.unwrap_err().code(), Code::InvalidArgument);
+    });
+}
+
+#[test]
+fn a_history_is_paged_and_ends_at_the_compaction() {
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut client = member.client();
+        // Revisions 2 to 8. An empty value stands for a delete.
+        for (key, value) in [("a", "1"), ("a", "2"), ("a\0", "x"), ("a", ""), ("a", "3"), ("b", "x"), ("a", "4")] {
+            let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+            match value {
+                "" => drop(client.kv.delete_range(delete).await.unwrap()),
+                value => drop(put(&mut client, key, value).await.unwrap()),
+            }
+        }
+        let mut keys = KeysClient::new(client.channel.clone());
+        for (compaction, expected) in [(1, "8=4 6=3 5= 3=2 2=1"), (4, "8=4 6=3 5= 3=2"), (5, "8=4 6=3"), (7, "8=4 6=3")]
+        {
+            client.kv.compact(pb::CompactionRequest { revision: compaction, physical: false }).await.unwrap();
+            let (mut versions, mut revision) = (Vec::new(), 0);
+            while versions.is_empty() || revision > 0 {
+                let page =
+                    keys.history(HistoryRequest { key: "a".into(), revision, limit: 1 }).await.unwrap().into_inner();
+                let kvs = page.events.into_iter().filter_map(|event| event.kv);
+                versions.extend(kvs.map(|kv| format!("{}={}", kv.mod_revision, kv.value.escape_ascii())));
+                revision = page.next_revision;
+            }
+            assert_eq!(versions.join(" "), expected);
+        }
+        for revision in [6, 9] {
+            let refused = keys.history(HistoryRequest { key: "a".into(), revision, limit: 0 }).await.unwrap_err();
+            assert_eq!(refused.code(), Code::OutOfRange);
+        }
+        let off = Answer::ask(member.client_port, "POST", "/console/api/Keys/Children", "", b"{}");
+        assert!(off.status == 404 && off.text().contains("--enable-console"));
+    });
+}
+
+#[test]
+fn a_disk_check_measures_and_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let check = |dir: &str| run_with(&[], &["check", "disk", dir, "--duration=1", "--output=json"]);
+    let printed = check(dir.path().to_str().unwrap());
+    let result: Value = serde_json::from_str(&printed.out).unwrap();
+    let [syncs, p50, p99] = ["syncs", "p50_us", "p99_us"].map(|name| result[name].as_u64().unwrap());
+    assert!(syncs > 0 && p50 <= p99 && (printed.code == 0) == result["problem"].is_null(), "{result}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    assert!(check(dir.path().join("missing").to_str().unwrap()).refusal().contains("is not a directory"));
+}

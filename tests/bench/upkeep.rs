@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, RangeRequest, SnapshotRequest};
+use kuorum_proto::kuorum::v1::SearchRequest;
+use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Stopwatch;
 use kuorum_tests::http1::Answer;
@@ -20,7 +22,7 @@ use super::stages::{End, FILLING_CLIENTS, Plan, in_row, process, restart_member,
 use super::workloads::{BulkFill, Fill, Keys, Puts, Reads, Source};
 
 /// Clients that fill the store.
-const CLIENTS: usize = 100;
+pub(crate) const CLIENTS: usize = 100;
 /// The largest value of a put during maintenance. Larger ones would fill the disk meanwhile.
 const PUT_BYTES_MAX: usize = 1_024;
 /// Clients that put during a backup. More would write many times as much as the store holds meanwhile.
@@ -31,18 +33,22 @@ const OVERWRITTEN_ONE_IN: u64 = 2;
 /// The most that is written for that. Each value counts as 1 KiB at least.
 const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
 /// A quota that fits the store and its history on either server.
-const QUOTA: &str = "--quota-backend-bytes=100000000000";
+pub(crate) const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// The maintenance operation that runs in parallel with the puts.
 #[derive(Clone, Copy)]
-enum Upkeep {
+pub(crate) enum Upkeep {
     Nothing,
     Compaction,
     Defragmentation,
     Snapshot,
     /// The first backup of a member, until its metrics show it in this state.
     Backup(&'static str),
+    /// A search of all keys for a text that none has.
+    Search {
+        in_values: bool,
+    },
 }
 
 /// Runs the rows on each server in turn.
@@ -132,7 +138,7 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
 }
 
 /// Puts for as long as the maintenance operation takes. Returns that time too.
-fn run_beside(
+pub(crate) fn run_beside(
     member: &Member,
     (clients, source): (usize, Source),
     upkeep: Upkeep,
@@ -180,6 +186,17 @@ async fn carry_out(port: u16, upkeep: Upkeep, measured: Duration) -> Result<(), 
         Upkeep::Snapshot => {
             let mut parts = client.maintenance.snapshot(SnapshotRequest {}).await.map_err(failed)?.into_inner();
             while parts.message().await.map_err(failed)?.is_some() {}
+        }
+        Upkeep::Search { in_values } => {
+            let mut keys = KeysClient::new(client.channel);
+            let mut request =
+                SearchRequest { text: "Nowhere".into(), in_values, ignore_case: true, ..Default::default() };
+            loop {
+                request.start = keys.search(request.clone()).await.map_err(failed)?.into_inner().next;
+                if request.start.is_empty() {
+                    break;
+                }
+            }
         }
         Upkeep::Backup(state) => loop {
             tokio::time::sleep(BACKUP_LOOK_EVERY).await;

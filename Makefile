@@ -38,20 +38,22 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test
+.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
 # which defeats DNS rebinding. ETCD_CORS and ETCD_HOST_WHITELIST choose otherwise.
 RUN_HOSTS := localhost,127.0.0.1,::1
-RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_WHITELIST),,--host-whitelist=$(RUN_HOSTS))
+RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_WHITELIST),,--host-whitelist=$(RUN_HOSTS)) \
+	$(if $(ETCD_ENABLE_CONSOLE),,--enable-console)
 
 # A first start should be quick, so this binary is built without optimizations. `build` makes the optimized one.
 run:
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
 	@$(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
 	@echo "Starting Kuorum. It serves 127.0.0.1:2379 and keeps its data in default.etcd. To stop it: Ctrl-C" >&2
+	@echo "The console: http://127.0.0.1:2379/console/" >&2
 	@exec $(TARGET)/trial/kuorum $(RUN_FLAGS)
 
 build:
@@ -84,13 +86,19 @@ package:
 package-test:
 	KUORUM_BIN=$(KUORUM_BIN) tests/clients/packages.py
 
+# The console in headless Chromium, against three members. Run `make compile` first. Only some: make console-test CONSOLE='-k login'
+CONSOLE ?=
+
+console-test:
+	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/clients/console.py $(CONSOLE)
+
 # The image under kubeadm's manifest, and the Helm chart on a real kube-apiserver: a minute. Says what it needs. Never part of
 # `make test`.
 deployment-test: compile oracle
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/deployments.py
 
 # Cheap checks first; the suites that start processes come last.
-test: setup lint alerts oracle compile unit package-test blackbox
+test: setup lint alerts oracle compile unit package-test console-test blackbox
 
 # Installs what is missing.
 setup:
@@ -106,12 +114,15 @@ lint: lint-scripts
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
 PYTHON_TOOLS := $(TARGET)/tools/python/bin
+NODE_TOOLS := $(TARGET)/tools/node/node_modules
 
 # `make setup` installs the linters.
 lint-scripts:
 	shellcheck $(SHELL_SCRIPTS)
 	$(PYTHON_TOOLS)/ruff check --cache-dir $(TARGET)/ruff $(filter %.py,$(SCRIPTS))
 	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter %.py,$(SCRIPTS))
+	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
+	$(NODE_TOOLS)/.bin/tsc --project node/console
 
 # Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
 alerts:

@@ -1,0 +1,470 @@
+#!/usr/bin/env python3
+"""The console in headless Chromium, against three members. Takes the arguments of unittest, such as `-k login`.
+
+The tests find things as a user does, by role and label. Each also fails on an error of a script, on a violation of the content
+security policy, and on a request to another origin.
+"""
+
+import base64
+import http.client
+import http.server
+import json
+import os
+import pathlib
+import re
+import shlex
+import shutil
+import ssl
+import subprocess
+import tempfile
+import threading
+import unittest
+import urllib.error
+import urllib.parse
+
+from kuorum import Cluster, free_port, wait_for
+from playwright.sync_api import expect, sync_playwright
+
+KUORUM = os.environ["KUORUM_BIN"]
+# An unoptimized member takes many seconds to compile a plugin.
+PATIENCE_MS = 60_000
+BROWSER_FLAGS = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+MARKUP = '<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>'
+
+
+def wire(text):
+    return base64.b64encode(text if isinstance(text, bytes) else text.encode()).decode()
+
+
+def field(number, content):
+    """A field of protobuf with fewer than 128 bytes."""
+    return bytes([number << 3 | 2, len(content)]) + content
+
+
+def setUpModule():
+    global browser
+    playwright = sync_playwright().start()
+    unittest.addModuleCleanup(playwright.stop)
+    chromium = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
+    browser = playwright.chromium.launch(executable_path=chromium, args=BROWSER_FLAGS)
+    expect.set_options(timeout=PATIENCE_MS)
+
+
+class ConsoleTest(unittest.TestCase):
+    """Each class has a cluster, and each test a browser tab."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.home = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        (cls.home / "backups").mkdir()
+        cls.cluster = cls.start_cluster()
+        cls.addClassCleanup(cls.cluster.stop)
+        cls.origin = f"http://127.0.0.1:{cls.cluster.ports[0]}"
+
+    @classmethod
+    def start_cluster(cls):
+        return Cluster(cls.home, 3, flags=["--enable-console", "--bcrypt-cost=4", f"--backup-dir={cls.home}/backups"])
+
+    def setUp(self):
+        context = browser.new_context()
+        self.addCleanup(context.close)
+        context.set_default_timeout(PATIENCE_MS)
+        self.page, self.faults = context.new_page(), []
+        self.page.on("pageerror", lambda error: self.faults.append(str(error)))
+        self.page.on("console", lambda line: re.search("Content Security|Trusted", line.text) and self.faults.append(line.text))
+        self.page.on("request", lambda request: request.url.startswith(self.origin) or self.faults.append(request.url))
+        self.main = self.page.get_by_role("main")
+        self.dialog = self.page.get_by_role("dialog")
+
+    def tearDown(self):
+        self.assertEqual(self.faults, [])
+        self.assertIsNone(self.page.evaluate("window.pwned"))
+
+    def open(self, view="", **params):
+        query = urllib.parse.urlencode(params, quote_via=urllib.parse.quote)
+        self.page.goto(f"{self.origin}/console/#/{view}?{query}")
+
+    def click(self, role, name, within=None):
+        (within or self.page).get_by_role(role, name=name, exact=True).first.click()
+
+    def card(self, title):
+        return self.page.locator("section").filter(has=self.page.get_by_role("heading", name=title))
+
+    def put(self, key, value, member=1, **more):
+        return self.cluster.ask(member, "kv/put", key=wire(key), value=wire(value), **more)
+
+    def get(self, key):
+        pairs = self.cluster.ask(2, "kv/range", key=wire(key)).get("kvs")
+        return pairs and base64.b64decode(pairs[0].get("value", ""))
+
+    def refusal(self, key, value, member=1):
+        with self.assertRaises(urllib.error.HTTPError) as refused:
+            self.put(key, value, member)
+        return json.load(refused.exception)["message"]
+
+    def log_in(self, user, password):
+        self.page.get_by_label("User").fill(user)
+        self.page.get_by_label("Password").fill(password)
+        self.page.keyboard.press("Enter")
+
+
+class Keys(ConsoleTest):
+    def test_browse_by_keyboard_and_by_url(self):
+        for number in range(3):
+            self.put(f"/shop/orders/{number}", "x" * 1000)
+        self.put("/shop/config", '{"b": 12345678901234567890, "1": [true, "no"]}')
+        self.open("keys", prefix="/shop/")
+        expect(self.main.locator(".row", has_text="orders/")).to_have_text(re.compile(r"orders/\s*3\s*3\.0 KiB"))
+        self.page.get_by_role("button", name="Expand /shop/orders/").press("Enter")
+        expect(self.page.get_by_role("link", name="2", exact=True)).to_be_visible()
+        self.page.keyboard.press("Shift+Tab")
+        self.page.keyboard.press("Enter")
+        self.click("link", "YAML")
+        self.page.reload()
+        expect(self.page.get_by_label("Value")).to_have_text('b: 12345678901234567890\n"1":\n  - true\n  - "no"')
+        self.open("space", prefix="/shop/")
+        expect(self.main.locator(".tile").first).to_have_attribute("title", re.compile("^/shop/orders/: 3.0 KiB, 98%, 3 keys"))
+        self.open("keys", prefix="/nothing/")
+        expect(self.main).to_contain_text("No key has this prefix.")
+
+    def test_search_goes_on_after_a_pause_and_hides_secrets(self):
+        puts = [{"request_put": {"key": wire(f"/find/{n:03}"), "value": wire("hay NEEDLE hay")}} for n in range(120)]
+        self.cluster.ask(0, "kv/txn", success=puts)
+        self.put("/find/password", "needle hunter2")
+        self.open("search", prefix="/find/")
+        self.page.get_by_role("searchbox").fill("needle")
+        self.page.keyboard.press("Enter")
+        expect(self.main).to_contain_text("Paused: 100 matches in 100 of 121 keys")
+        self.click("button", "Continue")
+        expect(self.main).to_contain_text("121 matches in 121 keys")
+        expect(self.main.locator("mark")).to_have_count(120)
+        expect(self.main).not_to_contain_text("hunter2")
+        self.page.get_by_label("Match case").check()
+        expect(self.main).to_contain_text("1 match in 121 keys")
+        self.page.get_by_label("Also in values").uncheck()
+        expect(self.main).to_contain_text("Nothing matches.")
+
+    def test_an_edit_meets_a_conflict_and_keeps_lease_and_line_ends(self):
+        lease = self.cluster.ask(0, "lease/grant", TTL=600)["ID"]
+        self.put("/edit/a", "\ufeffone\r\ntwo\r\n", lease=lease)
+        self.open("key", key="/edit/a")
+        self.click("link", "Edit")
+        self.page.get_by_role("textbox", name="Value").fill("\ufeffone\nmine\n")
+        self.click("button", "Review and save…")
+        expect(self.dialog.locator("del")).to_contain_text("two")
+        self.put("/edit/a", "theirs", lease=lease)
+        self.click("button", "Save")
+        expect(self.dialog).to_contain_text("Conflict: nothing was saved.")
+        expect(self.dialog.locator("del")).to_have_text("- theirs")
+        self.assertEqual(self.get("/edit/a"), b"theirs")
+        self.click("button", "Save anyway")
+        self.click("link", f"{int(lease):x}")
+        expect(self.main.get_by_role("link", name="/edit/a")).to_be_visible()
+        self.assertEqual(self.get("/edit/a"), "\ufeffone\r\nmine\r\n".encode())
+
+    def test_a_deleted_key_is_restored_from_its_history(self):
+        first = self.put("/past/a", b"\xff\x00first")["header"]["revision"]
+        self.put("/past/a", "second")
+        self.open("key", key="/past/a")
+        self.click("button", "Delete…")
+        self.click("button", "Delete 1 key")
+        self.click("link", "history")
+        expect(self.main.locator("del")).to_have_text("- second")
+        self.page.get_by_role("link", name=re.compile(f"^Revision {first}\\b")).click()
+        expect(self.main.locator("ins")).to_contain_text("ff 00 66")
+        self.click("button", "Restore this version…")
+        self.click("button", "Restore")
+        expect(self.card("Versions").get_by_role("listitem")).to_have_count(4)
+        self.assertEqual(self.get("/past/a"), b"\xff\x00first")
+
+    def test_a_delete_takes_no_more_keys_than_it_has_said(self):
+        for key in ("/old/1", "/old/2", "/old0"):
+            self.put(key, "v")
+        self.open("keys", prefix="/old/")
+        self.click("button", "Delete prefix…")
+        expect(self.dialog).to_contain_text("This deletes 2 keys")
+        self.put("/old/3", "v")
+        self.click("button", "Delete 2 keys")
+        expect(self.dialog).to_contain_text("Nothing was deleted.")
+        self.click("button", "Delete 3 keys")
+        expect(self.main).to_contain_text("No key has this prefix.")
+        self.assertEqual((self.get("/old/1"), self.get("/old0")), (None, b"v"))
+
+    def test_changes_appear_as_they_happen(self):
+        self.open("changes", prefix="/live/")
+        expect(self.main).to_contain_text("Watching.")
+        for key in ("/live/a", "/other", "/live/a"):
+            self.put(key, "v")
+        expect(self.main.get_by_role("row")).to_have_text([re.compile("Key"), re.compile("update/live/a"), re.compile("create/live/a")])
+
+    def test_a_secret_of_kubernetes_shows_its_name_and_hides_its_data(self):
+        metadata = field(1, b"db") + field(3, b"shop") + field(11, field(1, b"app") + field(2, b"web"))
+        kind = field(1, b"v1") + field(2, b"Secret")
+        self.put("/k/db", b"k8s\0" + field(1, kind) + field(2, field(1, metadata) + field(2, field(1, b"p") + field(2, b"hunter2"))))
+        self.open("key", key="/k/db", tab="history")
+        expect(self.main).to_contain_text("so it is hidden")
+        self.click("link", "Value")
+        expect(self.card("Details")).to_contain_text(re.compile("KindSecret.*Namedb.*Namespaceshop"))
+        self.assertNotIn("hunter2", self.page.content())
+        self.click("button", "Show value")
+        expect(self.page.get_by_label("Value")).to_contain_text(re.compile(r"labels:\s+app: web.*hunter2", re.DOTALL))
+
+    def test_hostile_keys_and_values_stay_text(self):
+        tail, shown = b"\x1b[2J\xff\xe2\x80\xae&x=%41#\\x41", r"\x1b[2J\xff\xe2\x80\xae&x=%41#\x5cx41"
+        markup = MARKUP.replace("/", "")
+        key = b"/evil/" + markup.encode() + tail
+        self.put(key, MARKUP.encode() + tail)
+        for view in ("space", "activity", "search", "keys"):
+            self.open(view, prefix="/evil/", text="onerror")
+            expect(self.main.get_by_role("link", name=markup + shown).last).to_be_visible()
+            expect(self.main.locator("img, script")).to_have_count(0)
+        self.click("link", markup + shown)
+        self.click("link", "Text")
+        expect(self.page.get_by_label("Value")).to_contain_text(MARKUP + r"\x1b[2J\xff\xe2\x80\xae")
+        # What is shown can be typed, and names the same key.
+        self.open("edit")
+        self.page.get_by_role("textbox", name="Key").fill(f"/evil/{markup}{shown}")
+        self.click("button", "Review and save…")
+        self.click("button", "Save")
+        expect(self.dialog).to_contain_text("Somebody has created this key")
+
+    def test_every_view_fits_a_phone_in_both_themes(self):
+        self.put("/long/" + "k" * 300, "v" * 300)
+        self.page.set_viewport_size({"width": 390, "height": 800})
+        for view in ("overview", "keys", "space", "search", "changes", "leases", "key", "edit", "activity", "policies", "upload", "backups"):
+            self.open(view, prefix="/long/", key="/long/" + "k" * 300, text="v")
+            expect(self.main.get_by_role("heading", level=1)).to_be_visible()
+            expect(self.main.locator(".loading")).to_have_count(0)
+            self.assertEqual(self.page.evaluate("document.documentElement.scrollWidth"), 390, view)
+        light = self.page.evaluate("getComputedStyle(document.body).backgroundColor")
+        self.click("button", "Switch to the dark theme")
+        self.page.reload()
+        expect(self.page.locator("body")).not_to_have_css("background-color", light)
+
+    def test_the_command_for_a_chosen_backup_restores_it(self):
+        self.open("backups")
+        revisions = []
+        for value in ("before", "after"):
+            revisions.append(self.put("/saved", value)["header"]["revision"])
+            self.click("button", "Back up now")
+            expect(self.main).to_contain_text(f"Backed up to revision {revisions[-1]}.")
+        row = self.main.get_by_role("row").filter(has=self.page.get_by_role("cell", name=revisions[0], exact=True))
+        row.get_by_role("link").first.click()
+        command = self.page.get_by_label("Restore command")
+        expect(command).to_contain_text(f"--revision {revisions[0]} ")
+        by_revision = command.inner_text()
+        self.page.get_by_label("Moment to restore").press("End")
+        expect(command).to_contain_text("--time ")
+        for text, revision in zip((by_revision, command.inner_text()), revisions):
+            words = [KUORUM, *shlex.split(text)[1:], "-w", "json"]
+            restored = subprocess.run(words, cwd=tempfile.mkdtemp(dir=self.home), capture_output=True, text=True)
+            self.assertEqual(json.loads(restored.stdout or "{}").get("revision"), int(revision), restored.stderr)
+
+    def test_a_page_of_another_origin_can_neither_call_nor_frame_it(self):
+        console = f"{self.origin}/console/"
+        page = f'<iframe src="{console}"></iframe>'.encode()
+
+        class Foreign(http.server.BaseHTTPRequestHandler):
+            def do_GET(self):
+                self.send_response(200)
+                self.send_header("Content-Type", "text/html")
+                self.end_headers()
+                self.wfile.write(page)
+
+            def log_message(self, *_):
+                pass
+
+        server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Foreign)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self.addCleanup(server.server_close)
+        self.addCleanup(server.shutdown)
+        body = json.dumps({"success": [{"request_put": {"key": wire("/forged")}}]})
+        attempts = """([url, body]) => Promise.all([
+            fetch(url, { method: 'POST', body, headers: { 'content-type': 'application/json' } }),
+            fetch(url, { method: 'POST', body }),
+            fetch(url, { method: 'POST', body: new Blob([body], { type: 'application/json' }), mode: 'no-cors' }),
+        ].map((answer) => answer.then(({ status }) => status, () => 0)))"""
+        foreign = self.page.context.new_page()
+        for host in ("127.0.0.1", "localhost"):
+            foreign.goto(f"http://{host}:{server.server_port}/")
+            self.assertEqual(foreign.evaluate(attempts, [f"{console}api/KV/Txn", body]), [0, 0, 0])
+            self.assertTrue(foreign.frames[1].url.startswith("chrome-error:"), foreign.frames[1].url)
+        self.assertIsNone(self.get("/forged"))
+        # After DNS rebinding, a foreign page has the same origin.
+        for host, status in (("rebound.test", 421), ("localhost", 200)):
+            connection = http.client.HTTPConnection("127.0.0.1", self.cluster.ports[0])
+            headers = {"Host": host, "Origin": f"http://{host}", "Content-Type": "application/json"}
+            connection.request("POST", "/console/api/KV/Txn", body, headers)
+            answer = connection.getresponse()
+            self.assertEqual((answer.status, answer.getheader("Access-Control-Allow-Origin")), (status, None))
+            connection.close()
+            self.assertEqual(self.get("/forged"), b"" if status == 200 else None)
+
+
+class Policies(ConsoleTest):
+    def load(self, bytes_max):
+        config = json.dumps({"value_bytes_max": [{"prefix": "", "bytes": bytes_max}]})
+        self.page.get_by_label("Configuration, as JSON").fill(config)
+        self.click("button", "Load as candidate")
+
+    def change(self, slot, verb):
+        self.click("button", f"{verb}…", self.card(slot))
+        self.click("button", verb, self.dialog)
+        expect(self.dialog).to_have_count(0)
+
+    def test_a_plugin_goes_from_upload_to_rollback(self):
+        subprocess.run([KUORUM, "plugin", "export", "builtin:admission-guard"], cwd=self.home, check=True, capture_output=True)
+        self.open("policies")
+        expect(self.main).to_contain_text("No plugin is loaded.")
+        self.click("link", "Upload a plugin")
+        self.page.get_by_label("Component").set_input_files({"name": "a.wasm", "mimeType": "", "buffer": b"text"})
+        expect(self.main).to_contain_text("a.wasm is not WebAssembly")
+        self.page.get_by_label("Component").set_input_files(self.home / "admission-guard.wasm")
+        self.load(10)
+        expect(self.card("Candidate: revision 1")).to_contain_text("n2: ok")
+
+        self.change("Candidate", "Shadow")
+        self.put(f"/{MARKUP}", "x" * 11, member=2)
+        expect(self.card("What it would refuse")).to_contain_text(re.compile("<img src=x.*has 11 bytes, and 10 are allowed"))
+        self.change("Candidate", "Activate")
+        self.assertIn("10 are allowed", self.refusal("/big", "x" * 11, member=0))
+        expect(self.page.get_by_role("table", name="Verdicts")).to_contain_text(re.compile("deny.*/big.*has 11 bytes"))
+
+        self.click("link", "Change configuration")
+        self.load("many")
+        expect(self.main).to_contain_text("is not ready on every member")
+        self.load(20)
+        self.change("Candidate: revision 3", "Activate")
+        self.put("/big", "x" * 11)
+        self.change("Previous: revision 1", "Roll back")
+        self.assertIn("10 are allowed", self.refusal(f"/{MARKUP}", "x" * 12))
+        self.change("Current: revision 1", "Turn off")
+        self.put("/big", "x" * 100)
+
+        self.click("link", "Overview")
+        expect(self.card("Refused writes")).to_contain_text(re.compile("<img src=x.*has 12 bytes.*plugin admission-guard.*via n1"))
+        expect(self.main.locator("img, script")).to_have_count(0)
+
+
+class Users(ConsoleTest):
+    def test_login_of_a_limited_user_and_a_killed_member(self):
+        user = f"{MARKUP}\x1b"
+        for key in ("/teams/a/one", "/teams/a/two", "/teams/hidden/one", "/hidden"):
+            self.put(key, "needle")
+        permission = {"permType": "READ", "key": wire("/teams/a/"), "range_end": wire("/teams/a0")}
+        for call, request in (
+            ("user/add", {"name": "root", "password": "secret"}),
+            ("user/grant", {"user": "root", "role": "root"}),
+            ("user/add", {"name": user, "password": "hers"}),
+            ("role/add", {"name": "a"}),
+            ("role/grant", {"name": "a", "perm": permission}),
+            ("user/grant", {"user": user, "role": "a"}),
+            ("enable", {}),
+        ):
+            self.cluster.ask(0, f"auth/{call}", **request)
+        self.open()
+        self.log_in(user, "wrong")
+        expect(self.main).to_contain_text("invalid user ID or password")
+        self.log_in(user, "hers")
+        expect(self.main).to_contain_text("2 keys, 36 B")
+        expect(self.page.get_by_role("banner")).to_contain_text(MARKUP + r"\x1b")
+        expect(self.page.get_by_label("Sections").get_by_role("link")).to_have_text(["Keys", "Activity"])
+        for view, text in (("space", "/teams/a/"), ("search", "2 matches in 2 keys"), ("activity", "/teams/a/"), ("changes", "Watching.")):
+            self.open(view, text="needle")
+            expect(self.main).to_contain_text(text)
+            expect(self.main).not_to_contain_text("hidden")
+        for view, params in (("keys", {"prefix": "/teams/hidden/"}), ("key", {"key": "/hidden"}), ("policies", {})):
+            self.open(view, **params)
+            expect(self.main).to_contain_text("Refused")
+        self.open("edit", key="/teams/a/one")
+        self.page.get_by_role("textbox", name="Value").fill("mine")
+        self.click("button", "Review and save…")
+        self.click("button", "Save")
+        expect(self.dialog).to_contain_text("Refused: permission denied")
+        self.page.keyboard.press("Escape")
+        self.assertEqual(self.page.evaluate("[document.cookie, localStorage.length, sessionStorage.length]"), ["", 0, 0])
+
+        self.open("overview")
+        self.click("button", "Log out")
+        self.log_in("root", "secret")
+        expect(self.main).to_contain_text("The cluster is healthy")
+        expect(self.card("Refused writes")).to_contain_text(re.compile("/teams/a/one.*permission denied.*<img src=x"))
+        self.cluster.members[2].kill()
+        expect(self.main).to_contain_text("Member n2 does not answer.")
+        self.cluster.members[2].start()
+        expect(self.main).to_contain_text("The cluster is healthy")
+        self.cluster.members[0].kill()
+        expect(self.main).to_contain_text("Disconnected.")
+        expect(self.main).to_contain_text("The health is unknown")
+        expect(self.main.get_by_role("link", name="n1")).to_have_attribute("href", re.compile(f":{self.cluster.ports[1]}/console/"))
+        self.cluster.members[0].start()
+        # A member forgets its tokens when it restarts.
+        expect(self.main).to_contain_text("Your login has expired.")
+        self.log_in("root", "secret")
+        expect(self.main.get_by_role("heading", name="The cluster is healthy")).to_be_visible()
+
+
+class Proxy(ConsoleTest):
+    """`kuorum console`, for members that have no console and demand a client certificate."""
+
+    @classmethod
+    def start_cluster(cls):
+        cls.pair = [f"{cls.home}/cert.pem", f"{cls.home}/key.pem"]
+        request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=operator"
+        files = ["-addext", "subjectAltName=IP:127.0.0.1", "-out", cls.pair[0], "-keyout", cls.pair[1]]
+        subprocess.run(["openssl", *request.split(), *files], check=True, capture_output=True)
+        return SecuredCluster(cls.home, 3, pair=cls.pair)
+
+    def test_a_link_works_once_and_the_console_outlives_a_member(self):
+        endpoints = ",".join(f"127.0.0.1:{port}" for port in self.cluster.ports)
+        port = free_port()
+        flags = [f"--endpoints={endpoints}", f"--cacert={self.pair[0]}", f"--cert={self.pair[0]}", f"--key={self.pair[1]}"]
+        command = subprocess.Popen([KUORUM, "console", f"--port={port}", *flags], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        self.enterContext(command)
+        self.addCleanup(command.kill)
+        link, self.origin = command.stdout.readline().strip(), f"http://127.0.0.1:{port}"
+        self.open()
+        expect(self.main).to_contain_text("open the last link")
+        self.page.goto(link)
+        expect(self.main).to_contain_text(re.compile(r"Member n0: its client port's certificate \(CN=operator\) expires within 9 days"))
+        self.assertNotIn("link", self.page.url)
+        second = self.page.context.new_page()
+        second.goto(link)
+        expect(second.get_by_role("main")).to_contain_text("each link works once")
+        second.goto(command.stdout.readline().strip())
+        expect(second.get_by_role("banner")).to_contain_text("via n0")
+        second.close()
+
+        self.open("changes")
+        self.page.reload()
+        expect(self.main).to_contain_text("Watching.")
+        self.put("/before", "v")
+        expect(self.main).to_contain_text("/before")
+        self.cluster.members[0].kill()
+        wait_for("another member leads", self.cluster.has_leader, 30)
+        self.put("/meanwhile", "v")
+        expect(self.main.get_by_role("row")).to_have_text([re.compile("Key"), re.compile("/meanwhile"), re.compile("/before")])
+        expect(self.page.get_by_role("banner")).to_contain_text("via n1")
+        self.click("link", "Activity")
+        expect(self.card("Busiest callers")).to_contain_text("CN=operator at 127.0.0.1")
+        expect(self.main).to_contain_text("No report from n0.")
+
+
+class SecuredCluster(Cluster):
+    """One self-signed certificate is the CA, the server's and the client's."""
+
+    scheme = "https"
+
+    def __init__(self, directory, count, pair):
+        self.pair = pair
+        flags = [f"--trusted-ca-file={pair[0]}", f"--cert-file={pair[0]}", f"--key-file={pair[1]}", "--client-cert-auth"]
+        super().__init__(directory, count, flags=flags)
+
+    def tls(self):
+        tls = ssl.create_default_context(cafile=self.pair[0])
+        tls.load_cert_chain(*self.pair)
+        return tls
+
+
+if __name__ == "__main__":
+    unittest.main(verbosity=2)

@@ -18,7 +18,7 @@ let token = '';
 export class CallError extends Error {
   /** @param {string} message @param {number} code gRPC's @param {boolean} [isDisconnected] no answer came */
   constructor(message, code, isDisconnected = false) {
-    super(message.replace(/^(etcdserver|kuorum): /, ''));
+    super(message.replace(/^(etcdserver|kuorum): /, '').replace(/^rpc not supported for learner$/, 'this member is a learner; open the console of a voter'));
     this.isDisconnected = isDisconnected;
     /** The request may have been carried out, and may work when it is repeated. */
     this.isUnavailable = code === CODE.unavailable;
@@ -37,7 +37,13 @@ const disconnected = () => new CallError('the member does not answer', CODE.unav
 /** @param {string} name @param {object[]} requests @param {AbortSignal} signal */
 async function post(name, requests, signal) {
   const session = sessionStorage.getItem(SESSION);
-  const headers = { 'content-type': 'application/json', ...(token && { authorization: token }), ...(session && { 'x-kuorum-session': session }) };
+  const headers = {
+    'content-type': 'application/json',
+    ...(token && { authorization: token }),
+    ...(session && { 'x-kuorum-session': session }),
+    // Without this, a watch on a member that is cut off would stay silent.
+    ...(name === 'Watch/Watch' && { 'grpc-metadata-hasleader': 'true' }),
+  };
   const body = requests.map((request) => JSON.stringify(request)).join('\n');
   const response = await fetch(`api/${name}`, { method: 'POST', headers, body, signal });
   if (response.ok) return response;
@@ -122,7 +128,7 @@ const pause = (ms, signal) =>
 
 /**
  * Loads something, and again at an interval while the tab is shown. Without an interval, only a failed load is repeated.
- * While the member is unavailable, the last data stay, next to the error.
+ * After an error the last data stay, unless the user may no longer see them.
  * @template T
  * @param {(signal: AbortSignal) => Promise<T>} load @param {unknown[]} inputs @param {number} [intervalMs]
  * @returns {Loaded<T>}
@@ -144,9 +150,9 @@ export function useLoad(load, inputs, intervalMs = 0) {
           }
         } catch (thrown) {
           const error = asCallError(thrown);
-          const keeps = error.isUnavailable || error.needsLogin;
+          const keeps = !error.isDenied;
           if (!signal.aborted) setState((last) => ({ id, error, data: keeps && last.id === id ? last.data : undefined }));
-          if (intervalMs === 0 && !keeps) return;
+          if (intervalMs === 0 && !error.isUnavailable && !error.needsLogin) return;
         }
         await pause(intervalMs || RETRY_MS, signal);
       }

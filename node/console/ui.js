@@ -18,6 +18,8 @@ export const FEED_LINES_MAX = 200;
 const FEED_MS = 250;
 /** Levels that a path shows. Those above are left out. */
 const PATH_LEVELS_MAX = 8;
+/** A longer key loses its middle in a link. */
+const LINK_CHARS_MAX = 200;
 
 /** @param {{ tone?: string, title: View, children?: View }} props */
 export const Notice = ({ tone = 'note', title, children }) =>
@@ -92,7 +94,8 @@ export function KeyLink({ name, isPrefix, view = 'keys', from = 0 }) {
   const url = isPrefix ? href(view, { prefix: name }) : href('key', { key: name });
   // The parent may end inside a character, or be the key itself.
   const start = from < name.length && name[from - 1] === '/' ? from : 0;
-  const parts = show(name.slice(start)).split(/(?<=\w\/)/);
+  const text = show(name.slice(start)).replace(/ $/, '\\x20');
+  const parts = (text.length > LINK_CHARS_MAX ? `${text.slice(0, LINK_CHARS_MAX - 40)}…${text.slice(-40)}` : text).split(/(?<=\w\/)/);
   return html`<a class="key" href=${url}>${name === '' ? 'all keys' : parts.map((part, at) => [at > 0 && html`<wbr />`, part])}</a>`;
 }
 

@@ -150,6 +150,10 @@ class Keys(ConsoleTest):
         self.open("key", key="/edit/a")
         self.click("link", "Edit")
         self.page.get_by_role("textbox", name="Value").fill("\ufeffone\nmine\n")
+        self.click("link", "Overview")
+        expect(self.main).to_contain_text("The cluster")
+        self.page.go_back()
+        expect(self.main).to_contain_text("This is the draft that you left.")
         self.click("button", "Review and save…")
         expect(self.dialog.locator("del")).to_contain_text("two")
         self.put("/edit/a", "theirs", lease=lease)
@@ -177,6 +181,20 @@ class Keys(ConsoleTest):
         expect(self.card("Versions").get_by_role("listitem")).to_have_count(4)
         self.assertEqual(self.get("/past/a"), b"\xff\x00first")
 
+    def test_the_version_that_a_compaction_has_kept_can_be_restored(self):
+        lease = self.cluster.ask(0, "lease/grant", TTL=600)["ID"]
+        first, kept = (self.put("/kept", value, lease=lease)["header"]["revision"] for value in ("gone", "kept"))
+        self.cluster.ask(0, "kv/compaction", revision=self.put("/other", "v")["header"]["revision"])
+        self.cluster.ask(0, "lease/revoke", ID=lease)
+        self.open("key", key="/kept", tab="history", revision=first)
+        expect(self.main).to_contain_text("This version is compacted.")
+        self.page.get_by_role("link", name=re.compile(f"^Revision {kept}\\b")).click()
+        self.click("button", "Restore this version…")
+        expect(self.dialog).to_contain_text("It will never expire.")
+        self.click("button", "Restore")
+        expect(self.dialog).to_have_count(0)
+        self.assertEqual(self.get("/kept"), b"kept")
+
     def test_a_delete_takes_no_more_keys_than_it_has_said(self):
         for key in ("/old/1", "/old/2", "/old0"):
             self.put(key, "v")
@@ -193,8 +211,12 @@ class Keys(ConsoleTest):
     def test_changes_appear_as_they_happen(self):
         self.open("changes", prefix="/live/")
         expect(self.main).to_contain_text("Watching.")
-        for key in ("/live/a", "/other", "/live/a"):
+        self.put("/live/a", "v")
+        expect(self.main).to_contain_text("/live/a")
+        self.click("button", "Pause")
+        for key in ("/other", "/live/a"):
             self.put(key, "v")
+        self.click("button", "Resume")
         expect(self.main.get_by_role("row")).to_have_text([re.compile("Key"), re.compile("update/live/a"), re.compile("create/live/a")])
 
     def test_a_secret_of_kubernetes_shows_its_name_and_hides_its_data(self):
@@ -333,6 +355,10 @@ class Policies(ConsoleTest):
         self.click("link", "Change configuration")
         self.load("many")
         expect(self.main).to_contain_text("is not ready on every member")
+        self.click("link", "Policies")
+        expect(self.main).to_contain_text("2 failed")
+        self.open("upload", **{"from": "admission-guard"})
+        expect(self.main).to_contain_text("settings from revision 1")
         self.load(20)
         self.change("Candidate: revision 3", "Activate")
         self.put("/big", "x" * 11)
@@ -448,6 +474,10 @@ class Proxy(ConsoleTest):
         self.click("link", "Activity")
         expect(self.card("Busiest callers")).to_contain_text("CN=operator at 127.0.0.1")
         expect(self.main).to_contain_text("No report from n0.")
+        self.open("changes")
+        expect(self.main).to_contain_text("Watching.")
+        self.cluster.members[2].kill()
+        expect(self.main).to_contain_text("No leader.")
 
 
 class SecuredCluster(Cluster):

@@ -33,7 +33,7 @@ export function Activity({ params: { prefix = '', minutes }, identity }) {
     <${Card} title="Busiest callers">${whenLoaded(top, (data) => html`<${CallerTable} top=${data} />`)}<//>
     <${Card} title="Busiest prefixes" aside=${html`<a href=${href('keys', { prefix })}>Browse the keys</a>`}>${whenLoaded(top, prefixes)}<//>
     <${Card} title="Refused writes" aside="the last 64 of each member">
-      ${whenLoaded(refusals, (data) => html`<${RefusalTable} writes=${below(data)} hasPolicies=${identity.is_root} />`)}
+      ${whenLoaded(refusals, (data) => html`<${RefusalTable} writes=${below(data)} hasPolicies=${identity.is_root} /><${Missing} members=${data.missing} />`)}
     <//>`;
 }
 

@@ -65,15 +65,15 @@ function RestorePoints({ listing, backups, params, isCluster }) {
   ];
   const { directory, plugin, is_encrypted } = listing.target ?? {};
   return html`
-    ${restorable.length > 0 && html`<${Restore} target=${listing.target ?? {}} restorable=${restorable} gaps=${gaps} params=${params} isCluster=${isCluster} />`}
+    ${restorable.length > 0 && html`<${Restore} target=${listing.target ?? {}} restorable=${restorable} gaps=${gaps} broken=${broken.size} params=${params} isCluster=${isCluster} />`}
     <${Card} title=${plural(backups.length, 'backup')} aside="${is_encrypted ? 'encrypted, ' : ''}${visible(plugin ? `through ${plugin}` : directory && `in ${directory}`)}">
       <${Table} label="Backups" columns=${['*Taken', 'Kind?', '>Revision', '>Size?', '>State']} rows=${backups.slice(-rows).reverse().map(row)} />
       ${backups.length > rows && html`<div class="buttons end"><button onClick=${() => setRows(rows * 4)}>Show more</button></div>`}
     <//>`;
 }
 
-/** @param {{ target: NonNullable<Listing['target']>, restorable: Backup[], gaps: number[][], params: import('../route.js').Params, isCluster: boolean }} props */
-function Restore({ target, restorable, gaps, params, isCluster }) {
+/** @param {{ target: NonNullable<Listing['target']>, restorable: Backup[], gaps: number[][], broken: number, params: import('../route.js').Params, isCluster: boolean }} props */
+function Restore({ target, restorable, gaps, broken, params, isCluster }) {
   const newest = restorable[restorable.length - 1];
   const [first, last] = [restorable[0], newest].map((backup) => number(backup.taken_ms));
   const named = params.revision ? restorable.findLast((backup) => backup.revision === params.revision) : newest;
@@ -93,8 +93,9 @@ function Restore({ target, restorable, gaps, params, isCluster }) {
   if (moment.atMs < first || moment.atMs > last) {
     result = html`<${Notice} tone="critical" title="No backup covers this moment.">Choose one from ${time(first)} to ${time(last)}.<//>`;
   }
+  const faults = [gaps.length > 0 && plural(gaps.length, 'gap'), broken > 0 && `${plural(broken, 'backup')} can't be restored`].filter(Boolean);
   /** @typedef {{ currentTarget: HTMLInputElement }} InputEvent */
-  return html`<${Card} title="Restore points" aside=${gaps.length > 0 ? html`<${Badge} tone="warning">${plural(gaps.length, 'gap')}<//>` : 'no gaps'}>
+  return html`<${Card} title="Restore points" aside=${faults.length > 0 ? html`<${Badge} tone="warning">${faults.join(', ')}<//>` : 'no gaps'}>
     <div class="timeline">
       <div class="track">
         ${gaps.map(([from, to]) => html`<i class="gap" title="Gap from ${time(from)} to ${time(to)}" style=${{ left: `${100 * share(from)}%`, width: `${100 * (share(to) - share(from))}%` }} />`)}

@@ -29,16 +29,23 @@ function rangesOf(prefix, { readable = [] }) {
 
 /** @param {import('../ui.js').ViewProps} props */
 export function Changes({ params: { prefix = '' }, identity }) {
-  const [ranges] = useState(() => rangesOf(prefix, identity));
+  // An open watch outlives its permission, so the list begins anew when the user's rights change.
+  const ranges = rangesOf(prefix, identity);
+  return html`<${Feed} key=${JSON.stringify(ranges)} prefix=${prefix} ranges=${ranges} identity=${identity} />`;
+}
+
+/** @param {{ prefix: string, ranges: object[], identity: import('../messages.js').Identity }} props */
+function Feed({ prefix, ranges, identity }) {
   const [changes, add] = /** @type {ReturnType<typeof useFeed<Change>>} */ (useFeed());
-  const [state, setState] = useState(/** @type {'on' | 'paused' | 'flooded'} */ ('on'));
+  const [state, setState] = useState(/** @type {'on' | 'paused' | 'flooded' | 'compacted'} */ ('on'));
   const [isOpen, setOpen] = useState(false);
   /** For each watch, the revision at which it continues after an interruption. */
   const resume = useRef(/** @type {number[]} */ ([]));
   const rate = useRef({ second: 0, bytes: 0 });
   const requests = () => ranges.map((range, at) => ({ create_request: { ...range, watch_id: at + 1, start_revision: resume.current[at] } }));
   const receive = (/** @type {import('../messages.js').Watch} */ { header, watch_id, created, canceled, cancel_reason, events = [] }) => {
-    if (canceled) throw new Error(cancel_reason || 'changes were compacted before they were read; press Pause and Resume');
+    if (canceled && cancel_reason) throw new Error(cancel_reason);
+    if (canceled) return setState('compacted');
     const [watch, second] = [number(watch_id) - 1, Math.floor(Date.now() / 1000)];
     if (created) resume.current[watch] ??= number(header?.revision) + 1;
     if (rate.current.second !== second) rate.current = { second, bytes: 0 };
@@ -53,15 +60,19 @@ export function Changes({ params: { prefix = '' }, identity }) {
   };
   const error = useStream('Watch/Watch', requests, receive, state === 'on' && ranges.length > 0);
   const toggle = () => {
-    resume.current = [];
+    // After a pause the watch catches up. Where it can't, the list shows the gap.
+    if (state === 'flooded' || state === 'compacted') {
+      resume.current = [];
+      add({ at: Date.now(), kind: 'gap', key: '', revision: '' });
+    }
     setState(state === 'on' ? 'paused' : 'on');
   };
   const row = (/** @type {Change} */ { at, kind, key, revision, bytes }) => [
     timeOfDay(at),
-    html`<${Badge} tone=${{ create: 'ok', delete: 'critical' }[kind]}>${kind}<//>`,
-    html`<${KeyLink} name=${key} />`,
+    html`<${Badge} tone=${{ create: 'ok', delete: 'critical', gap: 'warning' }[kind]}>${kind}<//>`,
+    key ? html`<${KeyLink} name=${key} />` : 'Changes are missing here.',
     bytes === undefined ? '' : size(bytes),
-    html`<a href=${href('key', { key, tab: 'history', revision })} aria-label="Revision ${revision}">${count(revision)}</a>`,
+    key && html`<a href=${href('key', { key, tab: 'history', revision })} aria-label="Revision ${revision}">${count(revision)}</a>`,
   ];
   const waiting = state === 'on' ? (isOpen ? 'Watching. No key has changed yet.' : 'Connecting…') : 'Paused.';
   return html`<${KeysFrame} view="changes" prefix=${prefix} />
@@ -69,6 +80,7 @@ export function Changes({ params: { prefix = '' }, identity }) {
       <${Card} title="Live changes" aside=${html`the last ${FEED_LINES_MAX} <button onClick=${toggle}>${state === 'on' ? 'Pause' : 'Resume'}</button>`}>
         <${Failure} error=${error} />
         ${state === 'flooded' && html`<${Notice} tone="warning" title="Paused.">Keys change faster than this page can follow. Choose a longer prefix.<//>`}
+        ${state === 'compacted' && html`<${Notice} tone="warning" title="Paused.">Changes were compacted before this page read them.<//>`}
         ${identity.readable?.length === RANGES_MAX && html`<${Notice} title="Incomplete.">Only the first ${plural(RANGES_MAX, 'range')} of your permissions are watched.<//>`}
         ${changes.length > 0 ? html`<${Table} label="Live changes" columns=${['UTC?', 'Change', '*Key', '>Size?', '>Revision?']} rows=${changes.map(row)} />`
           : !error && html`<${Empty}>${waiting}<//>`}

@@ -10,6 +10,11 @@ import { useEffect, useState } from '../vendor/hooks.js';
 
 /** @typedef {import('../messages.js').KeyValue} KeyValue */
 
+/** @typedef {{ isHex: boolean, isCrlf: boolean, text: string }} Draft */
+
+/** The last edit that was left without Save or Cancel, as by a link or by Back. @type {{ id: string, draft: Draft, base?: KeyValue } | undefined} */
+let unsaved;
+
 /**
  * Runs an operation if the key is still `base`. Otherwise returns what the key is now.
  * @param {string} key in base64 @param {KeyValue | undefined} base undefined for a key that does not exist @param {object} operation
@@ -36,11 +41,15 @@ const hasCrlf = (value) => value.includes('\r\n') && !/(^|[^\r])\n/.test(value);
 const fitsTextField = (value) => isPlainText(value) && !(hasCrlf(value) ? value.replaceAll('\r\n', '') : value).includes('\r');
 
 /** @param {{ name: string, base?: KeyValue }} props */
-function Editor({ name, base }) {
+function Editor({ name, base: loaded }) {
+  const id = JSON.stringify([name, Boolean(loaded)]);
+  const [left] = useState(unsaved?.id === id ? unsaved : undefined);
+  // A draft stays based on the version that it began with, so a newer one is a conflict.
+  const base = left ? left.base : loaded;
   const original = fromWire(base?.value);
   const draftOf = (/** @type {string} */ value, /** @type {boolean} */ isHex) =>
     ({ isHex, isCrlf: hasCrlf(value), text: isHex ? hexLines(value) : (toText(value) ?? '').replaceAll('\r\n', '\n') });
-  const [draft, setDraft] = useState(() => draftOf(original, !fitsTextField(original)));
+  const [draft, setDraft] = useState(() => left?.draft ?? draftOf(original, !fitsTextField(original)));
   const [typedKey, setTypedKey] = useState(show(name));
   const [isShown, setShown] = useState(() => !base || !isSecret(name, original));
   const [isSaving, setSaving] = useState(false);
@@ -51,6 +60,14 @@ function Editor({ name, base }) {
     addEventListener('beforeunload', warn);
     return () => removeEventListener('beforeunload', warn);
   }, [value !== original]);
+  useEffect(() => {
+    if (value !== original) unsaved = { id, draft, base };
+  }, [draft]);
+  const forget = () => (unsaved = undefined);
+  const saved = () => {
+    forget();
+    go('key', { key });
+  };
   if (!isShown) return html`<section class="card"><${Hidden} onShow=${() => setShown(true)} /></section>`;
   const canSwitch = value !== null && (!draft.isHex || fitsTextField(value));
   const breaksJson = () => value !== null && /^\s*[[{]/.test(original) && jsonOf(original) !== null && jsonOf(value) === null;
@@ -58,26 +75,28 @@ function Editor({ name, base }) {
       <header><h2>${base ? `Edit revision ${count(base.mod_revision)}` : 'New key'}</h2>
         <label class="check"><input type="checkbox" checked=${draft.isHex} disabled=${!canSwitch} onChange=${() => setDraft(draftOf(value ?? '', !draft.isHex))} /> Hex</label>
       </header>
+      ${left && html`<${Notice} title="This is the draft that you left.">Cancel discards it.<//>`}
       ${original.startsWith('k8s') && !isPlainText(original) && html`<${Notice} tone="warning" title="Kubernetes owns this object.">
         Its API server can't list objects of this kind if one is malformed. Prefer kubectl.<//>`}
-      ${!base && html`<label>Key <input class="key" required ...${bind(typedKey, setTypedKey)} /></label>`}
+      ${!base && html`<label>Key <input class="key" required ...${bind(typedKey, setTypedKey)} /></label>
+        <small class="muted">In the key, \\xNN stands for a byte, and \\x5c for a backslash.</small>`}
       <label>Value <textarea class="key" rows="16" ...${bind(draft.text, (text) => setDraft({ ...draft, text }))} /></label>
       ${value === null && html`<${Notice} tone="warning" title="This is not hex.">Write each byte as two digits from 0 to f.<//>`}
       <div class="buttons end">
-        <a class="button" href=${base ? href('key', { key }) : href('keys', { prefix: name })}>Cancel</a>
+        <a class="button" onClick=${forget} href=${base ? href('key', { key }) : href('keys', { prefix: name })}>Cancel</a>
         <button class="primary" disabled=${value === null || (base && value === original)}>Review and save…</button>
       </div>
     </form>
     ${isSaving && html`<${SaveDialog} title="Save this change?" verb="Save" name=${key} base=${base} value=${value} showsSecrets=${Boolean(base)}
-      warning=${breaksJson() && 'The value was JSON, and is not any more.'} onSaved=${() => go('key', { key })} onClose=${() => setSaving(false)} />`}`;
+      warning=${breaksJson() && 'The value was JSON, and is not any more.'} onSaved=${saved} onClose=${() => setSaving(false)} />`}`;
 }
 
 /**
  * Shows what a put would change, and makes it. After a conflict it shows the difference to the new version, and asks again.
- * @param {{ title: string, verb: string, name: string, base?: KeyValue, value: string, showsSecrets: boolean, warning?: string,
+ * @param {{ title: string, verb: string, name: string, base?: KeyValue, value: string, showsSecrets: boolean, warning?: string, hadLease?: boolean,
  *   onSaved: () => void, onClose: () => void }} props
  */
-export function SaveDialog({ title, verb, name, base: first, value, showsSecrets, warning, onSaved, onClose }) {
+export function SaveDialog({ title, verb, name, base: first, value, showsSecrets, warning, hadLease = Boolean(first?.lease), onSaved, onClose }) {
   const [{ base, hasConflict }, setState] = useState({ base: first, hasConflict: false });
   const [isShown, setShown] = useState(showsSecrets);
   const action = useAction();
@@ -96,6 +115,8 @@ export function SaveDialog({ title, verb, name, base: first, value, showsSecrets
     ${hasConflict && html`<${Notice} tone="warning" title="Conflict: nothing was saved.">Somebody has ${what}. Below is what your value would change now.<//>`}
     ${warning && html`<${Notice} tone="warning" title=${warning} />`}
     ${isHidden ? html`<${Hidden} onShow=${() => setShown(true)} />` : html`<${ValueDiff} before=${before} after=${value} />`}
+    ${hadLease && !base?.lease && html`<${Notice} tone="warning" title="It will never expire.">This value had a lease, and the key will have none.
+      If it is a lock or an election, it stays held until you delete it.<//>`}
     ${base?.lease && html`<p class="muted">The key keeps its lease.</p>`}
   <//>`;
 }

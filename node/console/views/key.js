@@ -2,7 +2,7 @@
 
 import { useAction, useCall } from '../api.js';
 import { fromWire, show, visible } from '../bytes.js';
-import { count, hexId, size } from '../format.js';
+import { count, hexId, number, size } from '../format.js';
 import { encryptionOf } from '../kubernetes.js';
 import { go, href } from '../route.js';
 import { Badge, Card, Confirm, Empty, Facts, Notice, Path, Tabs, html, whenLoaded } from '../ui.js';
@@ -100,33 +100,36 @@ function History({ name, current, chosen, from, secrets, onChange }) {
         ${from && html`<a class="button" href=${url({ from: '' })}>Newest</a> `}
         ${next ? html`<a class="button" href=${url({ from: next })}>Older versions</a>` : html`<p class="muted">${end}</p>`}
       <//>
-      <${Version} name=${name} revision=${revision} current=${current} secrets=${secrets} onRestored=${restored} />
+      <${Version} name=${name} revision=${revision} compacted=${compacted} current=${current} secrets=${secrets} onRestored=${restored} />
     </div>`;
   });
 }
 
 /**
  * One version against the one before. It is loaded by itself, so it stays while newer versions push it off the list.
- * @param {{ name: string, revision: string, current?: KeyValue, secrets: Secrets, onRestored: () => void }} props
+ * @param {{ name: string, revision: string, compacted?: string, current?: KeyValue, secrets: Secrets, onRestored: () => void }} props
  */
-function Version({ name, revision, current, secrets, onRestored }) {
-  const page = useCall('Keys/History', { key: btoa(name), revision, limit: 2 });
-  const [event, earlier] = page.data?.events ?? [];
+function Version({ name, revision, compacted, current, secrets, onRestored }) {
+  // The version that was current at the compaction can be read only at that revision.
+  const isOld = number(revision) < number(compacted);
+  const at = isOld ? compacted : revision;
+  const page = useCall('Keys/History', { key: btoa(name), revision: at, limit: 2 });
+  const [event, earlier] = page.data?.events?.filter(({ kv }) => !isOld || number(kv.mod_revision) <= number(revision)) ?? [];
   // A large value fills a page by itself.
   const needsPage = !earlier && page.data?.next_revision;
-  const before = useCall('Keys/History', { key: btoa(name), revision: needsPage || revision, limit: 1 });
-  const [restoring, setRestoring] = useState(/** @type {{ base?: KeyValue, value: string } | undefined} */ (undefined));
+  const before = useCall('Keys/History', { key: btoa(name), revision: needsPage || at, limit: 1 });
+  const [restoring, setRestoring] = useState(/** @type {{ base?: KeyValue, value: string, hadLease: boolean } | undefined} */ (undefined));
   const valueOf = (/** @type {Event | undefined} */ it) => (it && !it.type ? fromWire(it.kv.value) : null);
   const [value, old] = [valueOf(event), valueOf(needsPage ? before.data?.events?.[0] : earlier)];
   const canRestore = value !== null && event.kv.mod_revision !== current?.mod_revision;
   const diff = useMemo(() => html`<${ValueDiff} before=${old} after=${value} />`, [old, value]);
   const draw = () => {
-    if (!event) return html`<${Empty}>The key did not exist at this revision.<//>`;
+    if (!event) return html`<${Empty}>${isOld ? 'This version is compacted.' : 'The key did not exist at this revision.'}<//>`;
     if (!secrets.isShown && [value, old].some((it) => isSecret(name, it ?? ''))) return html`<${Hidden} onShow=${secrets.show} />`;
     return html`${old === null && value !== null && event.kv.version !== '1' && html`<p class="muted">The version before is compacted, so this is the whole value.</p>`}${diff}`;
   };
   return html`<${Card} title="What revision ${count(event?.kv.mod_revision ?? revision)} changed"
-      aside=${canRestore && html`<button onClick=${() => setRestoring({ base: current, value })}>Restore this version…</button>`}>
+      aside=${canRestore && html`<button onClick=${() => setRestoring({ base: current, value, hadLease: Boolean(event.kv.lease) })}>Restore this version…</button>`}>
     ${whenLoaded(needsPage ? before : page, draw)}
     ${restoring && html`<${SaveDialog} title="Restore this version?" verb="Restore" name=${name} ...${restoring} showsSecrets=${secrets.isShown}
       onSaved=${onRestored} onClose=${() => setRestoring(undefined)} />`}

@@ -36,6 +36,9 @@ const standingOf = (standings, name, revision) => standings?.find((it) => it.nam
 /** @param {Standing} [standing] */
 const healthOf = (standing) => (standing?.backup_failures ? 'backups fail' : enumName(standing?.health, 'preparing').replace('tried', 'quarantined'));
 
+/** Whether a member could not prepare a revision. @param {Revision} revision */
+export const hasFailed = (revision) => Boolean(revision.acks?.some((ack) => ack.failure));
+
 /** @param {string} health */
 const toneOf = (health) => ({ ok: 'ok', preparing: '' })[health] ?? 'critical';
 
@@ -44,7 +47,7 @@ export function Policies() {
     if (!plugins) {
       return html`<${Empty}>No plugin is loaded. Upload one, or run <code>kuorum plugin builtins</code> to see those that come with Kuorum.<//>`;
     }
-    const slot = (/** @type {Revision | undefined} */ it) => (it ? html`${it.number} <${Mode} mode=${it.mode} />` : '–');
+    const slot = (/** @type {Revision | undefined} */ it) => (it ? html`${it.number} ${hasFailed(it) ? html`<${Badge} tone="critical">failed<//>` : html`<${Mode} mode=${it.mode} />`}` : '–');
     const rows = plugins.map(({ name, current, candidate }) => {
       const standing = standingOf(standings, name, current ?? candidate);
       return [

@@ -6,6 +6,7 @@ import { go, href } from '../route.js';
 import { Card, Failure, Notice, bind, html, submit, whenLoaded } from '../ui.js';
 import { linesOf } from '../value.js';
 import { useState } from '../vendor/hooks.js';
+import { hasFailed } from './policies.js';
 
 /** @typedef {import('../messages.js').Revision} Revision */
 /** @typedef {{ sha256: string, manifest: import('../messages.js').Manifest, last?: Revision }} Component `last` gives the defaults */
@@ -15,10 +16,11 @@ const CHUNK_BYTES = 256 << 10;
 const COMPONENT_BYTES_MAX = 64 << 20;
 const UPLOAD_TIMEOUT_MS = 600_000;
 
-/** @param {string} name @param {AbortSignal} [signal] */
+/** The newest revision that works. @param {string} name @param {AbortSignal} [signal] */
 async function lastRevision(name, signal) {
   const plugin = (await call('Plugins/List', {}, { signal })).plugins?.find((it) => it.name === name);
-  return plugin?.candidate ?? plugin?.current;
+  const { candidate, current } = plugin ?? {};
+  return candidate && !(current && hasFailed(candidate)) ? candidate : current;
 }
 
 /** @param {File} file @returns {Promise<Component>} */

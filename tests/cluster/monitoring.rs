@@ -21,7 +21,7 @@ use tonic::{Code, Request};
 
 use crate::{block_on, put};
 
-const SEEN_WITHIN: Duration = Duration::from_secs(60);
+const SEEN_WITHIN: Duration = Duration::from_secs(45);
 
 fn run(member: &Member, user: Option<&str>, words: &[&str]) -> Printed {
     let variables = Vec::from_iter(user.map(|user| ("KUORUM_USER", user)));
@@ -33,13 +33,13 @@ fn column<'a>(rows: &'a Value, field: &str) -> Vec<&'a str> {
     rows.as_array().unwrap().iter().map(|row| row[field].as_str().unwrap()).collect()
 }
 
-/// Waits until the status has this health, and returns it with the exit code.
-fn becomes(member: &Member, health: &str) -> (i32, Value) {
+/// Waits until the status has this problem, and returns it with the exit code. A slow machine may add others for a moment.
+fn becomes(member: &Member, health: &str, problem: &str) -> (i32, Value) {
     let deadline = Deadline::after(SEEN_WITHIN);
     loop {
         let printed = run(member, None, &["status", "--output", "json"]);
         let status: Value = serde_json::from_str(&printed.out).unwrap_or_else(|_| panic!("{}", printed.err));
-        if status["health"] == health {
+        if status["health"] == health && column(&status["problems"], "code").contains(&problem) {
             return (printed.code, status);
         }
         assert!(!deadline.has_passed(), "{status}");
@@ -50,31 +50,41 @@ fn becomes(member: &Member, health: &str) -> (i32, Value) {
 fn status_names_each_fault_and_works_without_a_quorum() {
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (code, status) = becomes(&cluster.members[0], "ok");
+        let (code, status) = becomes(&cluster.members[0], "ok", "no-backups");
         let mut roles = column(&status["members"], "role");
         roles.sort_unstable();
         assert_eq!((code, roles), (0, vec!["follower", "follower", "leader"]));
-        assert!(column(&status["problems"], "code").contains(&"no-backups"));
 
         let alarm = pb::AlarmRequest { action: 1, member_id: cluster.ids().await[1], alarm: 1 };
         cluster.client(0).maintenance.alarm(alarm).await.unwrap();
-        let (code, status) = becomes(&cluster.members[0], "critical");
-        assert_eq!((code, column(&status["problems"], "code")[0]), (1, "alarm-nospace"));
+        assert_eq!(becomes(&cluster.members[0], "critical", "alarm-nospace").0, 1);
         etcdctl(&cluster.members[0].endpoint(), &["alarm", "disarm"]);
 
         let (leader, follower) = (cluster.leader().await, cluster.follower().await);
         cluster.members[follower].kill();
-        let (code, status) = becomes(&cluster.members[leader], "warning");
-        let problem = &status["problems"][0];
-        assert_eq!((code, &problem["code"]), (1, &json!("member-unreachable")));
-        assert_eq!(problem["member"], cluster.members[follower].name);
+        let (code, status) = becomes(&cluster.members[leader], "warning", "member-unreachable");
+        let down = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "unreachable").unwrap();
+        assert_eq!((code, &down["name"], &down["lag"]), (1, &json!(cluster.members[follower].name), &Value::Null));
         let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
         assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
 
         cluster.members[leader].kill();
-        let (code, status) = becomes(&cluster.members[3 - leader - follower], "critical");
-        assert_eq!((code, column(&status["problems"], "code")[0]), (1, "no-quorum"));
+        assert_eq!(becomes(&cluster.members[3 - leader - follower], "critical", "no-quorum").0, 1);
         assert_eq!(run(&cluster.members[leader], None, &["status"]).code, 1);
+    });
+}
+
+#[test]
+fn status_looks_at_the_backup_target() {
+    block_on(async {
+        let target = tempfile::tempdir().unwrap();
+        let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", target.path().display())]).await;
+        put(&mut member.client(), "a", "v").await.unwrap();
+        let taken = run(&member, None, &["backup", "now", "--output=json"]).json();
+        std::fs::remove_dir_all(target.path().join(taken["id"].as_str().unwrap())).unwrap();
+        let (code, status) = becomes(&member, "warning", "backup-lost");
+        assert_eq!(code, 1);
+        assert_ne!(status["last_backup"]["id"], taken["id"]);
     });
 }
 

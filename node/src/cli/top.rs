@@ -20,6 +20,8 @@ use super::plugin::output::{self, key_text};
 use super::plugin::quota::{size_text, time_text};
 
 const WINDOW_MAX: Duration = Duration::from_secs(300);
+/// Longer names are cut in tables, and whole in JSON.
+const NAME_CHARS_MAX: usize = 200;
 
 #[derive(Args, Debug)]
 pub(super) struct TopArgs {
@@ -87,7 +89,6 @@ async fn largest(service: AuthChannel, request: &TopRequest) -> Result<ChildrenR
 
 fn show(large: &ChildrenResponse, top: &TopResponse) {
     let share = |part: u64, whole: u64| format!("{}%", (part * 100 + whole / 2) / whole.max(1));
-    let name = |name: &[u8]| if name.is_empty() { "(all keys)".to_owned() } else { key_text(name) };
     output::line(&format!("Largest, of {} keys with {}", large.keys, size_text(large.bytes)));
     let row = |it: &Child| vec![size_text(it.bytes), share(it.bytes, large.bytes), it.keys.to_string(), name(&it.name)];
     table(&["SIZE", "SHARE", "KEYS", "PREFIX OR KEY"], large.children.iter().map(row).collect());
@@ -110,6 +111,15 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
     output::line("Callers");
     let caller = |it: &TopCaller| row(it.counts, caller_text(&it.caller.clone().unwrap_or_default()));
     table(&headings("CALLER"), top.callers.iter().map(caller).collect());
+}
+
+fn name(key: &[u8]) -> String {
+    let text = key_text(key);
+    match text.char_indices().nth(NAME_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None if key.is_empty() => "(all keys)".to_owned(),
+        None => text,
+    }
 }
 
 fn table(headings: &[&str], rows: Vec<Vec<String>>) {

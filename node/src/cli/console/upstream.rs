@@ -78,6 +78,9 @@ impl Upstream {
     ) -> Result<(Option<Bytes>, Streaming<Bytes>), Status> {
         let (channel, mut service) = self.connect().await?;
         let mut request = tonic::Request::new(stream::iter(requests));
+        if method == Method::Watch {
+            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        }
         if let Some(token) = token {
             request.metadata_mut().insert("token", token);
             service = AuthChannel::new(channel, TokenInterceptor::default());
@@ -99,11 +102,11 @@ impl Upstream {
     }
 
     fn explain(&self, status: Status) -> Status {
-        if !is_transport_error(&status) {
-            return status;
+        if is_transport_error(&status) {
+            self.connection.take();
+            return Status::unavailable("the connection from `kuorum console` to the member broke");
         }
-        self.connection.take();
-        Status::unavailable("the connection from `kuorum console` to the member broke")
+        status
     }
 }
 

@@ -43,7 +43,7 @@ impl ClusterFlags {
                     Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
                     answer => answer.map(|response| response.map(Some)),
                 });
-                if let Some(answer) = answer.await? {
+                if let Some(answer) = answer.await.map_err(with_advice)? {
                     return Ok(answer);
                 }
                 let old = connection.endpoint;
@@ -172,6 +172,17 @@ impl MemberConnection {
     }
 }
 
+/// Adds what to do to those of etcd's errors that do not say it.
+fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    let advice = match error.to_string().trim_start_matches("etcdserver: ") {
+        "user name is empty" => "authentication is on, so set KUORUM_USER to NAME:PASSWORD",
+        "permission denied" => "set KUORUM_USER to a user who has the right, such as root",
+        "rpc not supported for learner" => "name a voter with --endpoints",
+        _ => return error,
+    };
+    anyhow!("{error}: {advice}")
+}
+
 /// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
 pub(super) fn is_auth_error(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
@@ -186,7 +197,7 @@ pub(in crate::cli) fn is_transport_error(status: &Status) -> bool {
 fn status_error(status: &Status) -> anyhow::Error {
     let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
     match status.code() {
-        Code::Unimplemented if message.starts_with("unknown method ") => {
+        Code::Unimplemented if message.starts_with("unknown method ") || message.starts_with("unknown service ") => {
             anyhow!(
                 "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with --endpoints"
             )

@@ -27,6 +27,7 @@ use kuorum_store::mvcc::key_range::prefix_end;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rand::seq::IndexedRandom as _;
+use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
 use super::caller::Caller;
@@ -41,16 +42,31 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The keys of a transaction that are kept, and the bytes of each. With these, a sample takes at most about 2 KiB.
 const KEYS_MAX: usize = 4;
 const KEY_BYTES_MAX: usize = 128;
+/// A ranking takes some milliseconds. A member has room for the queries of seven.
+const QUERIES_MAX: usize = 4;
+const RANKINGS_MAX: usize = 7 * QUERIES_MAX;
 /// Nested transactions are left out once this many operations are collected.
 const TXN_OPERATIONS_MAX: usize = 1_024;
 
-#[derive(Default)]
 pub struct Activity {
     /// The calls since the current reservoir began.
     calls: AtomicU64,
     // A lock, since every I/O worker samples. Under load it is taken for a few calls in a thousand.
     recent: Mutex<Recent>,
     pub(super) refusals: RefusalLog,
+    /// Permits for asking all members about their activity, and for ranking this member's sample. Any user may cause both.
+    pub(super) queries: Semaphore,
+    pub(super) rankings: Semaphore,
+    /// The time from which a report lists the backup target again.
+    pub(super) backup_list_due_ms: AtomicU64,
+}
+
+impl Default for Activity {
+    fn default() -> Self {
+        let (calls, recent, refusals, backup_list_due_ms) = Default::default();
+        let (queries, rankings) = (Semaphore::new(QUERIES_MAX), Semaphore::new(RANKINGS_MAX));
+        Self { calls, recent, refusals, queries, rankings, backup_list_due_ms }
+    }
 }
 
 #[derive(Default)]
@@ -80,7 +96,7 @@ struct Sample {
 #[derive(Clone, PartialEq)]
 struct KeyUse {
     key: Bytes,
-    /// As on the wire.
+    /// The end of the range, as on the wire.
     range_end: Bytes,
     /// An operation as a refusal names it. `None` for a read.
     write: Option<&'static str>,
@@ -217,7 +233,8 @@ fn keys_of(node: &Node, method: Method, message: Bytes) -> Option<Vec<KeyUse>> {
         Method::Txn => return Some(keys_of_txn(&node.admitter.decode_txn(message).ok()?)),
         _ => return None,
     };
-    Some(vec![key])
+    // A request without a key is refused.
+    (!key.key.is_empty()).then(|| vec![key])
 }
 
 /// The writes of both branches. The reads only if there are none: most are the read half of a compare-and-swap.

@@ -1,8 +1,10 @@
 //! The service `kuorum.v1.Backups`: takes and lists a member's backups.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
 use kuorum_maintenance::backup::{BackupId, BackupRequest, Inventory, TakenBackup};
 use kuorum_proto::kuorum::v1::{
@@ -19,6 +21,9 @@ use super::{Node, Result};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a listing.
+const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
+const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Takes a backup. It continues if the caller cancels.
 pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
@@ -39,11 +44,7 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
 }
 
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
-    let (listed, is_listed) = oneshot::channel();
-    // The caller may have gone.
-    node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
-    // After a timeout the previous listing is returned.
-    tokio::time::timeout(LIST_TIMEOUT, is_listed).await.ok();
+    refresh(&node, LIST_TIMEOUT).await;
     let status = node.backups.status();
     let target = target(&node);
     // A list may have 50,000 backups.
@@ -64,21 +65,35 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     node.pools.medium.run(caller.peer, list).await
 }
 
-/// Sums up this member's last listing. `None` if it takes no backups.
+/// Has the target listed anew. After the timeout, the previous listing stays.
+async fn refresh(node: &Node, timeout: Duration) {
+    let (listed, is_listed) = oneshot::channel();
+    // The caller may have gone.
+    node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
+    tokio::time::timeout(timeout, is_listed).await.ok();
+}
+
+/// Sums up the backups that this member can restore. `None` if it takes no backups.
 pub(super) async fn report(node: &Node) -> Result<Option<BackupReport>> {
     if target(node).is_none() {
         return Ok(None);
     }
+    let now_ms = now_ms(node.started);
+    let postpone = |due_ms| (due_ms <= now_ms).then_some(now_ms + REPORT_LIST_INTERVAL_MS);
+    if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
+        refresh(node, REPORT_LIST_TIMEOUT).await;
+    }
     let backups = node.backups.clone();
     let report = move || {
         let status = backups.status();
-        let verified = status.backups.iter().filter(|backup| backup.is_verified);
+        let inventory = Inventory::of_member(status.backups);
+        let whole = || inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup);
         Some(BackupReport {
-            last: status.backups.iter().max_by_key(|backup| backup.order()).map(message),
-            last_verified: verified.max_by_key(|backup| backup.order()).map(message),
+            last: whole().max_by_key(|backup| backup.order()).map(message),
+            last_verified: whole().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order()).map(message),
             trouble: status.problem.unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
-            gaps: u32::try_from(Inventory::of_member(status.backups).gaps().len()).unwrap_or(u32::MAX),
+            gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
         })
     };
     node.pools.medium.run(PEER_CLIENT, report).await

@@ -77,7 +77,10 @@ fn list_level(store: &Store, request: &ChildrenRequest, visible: &KeyRanges) -> 
     let mut bytes = 0;
     for TreeChild { name, usage, state } in children {
         if response.children.len() == limit || bytes >= PAGE_BYTES_MAX {
-            response.next = if request.largest { Bytes::new() } else { name.into() };
+            match request.largest {
+                true => response.missed_bytes_max = response.missed_bytes_max.max(usage.bytes),
+                false => response.next = name.into(),
+            }
             break;
         }
         bytes += name.len();

@@ -22,6 +22,7 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
 use kuorum_state::policy::plugins::revisions_of;
+use kuorum_state::refusal::Refusal;
 use tokio::time::timeout;
 
 use super::activity::top::{self, Viewer};
@@ -33,6 +34,7 @@ use super::{Node, Result, backup, keys, upgrade, users};
 
 /// A member that takes longer for an answer counts as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const READABLE_RANGES_MAX: usize = 128;
 
 struct MemberAnswer {
@@ -55,9 +57,11 @@ pub(crate) async fn status(
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
     let newest = reports().max_by_key(|report| (report.term, report.leader != 0));
     let leader = newest.map_or(raft.leader.map_or(0, |leader| leader.0), |report| report.leader);
-    let committed = reports().map(|report| report.committed).max().unwrap_or(0);
-    // A member that is cut off knows no newer commit index than its own.
-    let committed = if raft.is_leader { raft.committed.get() } else { committed };
+    // The serving member may lag itself. Then the others' commit indexes show it.
+    let own = members.iter().find(|member| member.id == node.header_fields.member_id.0);
+    let is_current = own.and_then(|own| own.report.as_ref()).is_some_and(|report| report.serves_reads);
+    let newest_commit = reports().map(|report| report.committed).max().unwrap_or(0);
+    let committed = if is_current { raft.committed.get() } else { newest_commit };
     let backups = || reports().filter_map(|report| report.backups.as_ref());
     let last_backup = backups().filter_map(|backups| backups.last.clone()).max_by_key(|it| (it.revision, it.taken_ms));
     let verified = backups().filter_map(|backups| backups.last_verified.clone());
@@ -86,7 +90,7 @@ pub(crate) async fn status(
 }
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
-    let MemberBuild { version, commit, level, level_max, .. } = build.unwrap_or_default();
+    let MemberBuild { version, commit, level, level_max, has_reports, .. } = build.unwrap_or_default();
     MemberStatus {
         id: member.id.0,
         name: label(&member),
@@ -97,6 +101,7 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
         commit,
         level,
         level_max,
+        has_reports,
         report: report.and_then(|report| report.status),
         ..MemberStatus::default()
     }
@@ -172,6 +177,8 @@ async fn reports_for(
     let permit = users::permit_browsing(node, caller).await?;
     let user = permit.limited_user().map(|author| author.user.clone());
     let request = ReportRequest { user, auth_revision: permit.author.revision, ..request };
+    let _turn =
+        timeout(node.request_timeout, node.activity.queries.acquire()).await.map_err(|_| Refusal::TooManyRequests)?;
     let (mut reports, mut missing) = (Vec::new(), Vec::new());
     for MemberAnswer { member, report, .. } in ask_all(node, &request).await {
         match report {
@@ -189,7 +196,7 @@ async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberAnswer> {
         };
         let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
         let report = if has_reports { report_of(node, member.id, request).await } else { None };
-        MemberAnswer { member, is_reachable: has_reports == report.is_some(), build, report }
+        MemberAnswer { member, is_reachable: true, build, report }
     }))
     .await
 }
@@ -216,6 +223,8 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
         response.refusals = Some(RefusalsResponse { refused, shadow: shadow.unwrap_or_default(), missing: Vec::new() });
     }
     if let Some(top) = request.top.clone() {
+        // The member that asks can't cancel this work.
+        let _turn = node.activity.rankings.try_acquire().map_err(|_| Refusal::TooManyRequests)?;
         let (window, users) = (node.activity.window(&top, now_ms(node.started)), node.users.auth.view());
         let author = request.user.clone().map(|user| Author { user, revision: request.auth_revision });
         let rank = move || -> Result<_> {
@@ -229,6 +238,9 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
 }
 
 async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<MemberReport> {
+    // The other figures come from memory, and would look well while a disk hangs.
+    let serves_reads = node.consensus.status().leader.is_some()
+        && timeout(READ_TIMEOUT, node.consensus.read_barrier()).await.is_ok_and(|barrier| barrier.is_ok());
     let (raft, sizes, store, uptime_ms) =
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
     Ok(MemberReport {
@@ -245,6 +257,8 @@ async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<Mem
         is_disk_full: node.admitter.is_disk_full(),
         is_defragmenting: node.background.is_defragmenting(),
         uptime_ms,
+        serves_reads,
+        refusing_plugins: node.loaded_plugins.refusing(),
         fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
         certificates: certificates(node),
         standings: node.loaded_plugins.statuses(&node.plugins.list()),

@@ -344,6 +344,9 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
             broadcaster.send_verdict(plugin, input, &result);
             let verdict = result.verdict;
             verdict.count(&prepared.counts().shadow);
+            if let Verdict::Deny { message, .. } = &verdict {
+                broadcaster.add_shadow_denial(plugin, input, message.clone());
+            }
             let would_pass = !matches!(verdict, Verdict::Deny { .. });
             if would_pass != passes {
                 prepared.counts().shadow_differs.increment(1);
@@ -357,6 +360,9 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
         Err(failure) => {
             let failure = failure_text(&failure, input);
             broadcaster.send_failure(plugin, input, true, &failure);
+            if !plugin.fails_open() {
+                broadcaster.add_shadow_denial(plugin, input, format!("the plugin did not answer: {failure}"));
+            }
             log_limited(prepared, plugin, "a plugin in shadow did not answer", &failure);
         }
     }

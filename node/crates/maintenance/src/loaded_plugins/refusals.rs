@@ -11,8 +11,7 @@ use parking_lot::Mutex;
 use super::tail::KEY_BYTES_MAX;
 
 const WRITES_MAX: usize = 64;
-/// A full log drops entries of a caller that has more than this many first, so that one caller can't push out all others.
-const WRITES_PER_CALLER_MIN: usize = 8;
+const FLOOD_WRITES_MIN: usize = 8;
 const NAME_CHARS_MAX: usize = 128;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
@@ -34,9 +33,11 @@ impl RefusalLog {
         let repeated = writes.iter().position(is_same).and_then(|at| writes.remove(at));
         (write.count, write.at_ms) = (repeated.map_or(0, |old| old.count) + 1, unix_ms());
         if writes.len() == WRITES_MAX {
-            let own = writes.iter().enumerate().filter(|(_, old)| old.caller == write.caller);
-            let oldest = own.skip(WRITES_PER_CALLER_MIN - 1).last().map_or(WRITES_MAX - 1, |(at, _)| at);
-            writes.remove(oldest);
+            // A flood of one plugin and caller replaces its own entries, and does not push out all others.
+            let is_own = |old: &RefusedWrite| (&old.plugin, &old.caller) == (&write.plugin, &write.caller);
+            let is_flood = writes.iter().filter(|old| is_own(old)).count() >= FLOOD_WRITES_MIN;
+            let oldest = writes.iter().rposition(|old| !is_flood || is_own(old));
+            writes.remove(oldest.unwrap_or_default());
         }
         writes.push_front(write);
     }

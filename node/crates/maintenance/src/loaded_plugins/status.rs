@@ -4,7 +4,7 @@ use kuorum_plugin_host::{BreakerState, PolicyKind, PreparedPlugin};
 use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
 use kuorum_state::policy::plugins::revisions_of;
 
-use super::{ActivePlugin, LoadedPlugins, Readiness, RevisionState};
+use super::{ActivePlugin, Enforcement, LoadedPlugins, Readiness, RevisionState};
 
 impl LoadedPlugins {
     /// The status of every revision of these plugins.
@@ -22,6 +22,18 @@ impl LoadedPlugins {
         names.sort();
         names.dedup();
         names
+    }
+
+    /// The names of enforced admission plugins that can't be called, and that have their writes refused then.
+    pub fn refusing(&self) -> Vec<String> {
+        let table = self.table();
+        let closed = table.in_mode(PolicyKind::Admission, Enforcement::Enforced).filter(|plugin| !plugin.fails_open());
+        let has_failed =
+            |plugin: &ActivePlugin| matches!(plugin.readiness(), Readiness::Failed(_) | Readiness::Retrying(_));
+        closed
+            .filter(|plugin| has_failed(plugin) || plugin.is_quarantined())
+            .map(|plugin| plugin.name.clone())
+            .collect()
     }
 
     /// The name and revision of the active backup target plugin.

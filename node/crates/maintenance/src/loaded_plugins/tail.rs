@@ -74,15 +74,15 @@ impl Broadcaster {
         &self.0.shadow_denials
     }
 
+    pub(crate) fn add_shadow_denial(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, message: String) {
+        let PluginTailLine { operation, key, plugin, revision, .. } = line_about(plugin, input);
+        let caller = input.peer.parse().ok().map(|peer| refusals::caller_name(input.user, input.cert_cn, peer));
+        let denial = RefusedWrite { caller, operation, key, message, plugin, revision, ..RefusedWrite::default() };
+        self.0.shadow_denials.add(denial);
+    }
+
     /// Sends the verdict of an admission plugin.
     pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, result: &AdmissionResult) {
-        if let (Enforcement::Shadow, Verdict::Deny { message, .. }) = (plugin.enforcement, &result.verdict) {
-            let PluginTailLine { operation, key, plugin, revision, .. } = line_about(plugin, input);
-            let caller = input.peer.parse().ok().map(|peer| refusals::caller_name(input.user, input.cert_cn, peer));
-            let message = message.clone();
-            let denial = RefusedWrite { caller, operation, key, message, plugin, revision, ..RefusedWrite::default() };
-            self.0.shadow_denials.add(denial);
-        }
         if !self.has_listeners() {
             return;
         }

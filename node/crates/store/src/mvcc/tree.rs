@@ -11,7 +11,7 @@ use crate::mvcc::key_ranges::KeyRanges;
 use crate::mvcc::store::Store;
 use crate::mvcc::usage::Usage;
 
-/// Children that a search for the largest visits one by one. It then covers the rest in as many jumps. Both take about 10 ms.
+/// Children that a search for the largest visits one by one. It then covers the rest in as many jumps. Each takes up to 30 ms.
 const VISITS_MAX: u64 = 2_048;
 
 /// The keys below a prefix, as far as they are in a set of ranges.
@@ -71,9 +71,9 @@ impl Store {
     pub fn largest_children(&self, tree: Subtree<'_>, limit: usize) -> (Vec<TreeChild>, u64) {
         let (mut largest, mut from, mut step) = (Vec::new(), Vec::new(), 0);
         let mut left_bytes = self.subtree_usage(tree).bytes;
-        // The factor leaves room for keys that are written meanwhile.
+        // The factor leaves room for hidden keys, and for keys that are written meanwhile.
         for visits in 0..4 * VISITS_MAX {
-            let Some(child) = self.child_from(tree, &from) else { break };
+            let Some(child) = self.child_from(tree, &from) else { return (largest, step) };
             if visits == VISITS_MAX {
                 step = left_bytes / VISITS_MAX + 1;
             }
@@ -84,11 +84,11 @@ impl Store {
             largest.truncate(limit);
             match ahead {
                 Some(Some(key)) => from = from.max(key),
-                Some(None) => break,
+                Some(None) => return (largest, step),
                 None => {}
             }
         }
-        (largest, step)
+        (largest, step.max(left_bytes))
     }
 }
 

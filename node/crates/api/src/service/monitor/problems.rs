@@ -59,8 +59,13 @@ fn of_quorum(members: &[MemberStatus]) -> Option<Problem> {
         return Some(problem(Critical, "no-quorum", text, advice));
     }
     let advice = "an election takes seconds; if this lasts, check the network, and each disk with `kuorum check disk`";
-    let has_leader = members.iter().any(|member| member.is_leader);
-    (!has_leader).then(|| problem(Critical, "no-leader", "the cluster has no leader: requests fail", advice))
+    if !members.iter().any(|member| member.is_leader) {
+        return Some(problem(Critical, "no-leader", "the cluster has no leader: requests fail", advice));
+    }
+    // Followers name a dead leader until their election timeout.
+    let mut reports = members.iter().filter_map(|member| member.report.as_ref()).peekable();
+    (reports.peek().is_some() && reports.all(|report| !report.serves_reads))
+        .then(|| problem(Critical, "stalled", "no member serves a linearizable read within a second", advice))
 }
 
 fn of_alarm(status: &ClusterStatusResponse, alarm: &ClusterAlarm) -> Problem {
@@ -82,6 +87,10 @@ fn of_alarm(status: &ClusterStatusResponse, alarm: &ClusterAlarm) -> Problem {
 }
 
 fn of_silent(member: &MemberStatus) -> Problem {
+    if member.has_reports {
+        let advice = "it may be overloaded; check its CPU, its memory and its log";
+        return problem(Warning, "member-stalled", "has not sent its report in time", advice);
+    }
     if member.is_reachable {
         let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
         return problem(Note, "old-build", text, "upgrade it; `kuorum upgrade status` shows the next step");
@@ -93,8 +102,15 @@ fn of_silent(member: &MemberStatus) -> Problem {
 fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
     let mut all = Vec::new();
     let check_disk = "run `kuorum check disk` on its data directory";
-    if report.leader == 0 && status.members.iter().any(|member| member.is_leader) {
-        all.push(problem(Warning, "member-without-leader", "knows no leader", "check its network to the leader"));
+    // If no member serves, that is one problem of the cluster.
+    if !report.serves_reads && status.members.iter().flat_map(|other| &other.report).any(|other| other.serves_reads) {
+        let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
+        all.push(problem(
+            Warning,
+            "member-stalled",
+            text,
+            format!("check its network to the leader, and {check_disk}"),
+        ));
     }
     if member.lag > LAG_MAX {
         let advice = format!("it may be catching up after a start; if this lasts, check its network, and {check_disk}");
@@ -144,13 +160,20 @@ fn of_plugins<'a>(status: &'a ClusterStatusResponse, report: &'a MemberReport) -
         let (name, revision) = (&policy.name, policy.revision);
         let standing = report.standings.iter().find(|it| it.name == *name && it.revision == revision)?;
         let state = match standing.health() {
-            PluginHealth::Ok | PluginHealth::Preparing => return None,
+            PluginHealth::Ok => return None,
+            PluginHealth::Preparing => "is still being prepared",
             PluginHealth::Failed => "could not be prepared",
             PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
         };
-        let severity = if policy.mode() == PluginMode::Enforce { Warning } else { Note };
+        let (severity, effect) = match policy.mode() {
+            PluginMode::Enforce if report.refusing_plugins.contains(name) => {
+                (Critical, ", so the writes that it checks fail")
+            }
+            PluginMode::Enforce => (Warning, ""),
+            PluginMode::Shadow | PluginMode::Off => (Note, ""),
+        };
         let advice = format!("see `kuorum plugin inspect {name}`, then fix it, roll it back or turn it off");
-        Some(problem(severity, "plugin", format!("revision {revision} of the plugin {name} {state}"), advice))
+        Some(problem(severity, "plugin", format!("revision {revision} of the plugin {name} {state}{effect}"), advice))
     })
 }
 
@@ -161,7 +184,7 @@ fn of_backups(BackupReport { trouble, loss, gaps, .. }: &BackupReport) -> Vec<Pr
         all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
     }
     if !loss.is_empty() {
-        let advice = "mount or restore the target, or run `kuorum backup now --accept-loss` for this member";
+        let advice = "check that the target is mounted; `kuorum backup list` shows what can still be restored";
         all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
     }
     if *gaps > 0 {
@@ -212,8 +235,13 @@ mod tests {
 
     /// The problems of a healthy cluster of three after a change, as severity, code and member.
     fn check(change: impl FnOnce(&mut ClusterStatusResponse)) -> String {
-        let report =
-            MemberReport { leader: 1, quota_bytes: 100, backups: Some(Default::default()), ..Default::default() };
+        let report = MemberReport {
+            leader: 1,
+            serves_reads: true,
+            quota_bytes: 100,
+            backups: Some(Default::default()),
+            ..Default::default()
+        };
         let member = |id: u64| MemberStatus {
             id,
             name: format!("n{id}"),
@@ -250,7 +278,9 @@ mod tests {
         assert_eq!(check(|status| status.members[1].report = None), "Note old-build n2");
         assert_eq!(check(|status| status.members[1].lag = 5_001), "Warning lag n2");
         assert_eq!(check(|status| status.members[1].commit = "a".into()), "Note upgrade");
-        assert_eq!(check(|status| second(status).leader = 0), "Warning member-without-leader n2");
+        assert_eq!(check(|status| second(status).serves_reads = false), "Warning member-stalled n2");
+        let stall = |member: &mut MemberStatus| member.report.as_mut().unwrap().serves_reads = false;
+        assert_eq!(check(|status| status.members.iter_mut().for_each(stall)), "Critical stalled");
         assert_eq!(check(|status| second(status).db_bytes = 80), "Warning quota n2");
         assert_eq!(check(|status| second(status).is_disk_full = true), "Critical disk-full n2");
         assert_eq!(check(|status| second(status).fsync_p99_us = 600_000), "Warning slow-disk n2");
@@ -259,12 +289,15 @@ mod tests {
         assert_eq!(check(|status| second(status).backups = failed), "Warning backup-failed n2");
         let alarm = ClusterAlarm { alarm: "NOSPACE".into(), member_id: 3 };
         assert_eq!(check(|status| status.alarms.push(alarm)), "Critical alarm-nospace n3");
-        let quarantined = check(|status| {
-            status.policies.push(PolicyStatus { mode: PluginMode::Enforce.into(), ..PolicyStatus::default() });
-            let health = PluginHealth::Quarantined.into();
-            second(status).standings.push(PluginStanding { health, ..PluginStanding::default() });
-        });
-        assert_eq!(quarantined, "Warning plugin n2");
+        let quarantined = |refusing: &[String]| {
+            check(|status| {
+                status.policies.push(PolicyStatus { mode: PluginMode::Enforce.into(), ..PolicyStatus::default() });
+                let health = PluginHealth::Quarantined.into();
+                second(status).standings.push(PluginStanding { health, ..PluginStanding::default() });
+                second(status).refusing_plugins = refusing.to_vec();
+            })
+        };
+        assert_eq!([quarantined(&[]), quarantined(&[String::new()])], ["Warning plugin n2", "Critical plugin n2"]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 
@@ -174,6 +175,10 @@ fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
             let name = if is_value { path.to_str().unwrap() } else { "member/store" };
             wait_until(&format!("the log tells of {}", path.display()), || is_whole || member.log().contains(name))
                 .await;
+            if is_value && !is_whole && member.is_running() {
+                let status = run_with(&[], &["status", "--endpoints", &member.endpoint()]);
+                assert!(status.code == 1 && status.out.contains("has corrupt data"), "{status:?}");
+            }
             member.kill();
             std::fs::remove_dir_all(&data).unwrap();
         }

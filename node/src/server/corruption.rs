@@ -141,6 +141,7 @@ pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<
     let found = move |error: &StorageError, corrupt: &Store| {
         let is_replaced = || node.store.get() != *corrupt;
         let mut is_logged = false;
+        *node.corruption.lock() = error.to_string();
         // Without this member the others could neither serve nor re-add it.
         while !others_are_quorum(&node) && !is_replaced() {
             if node.members.list().len() < 2 {
@@ -160,7 +161,7 @@ pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<
         }
         if is_replaced() {
             // A Raft snapshot has replaced the corrupt store.
-            return;
+            return node.corruption.lock().clear();
         }
         write_marker(&data_dir, &error.to_string());
         transfer_leadership(&node);

@@ -108,6 +108,9 @@ pub struct Node {
     /// The target that the flags name. A plugin may replace its directory.
     pub backup_target: BackupTarget,
     pub activity: activity::Activity,
+    /// The corruption that the scrub has found, while the member has to keep running with it.
+    // A lock, since the scrub thread writes and every I/O worker may read. It is held only for a copy.
+    pub corruption: parking_lot::Mutex<String>,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.

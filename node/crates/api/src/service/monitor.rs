@@ -243,7 +243,9 @@ async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<Mem
         && timeout(READ_TIMEOUT, node.consensus.read_barrier()).await.is_ok_and(|barrier| barrier.is_ok());
     let (raft, sizes, store, uptime_ms) =
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
+    let corruption = node.corruption.lock().clone();
     Ok(MemberReport {
+        corruption,
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),
         committed: raft.committed.get(),

@@ -116,6 +116,13 @@ fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &Mem
         let advice = format!("it may be catching up after a start; if this lasts, check its network, and {check_disk}");
         all.push(problem(Warning, "lag", format!("is {} entries behind", member.lag), advice));
     }
+    if !report.corruption.is_empty() {
+        let advice = match status.members.len() {
+            1 => "nobody else has the data, so restore a backup",
+            _ => "start the members that are down; it then exits, and `kuorum member rebuild` repairs it",
+        };
+        all.push(problem(Critical, "data-corrupt", format!("has corrupt data: {}", report.corruption), advice));
+    }
     if report.is_disk_full {
         let text = format!("refuses writes: its disk has {} MiB left", report.disk_free_bytes >> 20);
         all.push(problem(Critical, "disk-full", text, "free space on that disk, or enlarge it"));

@@ -446,8 +446,17 @@ impl WatchCore {
             SyncState::Unsynced { next: start }
         };
         let options = WatcherOptions::from_wire(request);
-        let watcher =
-            Watcher { stream: stream_id, id, watched, options, created: self.revision, start, requested, state };
+        let watcher = Watcher {
+            stream: stream_id,
+            id,
+            watched,
+            options,
+            created: self.revision,
+            start,
+            requested,
+            state,
+            failed_reads: 0,
+        };
         self.watchers.insert(number, watcher);
     }
 
@@ -550,34 +559,35 @@ fn is_synced_at(watcher: &Watcher, revision: Revision) -> bool {
 #[cfg(test)]
 mod tests {
     use kuorum_store::mvcc::filter::CompactionFloor;
-    use kuorum_store::mvcc::{LastApplied, MvccOptions};
-    use kuorum_store::storage::Storage;
+    use kuorum_store::mvcc::revision::ChangeId;
+    use kuorum_store::mvcc::{LastApplied, MvccOptions, record};
+    use kuorum_store::storage::{Keyspace, Storage};
 
-    use super::unsynced::{RECORDS_PER_TURN, REVISIONS_PER_TURN};
+    use super::unsynced::{READ_ATTEMPTS, RECORDS_PER_TURN, REVISIONS_PER_TURN};
     use super::*;
     use crate::cluster::{ClusterId, MemberId};
     use crate::watch::model;
 
     /// Makes a core over a store whose key `k` was put `puts` times.
-    fn core(puts: i64) -> (tempfile::TempDir, WatchCore) {
+    fn core(puts: i64) -> (tempfile::TempDir, Storage, WatchCore) {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
-            kuorum_store::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            kuorum_store::mvcc::open(storage.clone(), floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
         for _ in 0..puts {
             let mut txn = writer.txn();
             txn.put("k".into(), Bytes::new(), 0);
             txn.finish();
         }
         writer.commit(LastApplied::default()).unwrap();
-        (dir, WatchCore::new(store, Arc::new(HeaderFields::new(ClusterId(1), MemberId(2))), model::options()))
+        (dir, storage, WatchCore::new(store, Arc::new(HeaderFields::new(ClusterId(1), MemberId(2))), model::options()))
     }
 
     #[test]
     fn headers_of_a_watcher_that_catches_up_cover_nothing_that_is_still_to_come() {
         let puts = 3 * i64::try_from(REVISIONS_PER_TURN).unwrap();
-        let (_dir, mut core) = core(puts);
+        let (_dir, _, mut core) = core(puts);
         let outbox = Outbox::default();
         core.handle(WatchInput::Open(1, outbox.clone()));
         let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..WatchCreateRequest::default() };
@@ -595,9 +605,33 @@ mod tests {
     }
 
     #[test]
+    fn a_watcher_whose_history_stays_unreadable_is_canceled_with_a_reason() {
+        let (_dir, storage, mut core) = core(5);
+        let mut batch = storage.batch();
+        batch.put(Keyspace::Rev, record::rev_key(ChangeId { main: Revision(3), sub: 0 }), [0xff]);
+        batch.commit().unwrap();
+        let outbox = Outbox::default();
+        core.handle(WatchInput::Open(1, outbox.clone()));
+        for start_revision in [2, 4] {
+            let request = WatchCreateRequest { key: "k".into(), start_revision, ..WatchCreateRequest::default() };
+            core.handle(WatchInput::Create(1, request));
+        }
+        for second in 0..2 * u64::from(READ_ATTEMPTS) {
+            core.tick(second * 1_000);
+            core.sync_watchers();
+        }
+        let responses: Vec<_> = std::iter::from_fn(|| Some(outbox.take().response?.decode())).skip(2).collect();
+        let [served, canceled] = &responses[..] else { panic!("{responses:?}") };
+        assert_eq!((served.watch_id, served.events.len()), (1, 3));
+        assert_eq!((canceled.watch_id, canceled.canceled, canceled.compact_revision), (0, true, 0));
+        assert!(canceled.cancel_reason.contains("from revision 2 can't be read"), "{canceled:?}");
+        assert_eq!(core.counts().slow_watchers, 0);
+    }
+
+    #[test]
     fn a_watcher_far_behind_blocks_no_other() {
         let puts = 3 * i64::try_from(RECORDS_PER_TURN).unwrap();
-        let (_dir, mut core) = core(puts);
+        let (_dir, _, mut core) = core(puts);
         core.handle(WatchInput::Open(1, Outbox::default()));
         for start_revision in [1, puts - 10] {
             let request = WatchCreateRequest { key: "other".into(), start_revision, ..WatchCreateRequest::default() };

@@ -104,4 +104,6 @@ pub(super) struct Watcher {
     /// The start revision in the client's request. 0 for none.
     pub(super) requested: Revision,
     pub(super) state: SyncState,
+    /// How many reads of its history have failed in a row.
+    pub(super) failed_reads: u8,
 }

@@ -34,6 +34,9 @@ pub(super) const BYTES_PER_TURN: usize = 1 << 20;
 const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
 /// The backoff after a failed read of the store. Each try costs a read and a log line, and every write would otherwise cause one.
 const READ_BACKOFF_MS: u64 = 1_000;
+/// Failed reads in a row after which a watcher is canceled. A corrupt member that has peers exits sooner, and its
+/// clients resume their watches elsewhere.
+pub(super) const READ_ATTEMPTS: u8 = 10;
 
 /// Changes in order, and the revision after the last one covered.
 type ChangeSpan = (Vec<Rc<CachedChange>>, Revision);
@@ -130,7 +133,7 @@ impl WatchCore {
             // As in etcd, a compaction does not cancel a watcher that only reads slowly, if its changes are still in memory.
             let was_synced = next > watcher.created && self.recent.reaches(next);
             if next < self.compacted && !was_synced {
-                self.cancel_compacted(number);
+                self.cancel_unsynced(number, self.compacted, String::new());
             } else if self.recent.reaches(next) {
                 near.push((next, number));
             } else {
@@ -143,22 +146,37 @@ impl WatchCore {
         }
         if let Some(from) = self.sync_queue.start(&far) {
             let groups = self.group(from, &far);
-            if let Some((changes, next)) = self.history_since(from, &groups)? {
+            let history = self.history_since(from, &groups);
+            if let Some((changes, next)) = history.inspect_err(|_| self.count_failed_read(from, &far))? {
                 self.advance_groups(&groups, &changes, next);
             }
         }
         Ok(())
     }
 
-    /// Cancels a watcher whose next changes are compacted away.
-    fn cancel_compacted(&mut self, number: u64) {
+    /// Counts a failed read against the watchers that wait at `from`. Cancels those that have no attempt left.
+    fn count_failed_read(&mut self, from: Revision, watchers: &[(Revision, u64)]) {
+        for (_, number) in watchers.iter().filter(|(next, _)| *next == from) {
+            let watcher = self.watchers.get_mut(number).expect("it was looked up in this turn");
+            watcher.failed_reads += 1;
+            if watcher.failed_reads >= READ_ATTEMPTS {
+                let reason =
+                    format!("kuorum: the history from revision {} can't be read; see the member's log", from.0);
+                self.cancel_unsynced(*number, Revision(0), reason);
+            }
+        }
+    }
+
+    /// Cancels a watcher whose next changes are compacted away or unreadable.
+    fn cancel_unsynced(&mut self, number: u64, compacted: Revision, cancel_reason: String) {
         let watcher = &self.watchers[&number];
         let stream = self.streams.get_mut(&watcher.stream).expect("only watchers of open streams get turns");
         let canceled = WatchResponse {
             header: Some(self.header_fields.header(0)),
             watch_id: watcher.id.0,
             canceled: true,
-            compact_revision: self.compacted.0,
+            compact_revision: compacted.0,
+            cancel_reason,
             ..WatchResponse::default()
         };
         stream.send_control(&canceled, &self.options);
@@ -203,6 +221,7 @@ impl WatchCore {
         let rest = rest.and_then(|first| self.send_events(number, group_changes, (first, next), bytes_max));
         let next = rest.unwrap_or(next).max(wanted);
         let watcher = self.watchers.get_mut(&number).expect("looked up above");
+        watcher.failed_reads = 0;
         if next <= self.revision {
             watcher.state = SyncState::Unsynced { next };
             return;

@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`io_worker`]: whether the calling thread may wait for peers
 //! - [`failpoint`]: failpoints for the simulation, absent from releases
 //!
 //! Knows nothing of keys, Raft, requests or plugins, and opens no network connection.
@@ -15,6 +16,7 @@ pub mod clock;
 pub mod failpoint;
 pub mod files;
 pub mod inbox;
+pub mod io_worker;
 pub mod logging;
 pub mod method;
 pub mod metrics;

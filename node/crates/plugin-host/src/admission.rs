@@ -332,7 +332,8 @@ impl PreparedPlugin {
     /// Calls this instance, and returns it to the pool unless the call faulted.
     fn check_with(&self, mut warm: WarmInstance, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
         let outcome = self.check_in(&mut warm.store, &warm.guest, input);
-        if outcome.as_ref().err().is_none_or(|failure| !failure.is_fault()) {
+        // A call that moves to a thread pool was ended by a trap too.
+        if outcome.as_ref().err().is_none_or(|failure| !failure.is_fault() && *failure != PluginFailure::StartsSlowly) {
             warm.store.data_mut().call.values.clear();
             warm.is_used = true;
             self.0.pool.put(warm);

@@ -26,7 +26,7 @@ use super::engine::{self, EpochTicker};
 use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
 use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
-use super::kv::KvReader;
+use super::kv::{KvReader, ReadNeedsPool};
 use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE, StoreLimiter, TotalMemory};
 use super::rules::Prefixes;
 use super::slowness::Slowness;
@@ -194,7 +194,7 @@ pub(crate) type CallResult<T> = Result<T, PluginFailure>;
 pub enum PluginFailure {
     /// The circuit breaker is open.
     Quarantined,
-    /// The plugin needs a new instance, which takes too long for an I/O worker. The call has to move to a thread pool.
+    /// The call has to move to a thread pool. An I/O worker can wait neither for a new instance nor for a damaged value.
     StartsSlowly,
     OutOfFuel {
         fuel: u64,
@@ -487,6 +487,9 @@ pub(super) fn is_os_error(error: &wasmtime::Error) -> bool {
 fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailure {
     if let Some(NoMemoryLeft { bytes_max }) = error.downcast_ref::<NoMemoryLeft>() {
         return PluginFailure::OutOfMemory { bytes_max: *bytes_max };
+    }
+    if error.downcast_ref::<ReadNeedsPool>().is_some() {
+        return PluginFailure::StartsSlowly;
     }
     if is_os_error(error) {
         let text = one_line(&format!("the OS refused a resource: {error:#}"));

@@ -24,6 +24,19 @@ pub enum KvError {
     Failed(String),
 }
 
+/// The error that ends a call whose read has failed on an I/O worker. A thread pool repeats the call, since it may fetch a
+/// damaged value from a peer.
+#[derive(Debug)]
+pub(super) struct ReadNeedsPool;
+
+impl std::fmt::Display for ReadNeedsPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the store can't be read on this thread")
+    }
+}
+
+impl std::error::Error for ReadNeedsPool {}
+
 /// Reads the store at a revision. The caller has checked the grants.
 pub trait KvReader: Send + Sync {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError>;

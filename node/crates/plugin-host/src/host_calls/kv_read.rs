@@ -63,6 +63,7 @@ impl HostState {
 fn read_error(error: KvError) -> wasmtime::Result<ReadError> {
     match error {
         KvError::Compacted => Ok(ReadError::Compacted),
+        KvError::Failed(_) if kuorum_base::io_worker::is_current() => Err(crate::kv::ReadNeedsPool.into()),
         KvError::Failed(problem) => Err(wasmtime::Error::msg(format!("the store can't be read: {problem}"))),
     }
 }

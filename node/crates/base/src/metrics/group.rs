@@ -172,6 +172,9 @@ pub struct DiskMetrics {
     pub defrag_seconds: Histogram,
     pub snapshot_seconds: Histogram,
     pub defrag_inflight: Gauge,
+    /// Set by the scrape.
+    pub damaged_values: Gauge,
+    pub repaired_values: Counter,
 }
 
 impl DiskMetrics {
@@ -187,6 +190,12 @@ impl DiskMetrics {
             snapshot_seconds: r
                 .histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to send a snapshot to a client."),
             defrag_inflight: r.gauge("etcd_disk_defrag_inflight", "1 while the store is being defragmented, else 0."),
+            damaged_values: r.gauge(
+                "kuorum_disk_damaged_values",
+                "Large values that this member can't read, and has not repaired yet.",
+            ),
+            repaired_values: r
+                .counter("kuorum_disk_repaired_values_total", "Damaged values that were replaced with a peer's copy."),
         }
     }
 }

@@ -268,7 +268,9 @@ fn plugins_share_the_memory_and_those_that_are_off_have_none() {
     let mut test = TestHost::new();
     test.host.memory = Arc::new(TotalMemory::new(24 << 20));
     // Each instance takes 16 MiB, so there is no room for two.
-    let guest = TestPlugin::new("fills").configure("(drop (memory.grow (i32.const 256)))");
+    let mut guest = TestPlugin::new("fills").configure("(drop (memory.grow (i32.const 256)))");
+    // A call waits for memory until its deadline.
+    guest.limits.deadline_ms = None;
     let first = test.prepare(&guest).unwrap();
     let expected_text = "the member has no memory left for it, since all plugins together may take 24 MiB";
     assert_eq!(test.refusal(&guest), format!("the plugin does not start: {expected_text}"));
@@ -288,8 +290,7 @@ fn calls_wait_for_each_other_where_there_is_memory_for_one() {
     // Counts its calls in its memory. Each instance is worn out after three of them.
     let body = "(i32.store (i32.const 1024) (i32.add (i32.load (i32.const 1024)) (i32.const 1)))
         (if (i32.gt_u (i32.load (i32.const 1024)) (i32.const 3)) (then unreachable))";
-    let mut guest = TestPlugin::new("takes-turns").configure("(drop (memory.grow (i32.const 256)))").check(body);
-    guest.limits.deadline_ms = Some(10_000);
+    let guest = TestPlugin::new("takes-turns").configure("(drop (memory.grow (i32.const 256)))").check(body);
     let prepared = test.prepare(&guest).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {

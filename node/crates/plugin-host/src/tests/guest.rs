@@ -48,7 +48,8 @@ impl TestPlugin {
             configure: String::new(),
             items: String::new(),
             manifest: Vec::new(),
-            limits: RequestedLimits::default(),
+            // A slow machine must not reach the deadline before the limit or the answer under test.
+            limits: RequestedLimits { deadline_ms: Some(limits::DEADLINE_MS_MAX), ..RequestedLimits::default() },
             grants: Vec::new(),
         }
     }

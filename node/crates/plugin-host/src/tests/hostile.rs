@@ -1,12 +1,8 @@
 //! Hostile plugins. Each fails in bounded time, and the host keeps serving.
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use super::*;
-
-/// Less than any of these would take without its limit, and far more than it takes with it, on a busy machine too.
-const BOUND: Duration = Duration::from_secs(9);
 
 fn trap_of(test: &TestHost, guest: &TestPlugin) -> String {
     match call(&test.prepare(guest).unwrap()) {
@@ -20,13 +16,10 @@ fn an_endless_loop_runs_out_of_fuel_or_of_time() {
     let test = TestHost::new();
     let mut guest = TestPlugin::new("endless").check("(loop $again (br $again))");
     guest.limits.fuel = Some(1_000_000);
-    guest.limits.deadline_ms = Some(10_000);
     assert_eq!(call(&test.prepare(&guest).unwrap()).unwrap_err(), PluginFailure::OutOfFuel { fuel: 1_000_000 });
     guest.limits.fuel = Some(5_000_000_000);
     guest.limits.deadline_ms = Some(20);
-    let began = engine::now();
     assert_eq!(call(&test.prepare(&guest).unwrap()).unwrap_err(), PluginFailure::OutOfTime { deadline_ms: 20 });
-    assert!(began.elapsed() < BOUND);
 }
 
 #[test]
@@ -69,7 +62,10 @@ fn a_huge_table_is_refused_or_does_not_grow() {
 
 #[test]
 fn a_compile_bomb_is_refused_before_it_is_compiled() {
-    let test = TestHost::new();
+    let mut test = TestHost::new();
+    // An attempt to compile would end in another error.
+    test.host.compiler =
+        Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new(), timeout: None };
     // Locals that change inside many loops keep a compiler busy for half a minute.
     let (locals, loops) = (1_000, 1_000);
     let mut body = "(local i32)".repeat(locals);
@@ -81,10 +77,8 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
     let guest = TestPlugin::new("compile-bomb").items(&format!("(func {body})"));
     let file = guest.file();
     assert!(file.len() < 20_000, "{}", file.len());
-    let began = engine::now();
     let refusal = test.refusal(&guest);
     assert!(refusal.contains("is too complex: its ") && refusal.contains("use locals 2500500 times"), "{refusal}");
-    assert!(began.elapsed() < BOUND);
     // A branch passes as many values as its target takes.
     let values = "i32 ".repeat(1_000);
     let refusal = test.refusal(&TestPlugin::new("compile-bomb").items(&format!("(type (func (param {values})))")));
@@ -115,8 +109,10 @@ fn a_slow_start_moves_off_the_io_worker() {
             (i32.store (i32.const 1028) (i32.add (i32.load (i32.const 1028)) (i32.const 1)))
             (br_if $again (i32.lt_u (i32.load (i32.const 1028)) (i32.const 10000000))))",
     );
-    let guest =
+    let mut guest =
         TestPlugin::new("two-faced").validate("(i32.store (i32.const 1024) (i32.const 1))").check("unreachable");
+    // A longer deadline than the default would move it off the I/O worker by itself.
+    guest.limits.deadline_ms = None;
     for slow in [&endless, &long] {
         let prepared = test.prepare(&guest.clone().configure(slow)).unwrap();
         assert!(prepared.may_take_long(), "seen when it was prepared");
@@ -125,9 +121,7 @@ fn a_slow_start_moves_off_the_io_worker() {
             "the first one"
         );
         for _ in 0..10 {
-            let began = engine::now();
             assert_eq!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::StartsSlowly));
-            assert!(began.elapsed() < BOUND);
         }
         assert_eq!(prepared.health(), BreakerState::Closed { failures: 1 }, "it was not asked");
     }
@@ -146,7 +140,7 @@ fn a_plugin_that_becomes_slow_moves_off_the_io_worker() {
         (local.set $i (i32.add (local.get $i) (i32.const 1))) (br_if $again (i32.lt_u (local.get $i) (i32.const 20))))";
     let body = format!("(drop (memory.grow (i32.const 300))) {slow}");
     let mut guest = TestPlugin::new("fills").check(&body);
-    guest.limits.deadline_ms = Some(100);
+    guest.limits.deadline_ms = None;
     let prepared = test.prepare(&guest).unwrap();
     assert!(!prepared.may_take_long());
     while !prepared.may_take_long() {

@@ -9,8 +9,16 @@ fn open<T: Send + 'static>(
     length: Option<u64>,
     serve: impl FnOnce(TcpStream) -> T + Send + 'static,
 ) -> (StreamedUpload, JoinHandle<T>) {
+    open_with_timeout(60, length, serve)
+}
+
+fn open_with_timeout<T: Send + 'static>(
+    timeout_seconds: u32,
+    length: Option<u64>,
+    serve: impl FnOnce(TcpStream) -> T + Send + 'static,
+) -> (StreamedUpload, JoinHandle<T>) {
     let (dir, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let server = server(&dir, listener.local_addr().unwrap().port(), 1);
+    let server = server(&dir, listener.local_addr().unwrap().port(), timeout_seconds);
     let served = std::thread::spawn(move || serve(listener.accept().unwrap().0));
     (StreamedUpload::open(&server, &request("PUT", "/a/b", &[]), length).unwrap(), served)
 }
@@ -95,7 +103,7 @@ fn an_early_response_gives_its_status_and_is_no_success() {
 
 #[test]
 fn a_server_that_stops_reading_times_out() {
-    let (mut upload, _served) = open(None, |stream| stream);
+    let (mut upload, _served) = open_with_timeout(1, None, |stream| stream);
     let error = write_until_error(&mut upload);
     assert!(matches!(error, UploadError::Failed(HttpFailure { error: HttpError::Timeout, .. })), "{error:?}");
 }

@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_slowest_stream_is_evicted_one_at_a_time() {
-        let slots = StreamSlots::new(4);
+        let (slots, before) = (StreamSlots::new(4), Instant::now());
         let mut taken = Vec::new();
         for kibibytes in [50, 10, 30, 1 << 20] {
             let mut slot = slots.take().await.unwrap();
@@ -150,7 +150,7 @@ mod tests {
         }
         let end_after = |seconds| slots.evict_slowest(Instant::now() + Duration::from_secs(seconds));
         let evicted = |taken: &[StreamSlot]| taken.iter().map(StreamSlot::is_evicted).collect::<Vec<_>>();
-        end_after(1);
+        slots.evict_slowest(before + Duration::from_secs(1));
         assert_eq!(evicted(&taken), [false; 4]);
         end_after(10);
         end_after(10);

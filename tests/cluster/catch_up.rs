@@ -6,19 +6,14 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
-use kuorum_tests::cluster::{Cluster, FORGOTTEN_AFTER};
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::subject::Subject;
 
 use crate::{Watching, block_on, get, put};
 
 /// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred therefore needs a Raft
-/// snapshot, once it has been silent for an election timeout.
-const SHORT_LOG: [&str; 4] = [
-    "--snapshot-count=100",
-    "--snapshot-catchup-entries=10",
-    "--strict-reconfig-check=false",
-    "--election-timeout=1000",
-];
+/// snapshot, once the leader has forgotten it.
+const SHORT_LOG: [&str; 3] = ["--snapshot-count=100", "--snapshot-catchup-entries=10", "--strict-reconfig-check=false"];
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -53,10 +48,9 @@ fn a_member_that_slept_past_the_log_has_everything_again_and_keeps_it() {
         let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
         fill(&cluster.client(0), "old", 200, 100).await;
         cluster.aligned().await;
-        let leader = cluster.leader().await;
         let sleeper = cluster.follower().await;
         cluster.members[sleeper].kill();
-        tokio::time::sleep(FORGOTTEN_AFTER).await;
+        let leader = cluster.forget(sleeper).await;
 
         let mut client = cluster.client(leader);
         fill(&client, "new", 1_000, 1_000).await;
@@ -109,7 +103,7 @@ fn watchers_of_a_member_that_was_given_the_state_miss_nothing() {
         let mut watch = Watching::open(&mut cluster.client(sleeper), "w", first).await;
         assert_eq!(watch.next_revision().await, first);
         cluster.members[sleeper].signal("STOP");
-        tokio::time::sleep(FORGOTTEN_AFTER).await;
+        let leader = cluster.forget(sleeper).await;
         let mut expected = Vec::new();
         for number in 0..5 {
             fill(&cluster.client(leader), "other", 300, 10).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kuorum_proto::authpb::permission::Type;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
-use kuorum_tests::cluster::{Cluster, FORGOTTEN_AFTER};
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{
     Call, add_role, add_user, enable, grant_permission, grant_role, log_in, log_in_when_ready, told,
 };
@@ -15,8 +15,7 @@ use tonic::transport::Channel;
 use crate::block_on;
 
 /// The Raft log is compacted every hundred entries and keeps ten.
-const FLAGS: [&str; 4] =
-    ["--bcrypt-cost=4", "--snapshot-count=100", "--snapshot-catchup-entries=10", "--election-timeout=1000"];
+const FLAGS: [&str; 3] = ["--bcrypt-cost=4", "--snapshot-count=100", "--snapshot-catchup-entries=10"];
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(60);
 
 async fn done(channel: &Channel, call: Call, token: Option<&str>) {
@@ -86,7 +85,7 @@ fn a_member_that_slept_past_the_log_knows_the_users() {
         let channel = cluster.client(leader).channel;
         done(&channel, put("early"), None).await;
         cluster.members[sleeper].kill();
-        tokio::time::sleep(FORGOTTEN_AFTER).await;
+        let channel = cluster.client(cluster.forget(sleeper).await).channel;
         fill(&channel).await;
         let root = log_in(&channel, "root", "secret").await.unwrap();
         for _ in 0..400 {

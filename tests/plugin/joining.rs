@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
-use kuorum_tests::cluster::{Cluster, FORGOTTEN_AFTER};
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
@@ -12,13 +12,8 @@ use serde_json::Value;
 use crate::{block_on, component, inspected, load, prepared, slot, stands};
 
 /// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred needs a Raft snapshot,
-/// once it has been silent for an election timeout.
-const SHORT_LOG: [&str; 4] = [
-    "--snapshot-count=100",
-    "--snapshot-catchup-entries=10",
-    "--strict-reconfig-check=false",
-    "--election-timeout=1000",
-];
+/// once the leader has forgotten it.
+const SHORT_LOG: [&str; 3] = ["--snapshot-count=100", "--snapshot-catchup-entries=10", "--strict-reconfig-check=false"];
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -53,7 +48,7 @@ fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
         }
 
         cluster.members[sleeper].kill();
-        tokio::time::sleep(FORGOTTEN_AFTER).await;
+        let leader = cluster.forget(sleeper).await;
         load(&cluster, leader, &two, &["--wait", "1"]);
         prepared(&cluster, leader, ("guard", "candidate"), 2).await;
         ask(&cluster.members[leader], &["activate", "guard", "--allow-missing-members"]).json();

@@ -88,11 +88,14 @@ impl Cluster {
     pub async fn ids(&self) -> Vec<u64> {
         let mut ids = Vec::new();
         for number in 0..self.members.len() {
-            let status = self.client(number).maintenance.status(pb::StatusRequest {}).await;
-            let header = status.expect("a running member has a status").into_inner().header;
-            ids.push(header.map_or(0, |header| header.member_id));
+            ids.push(self.id(number).await);
         }
         ids
+    }
+
+    async fn id(&self, number: usize) -> u64 {
+        let status = self.client(number).maintenance.status(pb::StatusRequest {}).await;
+        status.expect("a running member has a status").into_inner().header.map_or(0, |header| header.member_id)
     }
 
     /// Makes a member that will join later, with the `--initial-cluster` that it needs. It is not added and not
@@ -143,6 +146,22 @@ impl Cluster {
         let running = (0..self.members.len()).filter(|number| *number != leader);
         let running: Vec<usize> = running.filter(|number| self.members[*number].is_running()).collect();
         *running.first().expect("one more member runs")
+    }
+
+    /// Makes the other two of three members stop retaining the Raft log for one that is down. Returns the new leader.
+    ///
+    /// A leader counts the silence of a member in ticks, and skips some on a busy machine. So this transfers leadership instead
+    /// of waiting: a new leader retains nothing for a member that it has not heard from.
+    pub async fn forget(&self, down: usize) -> usize {
+        let deadline = Deadline::after(LEADER_WITHIN);
+        let (mut from, mut to) = ((down + 1) % 3, (down + 2) % 3);
+        loop {
+            let request = pb::MoveLeaderRequest { target_id: self.id(to).await };
+            let Err(refused) = self.client(from).maintenance.move_leader(request).await else { return to };
+            assert!(!deadline.has_passed(), "leadership does not move: {refused}");
+            (from, to) = (to, from);
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Waits until all members are at one revision. Works for learners too, which tell no hash, unlike

@@ -1444,6 +1444,34 @@ fn an_oversized_wal_can_drop_all_evicted_entries() {
     }
 }
 
+/// Member 3 takes a hundred entries more, and member 2 none. Returns the index through which the log is then compacted.
+fn release(harness: &mut DriverHarness) -> u64 {
+    for _ in 0..100 {
+        harness.propose();
+    }
+    harness.write();
+    let last = harness.driver.node.raft.raft_log.last_index();
+    harness.step(MessageType::MsgAppendResponse, 3, |message| message.index = last);
+    harness.apply();
+    harness.handle(RaftEvent::StoreDurable { index: Index::new(last) });
+    harness.compaction.take().unwrap().through.get()
+}
+
+#[test]
+fn entries_are_retained_for_a_silent_member_for_a_request_timeout() {
+    let mut harness = DriverHarness::new(tail(0, 200, 200, &[1, 2, 3]), 200);
+    harness.elect();
+    harness.acknowledge(200);
+    // The silence counts from the next quorum check, which comes within ten ticks.
+    for (ticks, through) in [(REQUEST_TICKS - 1, 200), (12, 391)] {
+        for _ in 0..ticks {
+            harness.tick(1);
+            harness.step(MessageType::MsgHeartbeatResponse, 3, |_| {});
+        }
+        assert_eq!(release(&mut harness), through);
+    }
+}
+
 #[test]
 fn a_member_that_needs_a_snapshot_retains_no_entries_before_it_is_sent() {
     let mut harness = DriverHarness::new(tail(0, 200, 200, &[1, 2, 3]), 200);
@@ -1451,18 +1479,6 @@ fn a_member_that_needs_a_snapshot_retains_no_entries_before_it_is_sent() {
     harness.elect();
     harness.acknowledge(200);
     harness.tick(1);
-    // Member 3 takes a hundred entries more, and member 2 none.
-    let release = |harness: &mut DriverHarness| {
-        for _ in 0..100 {
-            harness.propose();
-        }
-        harness.write();
-        let last = harness.driver.node.raft.raft_log.last_index();
-        harness.step(MessageType::MsgAppendResponse, 3, |message| message.index = last);
-        harness.apply();
-        harness.handle(RaftEvent::StoreDurable { index: Index::new(last) });
-        harness.compaction.take().unwrap().through.get()
-    };
     assert_eq!(release(&mut harness), 200);
     // The WAL grew too long and dropped all retained entries.
     harness.step(MessageType::MsgAppendResponse, 2, |message| {

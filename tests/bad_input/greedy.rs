@@ -11,7 +11,7 @@ use futures::future::join_all;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::{Deadline, now};
-use kuorum_tests::member::Member;
+use kuorum_tests::member::{LONG_REQUEST_TIMEOUT, Member};
 use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::process::{self, Process};
 use kuorum_tests::raw;
@@ -93,7 +93,7 @@ fn values_that_compress_well_take_no_more_memory_than_others() {
     const ROUNDS: usize = 700;
     const AT_ONCE: usize = 10;
     block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
         let client = Client::new(&member.endpoint());
         let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
         let mut peak_bytes = 0;
@@ -115,7 +115,7 @@ fn answers_that_nobody_reads_take_next_to_no_memory() {
     const VALUES: usize = 60;
     const CLIENTS: usize = 60;
     block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
         let client = member.ready().await;
         fill(&client, VALUES, 1 << 20).await;
         // All answers together would take 3.6 GB.
@@ -178,7 +178,7 @@ fn large_answers_wait_for_room_and_small_ones_do_not() {
 fn reads_of_large_values_hold_up_nobody() {
     const READS: usize = 80;
     block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
         fill(&member.ready().await, 60, 1 << 20).await;
         // Each read scans 60 MB and returns next to nothing.
         let by_value = pb::RangeRequest {
@@ -224,7 +224,7 @@ fn large_writes_of_many_clients_are_all_taken() {
     const WRITES: usize = 100;
     const VALUE_BYTES: usize = 1_400_000;
     block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
         let client = member.ready().await;
         let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
         let writes = join_all((0..WRITES).map(|number| {

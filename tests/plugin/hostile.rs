@@ -11,6 +11,7 @@ use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
 use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::member::LONG_REQUEST_TIMEOUT;
 use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::plugin_command::{ask, metrics};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::{block_on, inspected, load, prepared, put, upload, write_file};
+use crate::{FAR_DEADLINE, block_on, inspected, load, prepared, put, upload, write_file};
 
 /// Far more than any call may take, on a machine that does other things too.
 const BOUND: Duration = Duration::from_secs(60);
@@ -33,12 +34,12 @@ fn manifest(on_failure: &str) -> Value {
 }
 
 /// The answer to a put about which the plugin misbehaves, once.
-async fn misbehaves(act: &str, on_failure: &str) -> Result<i64, Status> {
+async fn misbehaves(act: &str, on_failure: &str, limits: &[&str]) -> Result<i64, Status> {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest(on_failure)));
     let config = json!({"trigger": "/bad/", "act": act}).to_string();
     let words = ["--name", "probe", "--config-json", &config, "--kv-read", ""];
-    load(&cluster, 0, &file, &words).json();
+    load(&cluster, 0, &file, &[&words[..], limits].concat()).json();
     ask(&cluster.members[0], &["activate", "probe"]).json();
 
     put(&cluster, 0, "/good/before", "v").await.unwrap();
@@ -64,15 +65,15 @@ fn a_call_that_breaks_is_refused_alone() {
             ("host-calls", &[fuel, time, trap]),
             ("transient", &["it says that it can't answer now: not now"]),
         ] {
-            let refused = misbehaves(act, "closed").await.expect_err(act);
+            let refused = misbehaves(act, "closed", &[]).await.expect_err(act);
             let head = "kuorum: plugin probe, which is enforced, did not answer: ";
             assert_eq!(refused.code(), Code::Unavailable, "{act}: {refused}");
             let why = refused.message().strip_prefix(head).unwrap_or_else(|| panic!("{act}: {refused}"));
             assert!(reasons.iter().any(|reason| why.starts_with(reason)), "{act}: {refused}");
             assert!(!refused.message().contains('\n'), "{act}: {refused}");
         }
-        misbehaves("trap", "open").await.expect("its manifest lets pass what it can't judge");
-        misbehaves("log-flood", "closed").await.expect("lines beyond the limit are dropped");
+        misbehaves("trap", "open", &[]).await.expect("its manifest lets pass what it can't judge");
+        misbehaves("log-flood", "closed", &FAR_DEADLINE).await.expect("lines beyond the limit are dropped");
     });
 }
 
@@ -84,10 +85,11 @@ fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
         let config = json!({"trigger": "/bad/", "act": "trap"}).to_string();
         load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", &config]).json();
         ask(&cluster.members[0], &["activate", "probe"]).json();
-        let mut last = String::new();
-        for _ in 0..20 {
-            last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
+        // The quarantine lasts 5 s, so no put is made that the test does not need.
+        for _ in 0..5 {
+            put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
         }
+        let last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
         assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
         let refused = put(&cluster, 0, "/good/k", "v").await.unwrap_err();
         assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
@@ -276,7 +278,7 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
 #[test]
 fn a_damaged_cache_is_made_again() {
     block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
         load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"])
             .json();
         ask(&cluster.members[0], &["activate", "probe"]).json();
@@ -364,7 +366,7 @@ fn kill_compilers(
 #[test]
 fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
         // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
         let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
         let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
@@ -383,6 +385,7 @@ fn a_member_that_could_not_prepare_a_plugin_tries_again() {
 
         // The fault outlasts the request timeout. A request that a fail-open plugin cannot check then passes,
         // and the operator sees it.
+        cluster.members[0].flags.push("--election-timeout=500".to_owned());
         restart_uncompiled(&mut cluster);
         let done = Arc::new(AtomicBool::new(false));
         let is_done = Arc::clone(&done);

@@ -83,6 +83,8 @@ use tonic::transport::Channel;
 /// The time for a plugin to be prepared. Members that share the processors of a busy machine are slow.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(50);
+/// The longest deadline, for calls that work hard and must end for another reason.
+const FAR_DEADLINE: [&str; 2] = ["--deadline-ms", "10000"];
 
 /// Runs a test on a runtime of one thread.
 fn block_on<T>(test: impl Future<Output = T>) -> T {

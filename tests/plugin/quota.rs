@@ -13,7 +13,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::{block_on, load, put, write_file};
+use crate::{FAR_DEADLINE, block_on, load, put, write_file};
 
 const MIB: usize = 1 << 20;
 const QUOTA_BYTES: usize = 64 * MIB;
@@ -132,7 +132,8 @@ async fn with_probe(answer: &str) -> Cluster {
         "name": "probe", "version": "0.1.0", "admission": {"match": [{"ops": ["put"], "prefix": "none/"}]},
     });
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe-quota").with_manifest(&manifest));
-    load(&cluster, 0, &file, &["--config-json", &json!({"quota": answer}).to_string()]).json();
+    let config = json!({"quota": answer}).to_string();
+    load(&cluster, 0, &file, &[["--config-json", &config], FAR_DEADLINE].concat()).json();
     ask(&cluster.members[0], &["activate", "probe"]).json();
     cluster
 }

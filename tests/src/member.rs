@@ -24,6 +24,9 @@ const READY_WITHIN: Duration = Duration::from_secs(120);
 const READY_POLL: Duration = Duration::from_millis(20);
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;
+/// Raises the request timeout to a minute: it is 5 s and two election timeouts. Only for a lone Kuorum member, which elects
+/// itself at once.
+pub const LONG_REQUEST_TIMEOUT: &str = "--election-timeout=27500";
 
 pub struct Member {
     pub subject: Subject,

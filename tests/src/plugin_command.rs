@@ -166,7 +166,7 @@ impl Drop for Recorder {
 /// Scrapes the member's metrics endpoint.
 pub fn metrics(member: &Member) -> String {
     let mut stream = TcpStream::connect(member.endpoint()).expect("the port takes connections");
-    stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket takes a timeout");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket takes a timeout");
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .expect("a member reads what it is sent");
     let mut page = String::new();

@@ -211,7 +211,11 @@ fn no_moment_is_lost_with_the_member_that_took_the_backups() {
         now(&cluster.members[0], &["--full"]);
         write(&mut cluster.client(0), &mut random, 1).await;
         now(&cluster.members[0], &[]);
-        let seen = write(&mut cluster.client(0), &mut random, 3).await;
+        let mut seen = write(&mut cluster.client(0), &mut random, 3).await;
+        // A slow machine makes few requests in that time.
+        while seen.len() < 3 {
+            seen.extend(write(&mut cluster.client(0), &mut random, 1).await);
+        }
         cluster.members[0].kill();
         cluster.leader().await;
         let taken = now(&cluster.members[1], &[]);

@@ -16,11 +16,11 @@ const POLL: Duration = Duration::from_millis(50);
 /// Far more verdicts than a tail shows in a second.
 const MANY: u64 = 1_000;
 
-/// Puts a key again and again until the tail shows a line. Returns that line.
-async fn first_line(cluster: &Cluster, tail: &Tail) -> Value {
+/// Puts a key through a member again and again until that member's tail shows a line. Returns that line.
+pub(crate) async fn first_line(cluster: &Cluster, asked: usize, tail: &Tail) -> Value {
     let deadline = Deadline::after(COMES_WITHIN);
     loop {
-        put(cluster, 0, "/guarded/first", vec![b'v'; 1]).await.unwrap();
+        put(cluster, asked, "/guarded/first", vec![b'v'; 1]).await.unwrap();
         if let Some(line) = tail.next_within(POLL) {
             return line;
         }
@@ -69,7 +69,7 @@ fn verdicts_are_told_as_they_happen() {
         load(&cluster, 0, &path, &[]).json();
         ask(&cluster.members[0], &["shadow", "guard"]).json();
         let tail = Tail::of(&cluster.members[0], "guard");
-        let allowed = first_line(&cluster, &tail).await;
+        let allowed = first_line(&cluster, 0, &tail).await;
         assert_eq!(allowed["plugin"], "guard");
         assert_eq!((&allowed["what"], &allowed["verdict"]), (&"verdict".into(), &"allow".into()), "{allowed}");
         assert_eq!((&allowed["kind"], &allowed["mode"]), (&"admission".into(), &"shadow".into()), "{allowed}");

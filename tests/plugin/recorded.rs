@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kuorum_proto::etcdserverpb::StatusRequest;
 use kuorum_proto::kuorum::v1::PluginRecordRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_tests::clock::Deadline;
@@ -12,11 +13,13 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
+use crate::followed::first_line;
 use crate::mixed_load::Load;
 use crate::{POLL, block_on, load, put};
 
 const GUARD: &str = "admission-guard";
-const LOADED_FOR: Duration = Duration::from_secs(3);
+/// The load goes on up to this revision. Each configuration refuses a few puts in a hundred.
+const LOADED_REVISION: i64 = 1_000;
 /// How long to wait for lines that are too many.
 const QUIET: Duration = Duration::from_millis(300);
 const DRAINED_WITHIN: Duration = Duration::from_secs(60);
@@ -48,6 +51,15 @@ fn told(tails: &[Tail], found: &Refusals) -> Refusals {
     }
 }
 
+/// Waits until the store is at this revision or a later one.
+async fn reaches(cluster: &Cluster, revision: i64) {
+    let (mut maintenance, deadline) = (cluster.client(0).maintenance, Deadline::after(DRAINED_WITHIN));
+    while maintenance.status(StatusRequest {}).await.unwrap().into_inner().header.unwrap().revision < revision {
+        assert!(!deadline.has_passed(), "the load does not reach revision {revision}");
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 /// The first key of a request, as a replay shows it.
 fn first_key(question: &Value) -> String {
     let words = question.as_str().unwrap();
@@ -74,11 +86,14 @@ fn a_replay_finds_the_requests_that_two_configurations_decide_differently() {
         ask(member, &["shadow", GUARD]).json();
 
         let tails: Vec<Tail> = cluster.members.iter().map(|member| Tail::of(member, GUARD)).collect();
+        for (asked, tail) in tails.iter().enumerate() {
+            first_line(&cluster, asked, tail).await;
+        }
         let recording = member.home().join("traffic");
         let recorder = Recorder::of(&cluster.members, &recording, &[]);
         let mut traffic = Load::on(&cluster);
         traffic.enter("recorded");
-        tokio::time::sleep(LOADED_FOR).await;
+        reaches(&cluster, LOADED_REVISION).await;
         assert_eq!(traffic.ended().failures, [""; 0]);
         let recorded = recorder.ended();
 

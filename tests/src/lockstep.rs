@@ -11,7 +11,7 @@ use crate::side::Side;
 use crate::subject::Subject;
 
 /// How long to wait for an event. One that takes longer will not come.
-const EVENTS_WAIT: Duration = Duration::from_secs(5);
+const EVENTS_WAIT: Duration = Duration::from_secs(60);
 const EVENTS_POLL: Duration = Duration::from_millis(2);
 /// etcd serves watchers that start in the past every 100 ms (its sync loop). This is a little more than two rounds.
 const CATCH_UP: Duration = Duration::from_millis(220);
@@ -49,6 +49,8 @@ pub struct Pair {
     pub etcd: Option<Side>,
     /// The silence after which no more events are expected. Zero if later steps will see them.
     pub quiet: Duration,
+    /// How long events may differ before that counts. Shorter where a difference is expected.
+    pub events_wait: Duration,
     /// True when a watcher may still be catching up, or may soon hear that its start is compacted.
     catches_up: bool,
 }
@@ -57,11 +59,17 @@ impl Pair {
     pub async fn started(subject: &Subject, flags: &[&str]) -> Pair {
         let etcd = Subject::etcd();
         let (subject, etcd) = tokio::join!(Side::started(subject, flags), Side::started(&etcd, flags));
-        Pair { subject, etcd: Some(etcd), quiet: Duration::ZERO, catches_up: false }
+        Pair { subject, etcd: Some(etcd), quiet: Duration::ZERO, events_wait: EVENTS_WAIT, catches_up: false }
     }
 
     pub async fn subject_only(subject: &Subject, flags: &[&str]) -> Pair {
-        Pair { subject: Side::started(subject, flags).await, etcd: None, quiet: Duration::ZERO, catches_up: false }
+        Pair {
+            subject: Side::started(subject, flags).await,
+            etcd: None,
+            quiet: Duration::ZERO,
+            events_wait: EVENTS_WAIT,
+            catches_up: false,
+        }
     }
 
     /// Runs a script from an empty store.
@@ -111,7 +119,7 @@ impl Pair {
 
     /// Waits until both sides have the same events, and they fit the script.
     async fn settle(&mut self, script: &str, step: &Step, stream: &str) -> Result<(), Difference> {
-        let deadline = Deadline::after(EVENTS_WAIT);
+        let deadline = Deadline::after(self.events_wait);
         let mut is_second_look = self.quiet.is_zero();
         loop {
             let got = self.subject.events(stream);

@@ -13,6 +13,8 @@ use crate::subject::{Subject, target_dir};
 /// longer script.
 const ATTEMPTS_MAX: usize = 120;
 const SHRINK_WITHIN: Duration = Duration::from_secs(120);
+/// Each attempt that still shows a difference in events takes this long.
+const EVENTS_WAIT: Duration = Duration::from_secs(5);
 
 /// The shrunk script, with its difference.
 pub struct Shrunk {
@@ -66,6 +68,7 @@ async fn attempt(subject: &Subject, doctor: Option<Doctor>, lines: &[String]) ->
     let script = Script::of_lines("shrinking", lines.iter().map(String::as_str));
     let mut pair = Pair::started(subject, &[]).await;
     pair.subject.doctor = doctor;
+    pair.events_wait = EVENTS_WAIT;
     pair.run(&script).await.err()
 }
 

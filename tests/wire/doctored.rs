@@ -1,6 +1,8 @@
 //! Tests the comparison itself. It must see no difference between two real etcds. It must notice one falsified answer
 //! and shrink the script.
 
+use std::time::Duration;
+
 use kuorum_tests::generate;
 use kuorum_tests::lockstep::Pair;
 use kuorum_tests::script::Script;
@@ -54,8 +56,9 @@ fn a_falsified_event_is_seen() {
         let script = Script::of_lines("event", lines);
         let mut pair = Pair::started(&Subject::etcd(), &[]).await;
         pair.run(&script).await.unwrap();
-        // The watcher is the same, but the script expects one event less.
-        let missing = Script::parse("event", "watch S1 a\nput a 1\nevents S1\n= no events\n").unwrap();
+        // The watcher is the same, but the script expects one event less. The event arrives before the progress notification.
+        let missing = Script::parse("event", "watch S1 a\nput a 1\nprogress S1\nevents S1\n= no events\n").unwrap();
+        pair.events_wait = Duration::ZERO;
         let difference = pair.run(&missing).await.unwrap_err();
         assert!(difference.got.contains("PUT a=1"), "{difference}");
     });

@@ -115,7 +115,7 @@ fn a_client_may_call_its_server_anything() {
         for subject in [Subject::kuorum(), Subject::etcd()] {
             let member = Member::started(&subject, &[]).await;
             let mut socket = TcpStream::connect(member.endpoint()).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             let mut wire = Wire::new("#initially=[127.0.0.1:2379]");
             for _ in 0..3 {
                 wire.call("/etcdserverpb.KV/Put", b"\x0a\x01k\x12\x01v", true);

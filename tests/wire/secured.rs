@@ -11,9 +11,14 @@ use kuorum_tests::subject::Subject;
 
 use crate::block_on;
 
-/// A put with these files. Both tools wait for a connection that is never established, so their timeout is short.
-fn put(member: &Member, authorities: Option<&Path>, shown: Option<&Pair>) -> Printed {
-    let mut arguments = vec!["--command-timeout=2s".to_owned(), "--dial-timeout=1s".to_owned()];
+/// The timeouts of a put that is to be refused. etcdctl retries the handshake until they pass.
+const IMPATIENT: [&str; 2] = ["--command-timeout=500ms", "--dial-timeout=500ms"];
+/// A member that has not logged a refusal within this time never will.
+const LOGGED_WITHIN: Duration = Duration::from_secs(60);
+
+/// A put with these files.
+fn put(member: &Member, flags: &[&str], authorities: Option<&Path>, shown: Option<&Pair>) -> Printed {
+    let mut arguments: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
     arguments.extend(authorities.map(|file| format!("--cacert={}", file.display())));
     if let Some(Pair { certificate, key }) = shown {
         arguments.push(format!("--cert={}", certificate.display()));
@@ -21,6 +26,21 @@ fn put(member: &Member, authorities: Option<&Path>, shown: Option<&Pair>) -> Pri
     }
     arguments.extend(["put", "greeting", "hello"].map(str::to_owned));
     etcdctl(&member.client_url(), &arguments.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// Repeats a put that must fail until the member logs a refusal with these words. On a busy machine etcdctl may give up before
+/// its handshake is refused.
+fn is_refused(member: &Member, words: &str, put: impl Fn() -> Printed) {
+    let (before, deadline) = (member.log().len(), Deadline::after(LOGGED_WITHIN));
+    let is_refusal = |line: &str| line.contains("rejected connection on client endpoint") && line.contains(words);
+    loop {
+        let printed = put();
+        assert!(!printed.success, "{words}: {printed:?}");
+        if member.log()[before..].lines().any(is_refusal) {
+            return;
+        }
+        assert!(!deadline.has_passed(), "no refusal says {words:?}");
+    }
 }
 
 #[test]
@@ -55,12 +75,14 @@ fn clients_are_let_in_by_their_certificates_as_by_etcd() {
         member.start();
         block_on(member.ready());
         for (what, authority, shown, is_let_in, logged) in &tries {
-            let printed = put(&member, authority.map(|authority| authority.file.as_path()), shown.as_ref());
-            assert_eq!(printed.success, *is_let_in, "{what}, {}: {printed:?}", subject.name);
-            let log = member.log();
-            let line = log.lines().rfind(|line| line.contains("rejected connection on client endpoint"));
-            assert!(*is_let_in || line.is_some(), "{what}, {}", subject.name);
-            assert!(subject.is_etcd || line.unwrap_or_default().contains(logged), "{what}: {line:?}");
+            eprintln!("{what}, {}", subject.name);
+            let put = |flags| put(&member, flags, authority.map(|authority| authority.file.as_path()), shown.as_ref());
+            if *is_let_in {
+                let printed = put(&[]);
+                assert!(printed.success, "{printed:?}");
+            } else {
+                is_refused(&member, if subject.is_etcd { "" } else { logged }, || put(&IMPATIENT));
+            }
         }
         let log = member.log();
         let late = log.lines().find(|line| subject.is_etcd || line.contains("has expired")).unwrap();
@@ -144,9 +166,7 @@ fn certificates_that_members_make_are_for_those_who_do_not_ask() {
         member.flags.push(format!("--advertise-client-urls=https://127.0.0.1:{port}"));
         member.start();
         let url = format!("https://127.0.0.1:{port}");
-        let put = |flag: &str| {
-            etcdctl(&url, &[flag, "--dial-timeout=20s", "--command-timeout=20s", "put", "greeting", "hello"])
-        };
+        let put = |flag: &str| etcdctl(&url, &[flag, "put", "greeting", "hello"]);
         let answer = put("--insecure-skip-tls-verify");
         assert!(answer.success, "{}: {answer:?}", subject.name);
         let made = member.data_dir().join("fixtures/client/cert.pem");

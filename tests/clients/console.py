@@ -28,6 +28,8 @@ from playwright.sync_api import expect, sync_playwright
 KUORUM = os.environ["KUORUM_BIN"]
 # An unoptimized member takes many seconds to compile a plugin.
 PATIENCE_MS = 60_000
+# The browser competes with the members for the CPU. A stall must not cause an election, which would fail requests.
+ELECTION_TIMEOUT = "--election-timeout=3000"
 BROWSER_FLAGS = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
 MARKUP = '<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>'
 
@@ -63,7 +65,7 @@ class ConsoleTest(unittest.TestCase):
 
     @classmethod
     def start_cluster(cls):
-        return Cluster(cls.home, 3, flags=["--enable-console", "--bcrypt-cost=4", f"--backup-dir={cls.home}/backups"])
+        return Cluster(cls.home, 3, flags=[ELECTION_TIMEOUT, "--enable-console", "--bcrypt-cost=4", f"--backup-dir={cls.home}/backups"])
 
     def setUp(self):
         context = browser.new_context()
@@ -488,7 +490,7 @@ class SecuredCluster(Cluster):
     def __init__(self, directory, count, pair):
         self.pair = pair
         flags = [f"--trusted-ca-file={pair[0]}", f"--cert-file={pair[0]}", f"--key-file={pair[1]}", "--client-cert-auth"]
-        super().__init__(directory, count, flags=flags)
+        super().__init__(directory, count, flags=[ELECTION_TIMEOUT, *flags])
 
     def tls(self):
         tls = ssl.create_default_context(cafile=self.pair[0])

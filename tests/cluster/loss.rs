@@ -63,7 +63,7 @@ fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_others_are_
         for number in [leader, other] {
             cluster.members[number].ready().await;
         }
-        put(&mut client, "k", "together").await.unwrap();
+        client.put_for_sure(pb::PutRequest { key: "k".into(), value: "together".into(), ..Default::default() }).await;
         cluster.aligned().await;
         assert_eq!(get(&mut cluster.client(leader), "k", false).await.unwrap(), "together");
     });

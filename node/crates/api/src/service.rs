@@ -203,6 +203,7 @@ impl Node {
 pub(crate) fn refusal_of(error: ReadError) -> Refusal {
     match error {
         ReadError::Refused(refusal) => refusal.into(),
+        ReadError::PinLost(loss) => Refusal::PinLost(loss),
         ReadError::ResultTooLarge => Refusal::ResponseTooLarge,
         error @ (ReadError::OverBudget | ReadError::Storage(_)) => Refusal::Internal(error.to_string()),
     }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use kuorum_store::mvcc::{OverLimit, query};
+use kuorum_store::mvcc::{OverLimit, PinLoss, query};
 
 use crate::policy::plugins;
 use crate::{auth, cluster};
@@ -81,6 +81,8 @@ pub enum Refusal {
     NoStreamSlot,
     /// The stream was the slowest, and lost its permit to a waiting one.
     StreamSlotLost,
+    /// The store has given up the revision that a slow client was reading.
+    PinLost(PinLoss),
     /// The response is too large to buffer for its client.
     ResponseTooLarge,
     /// The response exceeds the maximum message size.

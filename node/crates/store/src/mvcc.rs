@@ -62,7 +62,7 @@ pub use export::{StoreExport, import};
 pub use history::HistoryLimit;
 pub use large_values::Conversion;
 pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
-pub use pin::RevisionPin;
+pub use pin::{PinLoss, RevisionPin};
 pub use read_budget::ReadBudget;
 pub use startup::{LoadedCheckpoint, open, open_with};
 pub use store::{KvHash, Store, StoreSizes};
@@ -119,6 +119,8 @@ pub enum ReadError {
     OverBudget,
     /// The result takes more memory than its [`ReadBudget`] allows.
     ResultTooLarge,
+    /// The store has given up a pinned revision.
+    PinLost(PinLoss),
     Storage(StorageError),
 }
 
@@ -135,6 +137,7 @@ impl fmt::Display for ReadError {
             Self::Refused(BadRevision::Future { current }) => write!(f, "past the current revision {current}"),
             Self::OverBudget => write!(f, "the read exceeds its scan budget"),
             Self::ResultTooLarge => write!(f, "the result is too large for one response"),
+            Self::PinLost(loss) => loss.fmt(f),
             Self::Storage(error) => error.fmt(f),
         }
     }

@@ -16,7 +16,7 @@ use kuorum_base::budget::BudgetUse;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
-use kuorum_store::mvcc::{ReadError, RevisionPin};
+use kuorum_store::mvcc::{ReadBudget, ReadError, RevisionPin};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
@@ -78,7 +78,9 @@ impl RangeLengths {
                 }
                 let mut length = KvsLength::default();
                 // The store is fetched only here, since a Raft snapshot may have replaced it meanwhile.
-                let (pin, summary) = store.get().visit_and_pin(&query, &mut length).map_err(refusal_of)?;
+                let pin = store.get().pin(query.revision).map_err(refusal_of)?;
+                let summary =
+                    pin.visit_within(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut length).map_err(refusal_of)?;
                 Ok(Arc::new(MeasuredRange { pin, query, summary, length }))
             }
         };

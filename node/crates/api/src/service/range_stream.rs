@@ -1,8 +1,8 @@
 //! KV.RangeStream: one range in several messages, all read at one revision.
 //!
 //! The first chunk holds ten keys; each later one twice or half as many as the last, so that chunks come near
-//! --max-request-bytes. Header, `more` and `count` stand in the last chunk alone. The revision is pinned by the first
-//! chunk, not in the store: a compaction may overtake the stream, which then ends with "compacted", as in etcd. Unlike
+//! --max-request-bytes. Header, `more` and `count` stand in the last chunk alone. A [`RevisionPin`] keeps the revision
+//! readable when a compaction overtakes the stream. etcd ends the stream with "compacted" then. Unlike
 //! in etcd, a sort target without an order, which every check lets through, does not make the stream repeat keys: each chunk
 //! is sorted in itself, and the chunks follow the keys.
 
@@ -18,14 +18,14 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::{RangeQuery, SortOrder, SortTarget};
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
-use kuorum_store::mvcc::{ReadBudget, ReadError, Store, range};
+use kuorum_store::mvcc::{ReadBudget, ReadError, RevisionPin, Store, range};
 use prost::Message as _;
 
 use super::caller::Caller;
 use super::encoded::counted;
 use super::reads::{self, StoreRead};
 use super::users::{self, Authorization};
-use super::{Node, Result};
+use super::{Node, Result, refusal_of};
 
 /// From etcd (initialStreamChunkLimit).
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -37,6 +37,7 @@ pub(crate) struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
     permit: Authorization,
+    pin: Arc<RevisionPin>,
     /// The rest of the range. `limit` is that of the next chunk.
     query: RangeQuery,
     /// The order of the keys within each chunk.
@@ -46,8 +47,6 @@ pub(crate) struct RangeStream {
     /// Keys that the client still wants.
     wanted: i64,
     sent: i64,
-    /// The store's revision when the stream began.
-    header_revision: i64,
     ended: bool,
 }
 
@@ -70,8 +69,9 @@ impl RangeStream {
         (query.key, query.range_end) = (truncated_bound(&query.key), truncated_bound(&query.range_end));
         let wanted = if query.limit > 0 { query.limit } else { i64::MAX };
         query.limit = wanted.min(FIRST_CHUNK_KEYS);
-        let (sent, header_revision, ended) = (0, 0, false);
-        Ok(Self { node, caller, permit, query, target, strips_values, wanted, sent, header_revision, ended })
+        let pin = Arc::new(node.store.get().pin(query.revision).map_err(refusal_of)?);
+        let (sent, ended) = (0, false);
+        Ok(Self { node, caller, permit, pin, query, target, strips_values, wanted, sent, ended })
     }
 
     /// The next chunk, encoded; `None` after the last.
@@ -94,12 +94,6 @@ impl RangeStream {
         // A single-key request must not continue to the following keys.
         let is_range = !self.query.range_end.is_empty();
         let (mut kvs, more) = (chunk.kvs, summary.more || (is_range && chunk.is_full));
-        if self.header_revision == 0 {
-            self.header_revision = summary.revision.0;
-            if self.query.revision <= 0 {
-                self.query.revision = summary.revision.0;
-            }
-        }
         if self.query.count_only {
             return Ok(Some((self.last(Vec::new(), false, summary.count), reservation)));
         }
@@ -125,7 +119,7 @@ impl RangeStream {
 
     fn last(&mut self, kvs: Vec<KeyValue>, more: bool, count: i64) -> RangeStreamResponse {
         self.ended = true;
-        let header = Some(self.node.header_fields.header(self.header_revision));
+        let header = Some(self.node.header_fields.header(self.pin.header_revision().0));
         RangeStreamResponse { range_response: Some(RangeResponse { header, kvs, more, count }) }
     }
 
@@ -133,7 +127,6 @@ impl RangeStream {
         let query = RangeQuery {
             key: self.query.key.clone(),
             range_end: self.query.range_end.clone(),
-            revision: self.query.revision,
             count_only: true,
             ..RangeQuery::default()
         };
@@ -143,11 +136,13 @@ impl RangeStream {
     async fn read(&self, query: RangeQuery) -> Result<(RangeChunk, RangeSummary, Reservation)> {
         metrics::get().mvcc.ranges.increment(1);
         let bytes_max = CHUNK_SIZES_MAX * self.node.limits.request_bytes_max;
-        reads::read(&self.node, &self.caller, ChunkRead { query, bytes_max, budget: self.node.budget.clone() }).await
+        let read = ChunkRead { pin: Arc::clone(&self.pin), query, bytes_max, budget: self.node.budget.clone() };
+        reads::read(&self.node, &self.caller, read).await
     }
 }
 
 struct ChunkRead {
+    pin: Arc<RevisionPin>,
     query: RangeQuery,
     bytes_max: usize,
     budget: Budget,
@@ -158,10 +153,12 @@ impl StoreRead for ChunkRead {
 
     fn read(&self, store: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError> {
         let mut chunk = RangeChunk { bytes_max: self.bytes_max, ..RangeChunk::default() };
+        let moved = self.pin.moved_to(store);
+        let pin = moved.as_ref().unwrap_or(&self.pin);
         // Counting the remaining keys at an old revision would get slower with each chunk.
         let summary = match self.query.count_only {
-            true => store.visit_within(&self.query, meter, &mut chunk)?,
-            false => store.visit_uncounted(&self.query, meter, &mut chunk)?,
+            true => pin.visit_within(&self.query, meter, &mut chunk)?,
+            false => pin.visit_uncounted(&self.query, meter, &mut chunk)?,
         };
         chunk.kvs.truncate(usize::try_from(self.query.limit).unwrap_or(usize::MAX));
         let reservation = self.budget.reserve(chunk.bytes);

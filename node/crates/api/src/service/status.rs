@@ -34,6 +34,7 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::Plugin(refused) => (plugin_code(refused), format!("kuorum: {refused}").into()),
         Refusal::Level(refused) => (Code::FailedPrecondition, format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
+        Refusal::PinLost(loss) => (Code::ResourceExhausted, format!("kuorum: {loss}").into()),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
         Refusal::NoVerdict(no_verdict) => (Code::Unavailable, no_verdict_text(no_verdict).into()),
         // etcd implements locks and elections through an internal client, which loses the code.
@@ -135,6 +136,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::KeyTooLarge
         | Refusal::Invalid(_)
         | Refusal::OverLimit(_)
+        | Refusal::PinLost(_)
         | Refusal::Level(_)
         | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)

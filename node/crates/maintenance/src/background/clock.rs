@@ -167,6 +167,7 @@ impl ClockThread {
             mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, (now_ms, unix_ms));
             self.rates.sample(now_ms, &self.parts.store.get());
             self.parts.check_free_space();
+            self.parts.store.get().release_views(now_ms);
             self.check_commit(now_ms);
         }
     }

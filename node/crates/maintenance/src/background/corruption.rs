@@ -235,9 +235,11 @@ impl<P: PeerHashes> CorruptionCheck<P> {
 pub fn reply_of_error(error: &ReadError) -> HashReply {
     match error {
         ReadError::Storage(error) if error.is_corruption() => HashReply::Damaged(error.to_string()),
-        ReadError::Storage(_) | ReadError::Refused(_) | ReadError::OverBudget | ReadError::ResultTooLarge => {
-            HashReply::Nothing
-        }
+        ReadError::Storage(_)
+        | ReadError::Refused(_)
+        | ReadError::OverBudget
+        | ReadError::ResultTooLarge
+        | ReadError::PinLost(_) => HashReply::Nothing,
     }
 }
 

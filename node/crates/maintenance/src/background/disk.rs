@@ -19,10 +19,6 @@ use tokio::sync::watch;
 
 use crate::background::{DiskJob, checkpoint};
 
-/// How long a compaction waits for reads of the history that it removes, and how often it polls. A slower read fails.
-const READERS_TIMEOUT: Duration = Duration::from_secs(30);
-const READERS_POLL: Duration = Duration::from_millis(20);
-
 /// How often a compaction that found the disk full is retried.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 const COMPACTION_WAITS: &str =
@@ -152,10 +148,6 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
         return None;
     }
     let store = parts.store.get();
-    let wait_start = Instant::now();
-    while store.is_pinned_below(to) && wait_start.elapsed() < READERS_TIMEOUT {
-        std::thread::sleep(READERS_POLL);
-    }
     let started = Instant::now();
     let pause = parts.compaction_pause;
     let mvcc = &metrics::get().mvcc;

@@ -718,7 +718,7 @@ fn show_range(answer: &RangeResult) -> String {
 fn show_error(error: &ReadError) -> String {
     match error {
         ReadError::Refused(refusal) => format!("refused: {refusal:?}"),
-        error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_)) => {
+        error => {
             panic!("the store failed: {error}")
         }
     }

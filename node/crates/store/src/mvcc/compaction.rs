@@ -88,9 +88,9 @@ impl Store {
             Err(StorageError::Io { .. }) => None,
             hashed => Some(hashed?),
         };
-        self.0.pins.mark_removed(to);
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
+        self.hold_pinned_below(to);
         self.0.is_compacting.store(true, Ordering::Release);
         let batch = self.0.storage.batch();
         let mut pass = CompactionPass { store: self, batch, records: 0, stats: CompactionStats::default(), pause };

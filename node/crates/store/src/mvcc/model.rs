@@ -208,7 +208,7 @@ fn check_reads(random: &mut StdRng, model: &Model, subject: &TestStore) {
     match answer {
         Err(ReadError::Refused(BadRevision::Future { .. })) => assert!(revision > model.revision),
         Err(ReadError::Refused(BadRevision::Compacted { .. })) => assert!(revision < model.compacted),
-        Err(error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_))) => panic!("{error}"),
+        Err(error) => panic!("{error}"),
         Ok(answer) => {
             let at = if revision <= 0 { model.revision } else { revision };
             let expected = model.range(from, to, at);

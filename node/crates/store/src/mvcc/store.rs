@@ -21,7 +21,7 @@ use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::large_values::ConversionCursor;
 use crate::mvcc::limits::{self, OverLimit, PrefixLimits, UsageCache, WriteSet};
 use crate::mvcc::loader::ValueLoader;
-use crate::mvcc::pin::{RevisionPin, RevisionPins};
+use crate::mvcc::pin::RevisionPins;
 use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
 use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, PutMetadata, StoredValue};
@@ -262,20 +262,6 @@ impl Store {
         Ok(plain_summary(query, &read, read.current))
     }
 
-    /// Like [`Store::visit_within`], without a budget. The pin keeps the keys readable until it is dropped.
-    pub fn visit_and_pin(
-        &self,
-        query: &RangeQuery,
-        sink: &mut dyn RangeSink,
-    ) -> Result<(RevisionPin, RangeSummary), ReadError> {
-        let (pin, current) = self.pin(query.revision)?;
-        let at = Some(ChangeId::end_of(pin.at()));
-        let params = ReadParams { at, limit: plain_limit(query), is_pinned: true, is_counted: true };
-        let read = self.read(query, params, &mut ReadBudget::UNBOUNDED.clone(), sink);
-        pin.check()?;
-        Ok((pin, plain_summary(query, &read?, current)))
-    }
-
     /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the limit.
     pub(super) fn visit_as_of(
         &self,
@@ -288,7 +274,7 @@ impl Store {
         Ok(self.read(query, params, budget, sink)?.count)
     }
 
-    fn read(
+    pub(super) fn read(
         &self,
         query: &RangeQuery,
         params: ReadParams,
@@ -527,34 +513,34 @@ impl StoreInner {
 
 /// The parameters of a read that do not come from its query.
 #[derive(Clone, Copy)]
-struct ReadParams {
+pub(super) struct ReadParams {
     /// The change to read at. Overrides the query's revision.
-    at: Option<ChangeId>,
+    pub(super) at: Option<ChangeId>,
     /// The number of keys wanted. `None` for all.
-    limit: Option<usize>,
+    pub(super) limit: Option<usize>,
     /// Whether a pin keeps the change readable even if it is compacted.
-    is_pinned: bool,
+    pub(super) is_pinned: bool,
     /// Whether to count the keys past the limit.
-    is_counted: bool,
+    pub(super) is_counted: bool,
 }
 
 /// How many keys a plain query wants; `None` for all.
-fn plain_limit(query: &RangeQuery) -> Option<usize> {
+pub(super) fn plain_limit(query: &RangeQuery) -> Option<usize> {
     debug_assert!(query.is_plain(), "{query:?} needs sorting or filtering");
     query.keys_max()
 }
 
-fn plain_summary(query: &RangeQuery, read: &ReadOutcome, revision: Revision) -> RangeSummary {
+pub(super) fn plain_summary(query: &RangeQuery, read: &ReadOutcome, revision: Revision) -> RangeSummary {
     let more = !query.count_only && plain_limit(query).is_some_and(|limit| read.count > limit);
     let count = i64::try_from(read.count).expect("fewer keys than bytes of memory");
     RangeSummary { more, count, revision }
 }
 
-struct ReadOutcome {
+pub(super) struct ReadOutcome {
     /// Live keys in the range, including those past the limit.
-    count: usize,
+    pub(super) count: usize,
     /// The store's revision when it was read.
-    current: Revision,
+    pub(super) current: Revision,
 }
 
 /// Keys and their states, copied from the index. One buffer holds all the keys.

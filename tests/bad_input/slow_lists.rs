@@ -1,0 +1,144 @@
+//! Clients that stop reading halfway. Compaction and defragmentation must not wait for them, nor take their data away.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::client::Client;
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::member::Member;
+use kuorum_tests::random::Random;
+use kuorum_tests::raw;
+use kuorum_tests::small_disk::SmallDisk;
+use kuorum_tests::subject::Subject;
+use prost::Message as _;
+use tonic::transport::Endpoint;
+use tonic::{Code, Status, Streaming};
+
+use crate::block_on;
+
+/// Together the values are too large for a response that is built in memory.
+const VALUES: usize = 48;
+const VALUE_BYTES: usize = 512 << 10;
+const FREED_WITHIN: Duration = Duration::from_secs(60);
+
+fn all() -> pb::RangeRequest {
+    pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..pb::RangeRequest::default() }
+}
+
+/// Puts values that do not compress, and returns them.
+async fn fill(client: &mut Client) -> Vec<Bytes> {
+    let (mut random, mut values) = (Random::new(1), Vec::new());
+    for number in 0..VALUES {
+        let value: Bytes = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_le_bytes()).collect();
+        let key = format!("k{number:02}").into();
+        client.kv.put(pb::PutRequest { key, value: value.clone(), ..pb::PutRequest::default() }).await.unwrap();
+        values.push(value);
+    }
+    values
+}
+
+/// Begins a call on a connection that takes only the start of the response.
+async fn begin(member: &Member, method: &'static str, request: Vec<u8>) -> Streaming<Bytes> {
+    let endpoint = Endpoint::from_shared(member.client_url()).unwrap().initial_stream_window_size(65_535);
+    raw::ask(&endpoint.connect().await.unwrap(), method, request).await.unwrap()
+}
+
+/// A Range and a RangeStream of all keys, whose revision is chosen.
+struct Lists {
+    range: Streaming<Bytes>,
+    stream: Streaming<Bytes>,
+    first_chunk: Bytes,
+}
+
+impl Lists {
+    async fn begin(member: &Member) -> Lists {
+        let range = begin(member, "/etcdserverpb.KV/Range", all().encode_to_vec()).await;
+        let mut stream = begin(member, "/etcdserverpb.KV/RangeStream", all().encode_to_vec()).await;
+        let first_chunk = stream.message().await.unwrap().unwrap();
+        Lists { range, stream, first_chunk }
+    }
+
+    /// Reads the rest, and returns the values of each.
+    async fn finish(mut self) -> [Result<Vec<Bytes>, Status>; 2] {
+        let values = |response: pb::RangeResponse| response.kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>();
+        let range = self.range.message().await;
+        let range = range.map(|message| values(pb::RangeResponse::decode(message.unwrap()).unwrap()));
+        let (mut streamed, mut next) = (Vec::new(), Ok(Some(self.first_chunk)));
+        while let Ok(Some(chunk)) = next {
+            streamed.extend(values(pb::RangeStreamResponse::decode(chunk).unwrap().range_response.unwrap()));
+            next = self.stream.message().await;
+        }
+        [range, next.map(|_| streamed)]
+    }
+}
+
+/// Deletes all keys, and removes them from the store.
+async fn remove_all(client: &mut Client) {
+    let delete = pb::DeleteRangeRequest { key: all().key, range_end: all().range_end, prev_kv: false };
+    let revision = client.kv.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+}
+
+/// Waits until the value files are gone from the disk.
+async fn values_are_freed(member: &Member) {
+    let deadline = Deadline::after(FREED_WITHIN);
+    loop {
+        let files = std::fs::read_dir(member.data_dir().join("member/store/values")).unwrap();
+        let bytes: u64 = files.filter_map(|file| file.ok()?.metadata().ok()).map(|file| file.len()).sum();
+        if bytes < VALUE_BYTES as u64 {
+            return;
+        }
+        assert!(!deadline.has_passed(), "{bytes} bytes stay in value files");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut client = member.client();
+        let values = fill(&mut client).await;
+        let lists = Lists::begin(&member).await;
+        let mut snapshot = begin(&member, "/etcdserverpb.Maintenance/Snapshot", Vec::new()).await;
+        snapshot.message().await.unwrap();
+        let (key, range_end) = (all().key, all().range_end);
+        let history = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(history));
+        let watch = pb::WatchRequest { request_union }.encode_to_vec();
+        let _watch = begin(&member, "/etcdserverpb.Watch/Watch", watch).await;
+
+        remove_all(&mut client).await;
+        for list in lists.finish().await {
+            assert!(list.unwrap() == values, "the list has other values");
+        }
+        values_are_freed(&member).await;
+    });
+}
+
+#[test]
+fn stalled_lists_give_way_when_the_disk_fills_up() {
+    block_on(async {
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 512) else {
+            return eprintln!("mounting is refused: nothing was tested");
+        };
+        member.set_data_dir(disk.path().join("data"));
+        member.start();
+        let mut client = member.ready().await;
+        fill(&mut client).await;
+        let lists = Lists::begin(&member).await;
+        remove_all(&mut client).await;
+
+        disk.fill(64 << 20);
+        values_are_freed(&member).await;
+        for list in lists.finish().await {
+            let refusal = list.map(drop).unwrap_err();
+            assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+            assert!(refusal.message().contains("low on disk space"), "{refusal}");
+        }
+        member.kill();
+    });
+}

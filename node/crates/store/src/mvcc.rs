@@ -36,6 +36,7 @@ pub mod query;
 pub mod range;
 pub mod read_budget;
 pub mod record;
+mod repair;
 mod replay;
 pub mod revision;
 mod selection;

@@ -20,6 +20,7 @@ mod journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod merging;
+mod space;
 mod tables;
 #[cfg(test)]
 pub mod tests;
@@ -40,8 +41,8 @@ pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
-pub use self::values::CollectionStats;
-use self::values::{Layout, Pointer, Tolerance, ValueFiles, ValueReader};
+pub use self::values::{CollectionStats, DamagedValue, ValueSource};
+use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
 
 /// The size of the block cache. Each scan of a large store fills it. The page cache holds the blocks too, compressed.
@@ -238,9 +239,18 @@ impl Storage {
         self.fjall().map_or(Ok(()), |engine| engine.check_free_space(needed_bytes))
     }
 
+    /// Fails unless the write buffer can still be flushed after a commit of this size. So that commit never blocks another one.
+    pub(crate) fn check_commit_space(&self, bytes: u64) -> Result<(), StorageError> {
+        self.fjall().map_or(Ok(()), |engine| engine.check_flush_space(bytes))
+    }
+
     /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.
     pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.trees.all().try_for_each(|tree| tables::check(tree, pause)))
+    }
+
+    pub(crate) fn damage(&self) -> &KnownDamage {
+        dispatch!(Engine, &self.0, |engine| engine.damage())
     }
 
     /// Whether a read met corruption since the last call.
@@ -299,8 +309,8 @@ impl StorageView {
     }
 
     /// See [`ValueReader::inline`].
-    pub(crate) fn inline(&self, record: Bytes) -> Result<Bytes, StorageError> {
-        if values::has_pointer(&record) { self.values().inline(record) } else { Ok(record) }
+    pub(crate) fn inline(&self, name: VersionName<'_>, record: Bytes) -> Result<Bytes, StorageError> {
+        if values::has_pointer(&record) { self.values().inline(name, record) } else { Ok(record) }
     }
 
     pub(crate) fn values(&self) -> ValueReader {

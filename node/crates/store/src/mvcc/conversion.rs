@@ -50,7 +50,7 @@ impl StoreExport {
                     continue;
                 }
             }
-            let record = values.inline(record)?;
+            let record = values.inline(id.of(&key), record)?;
             let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
             visit(ExportedVersion { key: &key, id, value })?;
         }

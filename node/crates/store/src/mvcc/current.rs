@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use crate::mvcc::Store;
+use crate::storage::ValueSource;
 
 /// The shared handle. A read gets the store once and uses it to its end. Cheap to clone.
 // A lock, since every I/O worker reads and the apply thread replaces. It is held to copy a pointer.
@@ -20,8 +21,15 @@ impl CurrentStore {
         self.0.read().clone()
     }
 
+    /// Calls [`Store::set_value_source`] on this store, and on those that replace it.
+    pub fn set_value_source(&self, source: ValueSource) {
+        self.0.read().set_value_source(source);
+    }
+
     /// Replaces the store and returns the old one.
     pub fn replace(&self, store: Store) -> Store {
-        std::mem::replace(&mut self.0.write(), store)
+        let mut current = self.0.write();
+        store.0.storage.damage().set_source(current.0.storage.damage().source());
+        std::mem::replace(&mut current, store)
     }
 }

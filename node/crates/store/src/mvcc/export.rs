@@ -10,7 +10,7 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, record, startup};
-use crate::storage::values::ValueReader;
+use crate::storage::values::{ValueReader, has_pointer};
 use crate::storage::{BulkLoad, Keyspace, Record, RecordScan, Storage, StorageError, StorageView};
 
 /// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
@@ -56,7 +56,13 @@ impl StoreExport {
         floor.raise(self.removed.0);
         let (mut obsolete, (versions, values)) = (floor.filters()(), self.into_versions());
         let versions = versions.filter(move |found| !matches!(found, Ok((key, _)) if obsolete.should_drop(key)));
-        let inline = move |(key, record): Record| Ok((Keyspace::Kv, (key, values.inline(record)?)));
+        let inline = move |(key, mut record): Record| {
+            if has_pointer(&record) {
+                let (prefix, id) = record::split_kv_key(&key).ok_or(record::BAD_KV_KEY)?;
+                record = values.inline(id.of(&record::unescape(prefix)), record)?;
+            }
+            Ok((Keyspace::Kv, (key, record)))
+        };
         versions.map(move |found| found.and_then(&inline)).chain(rev).chain(sys)
     }
 

@@ -100,7 +100,7 @@ fn load(view: &StorageView, id: ChangeId, stored: ChangeRecord) -> Result<Option
         return Ok(Some(Change { id, kind: ChangeKind::Delete, kv, previous }));
     }
     let Some(record) = view.get(Keyspace::Kv, &record::kv_key(&key, id))? else { return Ok(None) };
-    let (PutMetadata { created, version, lease }, value) = load_version(view, record)?;
+    let (PutMetadata { created, version, lease }, value) = load_version(view, id.of(&key), record)?;
     let kv = KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease };
     Ok(Some(Change { id, kind: ChangeKind::Put, kv, previous }))
 }

@@ -1,4 +1,4 @@
-//! The upkeep of value files: which values are live, their garbage collection and scrub, and the conversion of an older store.
+//! The upkeep of value files: which values are live, their garbage collection, and the conversion of an older store.
 //!
 //! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one scan of `kv`
 //! marks the live pointers, and no count of garbage has to survive a crash.
@@ -58,26 +58,8 @@ impl Store {
         Ok((stats, live.iter().map(|pointer| u64::from(pointer.value_bytes)).sum()))
     }
 
-    /// Verifies all live values, and calls `pause` with the bytes read since the last call.
-    pub(super) fn check_values(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        if self.0.storage.layout() == Layout::Inline {
-            return Ok(());
-        }
-        self.0.storage.view().values().check_files()?;
-        let floor = self.0.floor.get();
-        for pointer in self.live_values()? {
-            // A view for each value, so that garbage collection can delete files meanwhile.
-            let checked = self.0.storage.view().values().check(pointer);
-            match checked {
-                Err(StorageError::MissingValue { .. }) if self.0.floor.get() != floor => {}
-                checked => pause(checked?),
-            }
-        }
-        Ok(())
-    }
-
     /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most.
-    fn live_values(&self) -> Result<Vec<Pointer>, StorageError> {
+    pub(super) fn live_values(&self) -> Result<Vec<Pointer>, StorageError> {
         let (mut live, mut obsolete) = (Vec::new(), self.0.floor.filters()());
         let all = (Bound::Unbounded, Bound::Unbounded);
         long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |_, key, record| {
@@ -146,4 +128,4 @@ impl Store {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

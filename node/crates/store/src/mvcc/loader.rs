@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::record;
+use crate::mvcc::revision::ChangeId;
 use crate::mvcc::store::{NO_VALUE, StoreInner};
 use crate::storage::{Keyspace, RecordScan, StorageError, StorageView};
 
@@ -47,7 +48,7 @@ impl<'a> ValueLoader<'a> {
         }
         self.misses += 1;
         if self.misses > MISSES_BEFORE_SCAN
-            && let Some(record) = self.advance_to(&record::kv_key(key, state.modified))?
+            && let Some(record) = self.advance_to(key, state.modified)?
         {
             visit(record::value_record(&record).ok_or(NO_VALUE)?.value);
             return Ok(true);
@@ -57,7 +58,8 @@ impl<'a> ValueLoader<'a> {
     }
 
     /// Advances the iterator to this record. `None` when the iterator is past it, or too far from it.
-    fn advance_to(&mut self, wanted: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn advance_to(&mut self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
+        let wanted = &record::kv_key(key, id)[..];
         let (view, scan) = self.scan.get_or_insert_with(|| {
             let view = self.inner.storage.view();
             let scan = view.scan(Keyspace::Kv, (Bound::Included(wanted), Bound::Unbounded));
@@ -68,7 +70,7 @@ impl<'a> ValueLoader<'a> {
             let (record_key, value) = record?;
             match record_key.as_ref().cmp(wanted) {
                 Ordering::Less => {}
-                Ordering::Equal => return view.inline(value).map(Some),
+                Ordering::Equal => return view.inline(id.of(key), value).map(Some),
                 Ordering::Greater => break,
             }
         }

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use crate::storage::DamagedValue;
+use crate::storage::values::VersionName;
+
 /// A main revision. It grows by exactly one with every applied request that wrote.
 ///
 /// An empty store is at revision 1, and the first write makes revision 2, as in etcd.
@@ -38,5 +41,14 @@ impl ChangeId {
     /// An id at or after every change of this revision.
     pub fn end_of(main: Revision) -> Self {
         Self { main, sub: u32::MAX }
+    }
+
+    /// The version of `key` that this change wrote.
+    pub(crate) fn of(self, key: &[u8]) -> VersionName<'_> {
+        VersionName { key, revision: self.main.0, sub: self.sub }
+    }
+
+    pub(crate) fn of_damaged(damaged: &DamagedValue) -> Self {
+        Self { main: Revision(damaged.revision), sub: damaged.sub }
     }
 }

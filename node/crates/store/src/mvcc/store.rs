@@ -33,7 +33,8 @@ use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::mvcc::{MvccOptions, ReadError};
-use crate::storage::{Keyspace, Storage, StorageError, StorageView, values};
+use crate::storage::values::{self, VersionName};
+use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The fixed size assumed for the `sys` keyspace: a few hundred bytes, in one block. The caller adds plugin components.
 const SYS_RECORDS_BYTES: u64 = 4_096;
@@ -286,9 +287,7 @@ impl Store {
             match self.try_read(query, params, budget, sink) {
                 Ok(Some(read)) => return Ok(read),
                 Ok(None) => sink.restart(),
-                Err(ReadError::Storage(StorageError::MissingValue { .. })) if self.0.floor.get() != floor => {
-                    sink.restart()
-                }
+                Err(ReadError::Storage(StorageError::DamagedValue(_))) if self.0.floor.get() != floor => sink.restart(),
                 Err(error) => return Err(error),
             }
         }
@@ -444,17 +443,6 @@ impl Store {
         self.0.compaction_hashes.read().clone()
     }
 
-    /// Verifies the checksums of all tables and live values, and calls `pause` with the bytes read since the last call.
-    pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        self.0.storage.check_tables(pause)?;
-        self.check_values(pause)
-    }
-
-    /// Whether a read met corruption since the last call.
-    pub fn take_corruption_flag(&self) -> bool {
-        self.0.storage.take_corruption_flag()
-    }
-
     pub(super) fn store_compaction_hash(&self, hash: KvHash) {
         let mut hashes = self.0.compaction_hashes.write();
         hashes.push(hash);
@@ -505,7 +493,7 @@ impl StoreInner {
     pub(super) fn load_value(&self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
         let view = self.storage.view();
         let Some(record) = view.get(Keyspace::Kv, &record::kv_key(key, id))? else { return Ok(None) };
-        let (_, value) = load_version(&view, record)?;
+        let (_, value) = load_version(&view, id.of(key), record)?;
         self.values.insert(Bytes::copy_from_slice(key), id, value.clone());
         Ok(Some(value))
     }
@@ -680,17 +668,21 @@ fn version_at(
         None => record_at(view, key, ChangeId::end_of(at))?,
     };
     let Some((id, record)) = found else { return Ok(None) };
-    let (PutMetadata { created, version, lease }, value) = load_version(view, record)?;
+    let (PutMetadata { created, version, lease }, value) = load_version(view, id.of(key), record)?;
     let key = Bytes::copy_from_slice(key);
     Ok(Some(KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease }))
 }
 
 /// Decodes a version's record, and loads its value into an allocation of its own.
-pub(super) fn load_version(view: &StorageView, record: Bytes) -> Result<(PutMetadata, Bytes), StorageError> {
+pub(super) fn load_version(
+    view: &StorageView,
+    name: VersionName<'_>,
+    record: Bytes,
+) -> Result<(PutMetadata, Bytes), StorageError> {
     match record::stored_version(&record).ok_or(NO_VALUE)? {
         // A copy, since the record is a slice of a block that would stay in memory with it.
         (metadata, StoredValue::Inline(value)) => Ok((metadata, Bytes::copy_from_slice(value))),
-        (metadata, StoredValue::Apart(pointer)) => Ok((metadata, view.values().value(pointer)?)),
+        (metadata, StoredValue::Apart(pointer)) => Ok((metadata, view.values().value(name, pointer)?)),
     }
 }
 
@@ -724,7 +716,9 @@ pub(super) fn visit_version<T>(
     Ok(match value {
         _ if !values => visit(KeyValueRef { lease: 0, ..found }),
         StoredValue::Inline(value) => visit(KeyValueRef { value, ..found }),
-        StoredValue::Apart(pointer) => visit(KeyValueRef { value: &view.values().value(pointer)?, ..found }),
+        StoredValue::Apart(pointer) => {
+            visit(KeyValueRef { value: &view.values().value(id.of(key), pointer)?, ..found })
+        }
     })
 }
 

@@ -5,13 +5,14 @@
 //! the data.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use super::error::{StorageError, corrupt_file, io_error};
+use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR};
 
 /// The file that fjall locks while the store is open.
@@ -80,23 +81,24 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
 /// Verifies a table's checksum, and calls `pause` with the bytes read since the last call.
 ///
 /// # Errors
-/// `CorruptFile`, with the offset of the corrupt block.
+/// `CorruptFile`, with the offset of the corrupt block. Also if the disk cannot read the table.
 pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-    let mut file = File::open(path).map_err(io_error(path))?;
+    let file = retry_read(path, 0, || File::open(path))?;
     let mut hash = Xxh3Default::new();
-    let mut chunk = vec![0; CHUNK_BYTES];
+    let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
     loop {
-        let read = file.read(&mut chunk).map_err(io_error(path))?;
+        let read = retry_read(path, offset, || file.read_at(&mut chunk, offset))?;
         if read == 0 {
             break;
         }
         hash.update(&chunk[..read]);
+        offset += read as u64;
         pause(read);
     }
     if hash.digest128() == checksum {
         return Ok(());
     }
-    let offset = first_corrupt_block(&fs::read(path).map_err(io_error(path))?);
+    let offset = first_corrupt_block(&retry_read(path, 0, || fs::read(path))?);
     Err(corrupt_file(path, offset as u64, CHECKSUM_MISMATCH))
 }
 

@@ -1,10 +1,15 @@
 //! Errors of the store, with messages for operators.
 
-use std::io::ErrorKind::{InvalidData, UnexpectedEof};
+use std::io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use kuorum_base::files;
+use kuorum_base::files::{self, disk_reserve};
+
+use super::DamagedValue;
+
+/// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports one.
+const READ_ATTEMPTS_MAX: usize = 3;
 
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
@@ -23,6 +28,8 @@ pub enum StorageError {
     CorruptFile { path: PathBuf, offset: u64, what: &'static str },
     /// No value file in this directory has the value of a version.
     MissingValue { path: PathBuf, address: u64 },
+    /// A value is corrupt, missing or unreadable, and no other member has given a good copy.
+    DamagedValue(Box<DamagedValue>),
     /// A record is malformed, missing or out of order.
     CorruptRecord { what: &'static str },
     /// The data is intact, and only a newer build can use it. `what` says what was found, and where.
@@ -46,7 +53,7 @@ impl fmt::Display for StorageError {
             Self::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
                 "this takes up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
-                needed_bytes >> 20,
+                needed_bytes.div_ceil(1 << 20),
                 free_bytes >> 20
             ),
             Self::CorruptFile { path, offset, what } => {
@@ -55,6 +62,7 @@ impl fmt::Display for StorageError {
             Self::MissingValue { path, address } => {
                 write!(f, "{}: the store is corrupt: no file has the value at address {address}", path.display())
             }
+            Self::DamagedValue(damaged) => damaged.fmt(f),
             Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
             Self::TooNew { what } => write!(f, "{what}, which this build of Kuorum does not know: run a newer build"),
         }
@@ -75,6 +83,21 @@ impl StorageError {
         }
     }
 
+    /// Turns a write that met a full disk into `NoSpace`. The caller has undone it.
+    pub(super) fn or_no_space(self, dir: &Path, needed_bytes: u64) -> Self {
+        let cause = match &self {
+            Self::Io { source, .. } => Some(source),
+            Self::Engine { source, .. } => io_cause(source),
+            _ => None,
+        };
+        match cause.map(io::Error::kind) {
+            Some(StorageFull | QuotaExceeded) => {
+                Self::NoSpace { needed_bytes, free_bytes: disk_reserve::free_bytes(dir) }
+            }
+            _ => self,
+        }
+    }
+
     /// Whether the store is corrupt, so that a retry does not help.
     pub fn is_corruption(&self) -> bool {
         match self {
@@ -82,7 +105,10 @@ impl StorageError {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
                 error => io_cause(error).is_none_or(|error| matches!(error.kind(), UnexpectedEof | InvalidData)),
             },
-            Self::CorruptFile { .. } | Self::CorruptRecord { .. } | Self::MissingValue { .. } => true,
+            Self::CorruptFile { .. }
+            | Self::CorruptRecord { .. }
+            | Self::MissingValue { .. }
+            | Self::DamagedValue(_) => true,
             Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::TooNew { .. } => false,
         }
     }
@@ -101,6 +127,25 @@ pub(super) fn engine_error(what: &'static str) -> impl FnOnce(fjall::Error) -> S
 
 pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     move |source| StorageError::Io { path: path.to_owned(), source }
+}
+
+/// Repeats a read of a file while the disk fails it. A lasting failure is a bad sector, or rot that the file system has found.
+pub(super) fn retry_read<T>(
+    path: &Path,
+    offset: u64,
+    mut read: impl FnMut() -> io::Result<T>,
+) -> Result<T, StorageError> {
+    for _ in 0..READ_ATTEMPTS_MAX {
+        match read() {
+            Err(error) if files::is_unreadable(&error) => {}
+            Err(error) if error.kind() == NotFound => return Err(corrupt_file(path, offset, "the file is missing")),
+            Err(error) if error.kind() == UnexpectedEof => {
+                return Err(corrupt_file(path, offset, "the file is too short"));
+            }
+            read => return read.map_err(io_error(path)),
+        }
+    }
+    Err(corrupt_file(path, offset, "the disk can't read it (Input/output error)"))
 }
 
 pub(super) fn corrupt_file(path: &Path, offset: u64, what: &'static str) -> StorageError {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Sender, bounded};
 use kuorum_base::error;
-use kuorum_base::files::{FileLimits, disk_reserve};
+use kuorum_base::files::FileLimits;
 use parking_lot::{Mutex, RwLock};
 
 use super::backpressure::Backlog;
@@ -29,9 +29,10 @@ use super::error::{StorageError, engine_error, io_error};
 use super::filters::{self, RevFloor};
 use super::flusher::{self, FlushRequest};
 use super::merging::MergeState;
+use super::space::SpaceState;
 use super::tables::{self, Tables};
 use super::trees::{KEYSPACES_DIR, Trees, UNUSED_KEY};
-use super::values::{self, Appender, Layout, ValueDir, ValueFiles};
+use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
@@ -60,6 +61,7 @@ pub(super) struct FjallEngine {
     pub(super) appender: Mutex<Appender>,
     flushes: Sender<FlushRequest>,
     pub(super) merges: MergeState,
+    pub(super) space: SpaceState,
     rev_floor: RevFloor,
     pub(super) write_back: WriteBack,
     has_failed: AtomicBool,
@@ -120,7 +122,8 @@ impl RunningEngine {
             trees.ingest(keyspace, [Ok((Bytes::from_static(UNUSED_KEY), None))].into_iter())?;
         }
         journal::clear(path)?;
-        let (values, value_files, appender) = ValueDir::open(path, value_files_max, Arc::clone(&trees.saw_corruption))?;
+        let (values, value_files, appender) =
+            ValueDir::open(path, trees.seqno(Keyspace::Kv), value_files_max, Arc::clone(&trees.saw_corruption))?;
         let sources = trees.with_state(|trees| Sources { active: Arc::default(), frozen: None, trees, value_files });
         let (flushes, requests) = bounded(flusher::REQUESTS_MAX);
         let engine = Arc::new(FjallEngine {
@@ -132,6 +135,7 @@ impl RunningEngine {
             appender: Mutex::new(appender),
             flushes,
             merges: MergeState::default(),
+            space: SpaceState::default(),
             rev_floor,
             write_back,
             has_failed: AtomicBool::new(false),
@@ -174,7 +178,9 @@ impl FjallEngine {
             // Nobody opens the store before this function has returned, so its values may become durable last.
             self.trees.ingest(keyspace, writes)?;
         }
-        self.appender.lock().take_unsynced().sync()?;
+        let unsynced = self.appender.lock().take_unsynced();
+        unsynced.sync()?;
+        unsynced.write_end(self.trees.seqno(Keyspace::Kv));
         self.publish_trees(|_| ());
         if records.next().is_some() { Err(UNSORTED) } else { Ok(()) }
     }
@@ -189,7 +195,12 @@ impl FjallEngine {
         if !values::is_large(value) {
             return Ok(record);
         }
-        let pointers = self.appender.lock().append([value].into_iter(), &mut |file| self.add_value_file(file))?;
+        let mut appender = self.appender.lock();
+        let pointers = appender.append([value].into_iter(), &mut |file| self.add_value_file(file))?;
+        if appender.has_unsynced_sealed() {
+            // That closes the file. A large store has more of them than there are descriptors.
+            appender.take_unsynced().sync()?;
+        }
         Ok(pointers[0].to_record(head).into())
     }
 
@@ -292,9 +303,8 @@ impl FjallEngine {
         }
     }
 
-    pub(super) fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        let free_bytes = disk_reserve::free_bytes(&self.path);
-        if free_bytes < needed_bytes { Err(StorageError::NoSpace { needed_bytes, free_bytes }) } else { Ok(()) }
+    pub(super) fn damage(&self) -> &KnownDamage {
+        &self.values.damage
     }
 
     pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {

@@ -21,8 +21,6 @@ use super::{Keyspace, ScanOrder, StorageError};
 pub(super) const ORDER: [Keyspace; 3] = [Keyspace::Rev, Keyspace::Kv, Keyspace::Sys];
 /// The most requests that wait for the thread. Further callers block.
 pub(super) const REQUESTS_MAX: usize = 16;
-/// The disk space that a flush needs besides its records, for manifests and the trailers of tables.
-const SPARE_BYTES: u64 = 1 << 20;
 
 /// Asks for a flush and takes its result. `None` only says that the buffer may be full.
 pub(super) type FlushRequest = Option<Sender<Result<(), StorageError>>>;
@@ -62,13 +60,14 @@ impl FjallEngine {
         if frozen.last_commit() == 0 {
             return Ok(());
         }
-        self.check_free_space(frozen.record_bytes() + SPARE_BYTES)?;
+        self.check_flush_space(0)?;
         let (active, mut appender) = (Arc::<WriteBuffer>::default(), self.appender.lock());
         let unsynced = appender.take_unsynced();
         self.publish(|sources| (sources.active, sources.frozen) = (Arc::clone(&active), Some(Arc::clone(&frozen))));
         drop(appender);
         let ingest = |keyspace| self.ingest_buffer(keyspace, &frozen, &active);
         unsynced.sync().and_then(|()| ORDER.into_iter().try_for_each(ingest))?;
+        unsynced.write_end(self.trees.seqno(Keyspace::Kv));
         self.publish_trees(|sources| sources.frozen = None);
         self.merges.count_flush();
         Ok(())

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::batch::{self, LargeVersion};
+use super::values::KnownDamage;
 use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
@@ -26,7 +27,7 @@ type Writes = Vec<(Keyspace, Bytes, Option<Bytes>)>;
 /// The records of one member's store. They outlive the simulated process. Cheap to clone.
 // A lock, since the store and the simulation that cuts its power both hold the state.
 #[derive(Clone, Default)]
-pub struct MemoryEngine(Arc<Mutex<MemoryState>>);
+pub struct MemoryEngine(Arc<Mutex<MemoryState>>, Arc<KnownDamage>);
 
 #[derive(Default)]
 struct MemoryState {
@@ -71,6 +72,11 @@ impl MemoryEngine {
     /// Batches that a crash could lose now.
     pub fn unsynced_batches(&self) -> usize {
         self.0.lock().journal.len()
+    }
+
+    /// Stays empty, since no value is in a file.
+    pub(super) fn damage(&self) -> &KnownDamage {
+        &self.1
     }
 
     pub(super) fn view(&self) -> MemoryView {

@@ -109,7 +109,7 @@ impl FjallEngine {
     }
 
     /// Deletes tables and value files that no view reads any more.
-    fn delete_unused(&self) -> Result<(), StorageError> {
+    pub(super) fn delete_unused(&self) -> Result<(), StorageError> {
         // Writes are refused before the disk is full, and obsolete tables must not be the cause.
         let is_low_on_space = disk_reserve::available_bytes(&self.path) < disk_reserve::reserved_bytes();
         self.tables.poll(self.trees.all(), is_low_on_space);

@@ -227,3 +227,13 @@ fn writes_go_on_and_are_merged_during_a_rewrite() {
     assert_eq!(storage.get(Keyspace::Kv, b"k").unwrap().unwrap(), "new");
     assert_eq!(storage.view().all(Keyspace::Kv).count(), 81);
 }
+
+/// The disk space of all files below a directory.
+pub(crate) fn used_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| std::os::unix::fs::MetadataExt::blocks(&metadata) * 512),
+    };
+    entries.map(bytes).sum()
+}

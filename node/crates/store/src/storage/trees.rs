@@ -205,6 +205,11 @@ impl Trees {
         self.tree(keyspace).disk_space()
     }
 
+    /// The highest sequence number in the tables of a tree. Each ingestion raises it.
+    pub(super) fn seqno(&self, keyspace: Keyspace) -> u64 {
+        self.tree(keyspace).get_highest_persisted_seqno().unwrap_or(0)
+    }
+
     pub(super) fn tree(&self, keyspace: Keyspace) -> &AnyTree {
         &self.keyspaces[keyspace as usize].tree
     }
@@ -247,6 +252,6 @@ impl Iterator for TreeScan {
 /// Wraps the error of a read, and flags corruption.
 fn read_error(error: lsm_tree::Error, saw_corruption: &AtomicBool) -> StorageError {
     let error = engine_error("a record can't be read")(fjall::Error::Storage(error));
-    saw_corruption.fetch_or(error.is_corruption(), Ordering::Relaxed);
+    saw_corruption.fetch_or(error.is_corruption() || error.is_unreadable(), Ordering::Relaxed);
     error
 }

@@ -12,12 +12,12 @@
 
 mod appender;
 mod collection;
+mod damage;
 mod file;
 mod synced;
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,9 +30,11 @@ use quick_cache::sync::Cache;
 pub(super) use self::appender::Appender;
 pub use self::collection::CollectionStats;
 pub(crate) use self::collection::Tolerance;
+pub use self::damage::{DamagedValue, ValueSource};
+pub(crate) use self::damage::{KnownDamage, VersionName};
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
-use super::error::{StorageError, io_error};
+use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::sync_dir;
 
 /// The directory below the store's.
@@ -48,7 +50,7 @@ const CONVERTING: &str = "converting";
 const CONVERTED: &str = "converted";
 
 /// Where a store has its large values. It only moves forward. Earlier releases can read only the first.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Layout {
     /// All are in the trees.
     Inline,
@@ -79,6 +81,7 @@ pub(super) struct ValueDir {
     /// Replaced files, until no view has them. A view ends on any thread, which must not wait for the deletion.
     // A lock, since garbage collection adds files and the merge thread deletes them.
     retired: Mutex<Vec<Arc<ValueFile>>>,
+    pub(super) damage: KnownDamage,
     saw_corruption: Arc<AtomicBool>,
 }
 
@@ -119,12 +122,22 @@ impl Pointer {
         record[0] |= HAS_POINTER;
         record
     }
+
+    /// The part of a record before its pointer, as it would be before the value.
+    pub(crate) fn head_of(record: &[u8]) -> Vec<u8> {
+        assert!(has_pointer(record), "the record has its value inline");
+        let mut head = record[..record.len() - Self::BYTES].to_vec();
+        head[0] &= !HAS_POINTER;
+        head
+    }
 }
 
 impl ValueDir {
-    /// Opens the value files of a store, which may have none. Deletes those that a crash has left behind.
+    /// Opens the value files of a store, which may have none. Deletes those that a crash has left behind. `seqno` is
+    /// the highest sequence number in `kv`.
     pub(super) fn open(
         store: &Path,
+        seqno: u64,
         files_max: usize,
         saw_corruption: Arc<AtomicBool>,
     ) -> Result<(Arc<Self>, ValueFiles, Appender), StorageError> {
@@ -140,17 +153,18 @@ impl ValueDir {
         if layout != Layout::Inline {
             // The last process may have ended before it synced a name. Files are deleted on the strength of such names.
             sync_dir(&path).and_then(|()| sync_dir(store))?;
-            (files, generation, end) = ValueFiles::load(&path)?;
+            (files, generation, end) = ValueFiles::load(&path, seqno)?;
         }
-        let dir = Self {
-            path: path.clone(),
+        let dir = Arc::new(Self {
+            path,
             layout: RwLock::new(layout),
             open: Cache::new(files_max),
             generation: AtomicU64::new(generation),
             retired: Mutex::default(),
+            damage: KnownDamage::default(),
             saw_corruption,
-        };
-        Ok((Arc::new(dir), files, Appender::new(path, end)))
+        });
+        Ok((Arc::clone(&dir), files, Appender::new(dir, end)))
     }
 
     pub(super) fn layout(&self) -> Layout {
@@ -159,9 +173,10 @@ impl ValueDir {
 
     /// Durable on return.
     pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {
+        assert!(layout > self.layout(), "the layout {:?} is set to {layout:?}", self.layout());
         if self.layout() == Layout::Inline {
             fs::create_dir_all(&self.path).map_err(io_error(&self.path))?;
-            synced::write(&self.path, 0)?;
+            synced::write(&self.path, 0, 0)?;
             self.path.parent().map_or(Ok(()), sync_dir)?;
         }
         let marker = match layout {
@@ -196,12 +211,19 @@ impl ValueDir {
 
     /// Fills `out` from an offset of a file.
     fn read_at(&self, file: &ValueFile, out: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        let opened = self.open.get_or_insert_with(&file.path, || File::open(&file.path).map(Arc::new));
-        opened.and_then(|opened| opened.read_exact_at(out, offset)).map_err(|source: io::Error| match source.kind() {
-            ErrorKind::NotFound => self.corrupt(file, offset, "the file is missing"),
-            ErrorKind::UnexpectedEof => self.corrupt(file, offset, "the file is too short"),
-            _ => io_error(&file.path)(source),
-        })
+        let open = || self.open.get_or_insert_with(&file.path, || File::open(&file.path).map(Arc::new));
+        retry_read(&file.path, offset, || open()?.read_exact_at(out, offset))
+    }
+
+    /// Whether the next start would find this file as it is known here.
+    fn is_intact(&self, file: &ValueFile) -> bool {
+        let Ok(named) = fs::metadata(&file.path) else { return false };
+        let opened = self.open.peek(&file.path).and_then(|opened| opened.metadata().ok());
+        if opened.is_some_and(|opened| opened.ino() != named.ino()) {
+            // Another program has replaced the file.
+            self.open.remove(&file.path);
+        }
+        file.is_index_intact()
     }
 
     /// Returns `prefix`, followed by the verified value.
@@ -219,16 +241,11 @@ impl ValueDir {
             lz4_flex::block::decompress_into(&compressed, value).is_ok_and(|bytes| bytes == value.len())
         };
         let is_intact = is_whole && crc32c::crc32c(value) == pointer.crc;
-        if is_intact { Ok(out) } else { Err(self.corrupt(file, offset, "checksum mismatch")) }
+        if is_intact { Ok(out) } else { Err(corrupt_file(&file.path, offset, "checksum mismatch")) }
     }
 
     fn missing(&self, pointer: Pointer) -> StorageError {
         StorageError::MissingValue { path: self.path.clone(), address: pointer.address }
-    }
-
-    fn corrupt(&self, file: &ValueFile, offset: u64, what: &'static str) -> StorageError {
-        self.saw_corruption.store(true, Ordering::Relaxed);
-        StorageError::CorruptFile { path: file.path.to_path_buf(), offset, what }
     }
 }
 
@@ -244,31 +261,64 @@ impl ValueReader {
     /// A record of `kv` with its value in place of its pointer. Other records stay as they are.
     ///
     /// # Errors
-    /// `MissingValue` if no file has the address. That is corruption, unless the version is obsolete.
-    pub(crate) fn inline(&self, record: Bytes) -> Result<Bytes, StorageError> {
+    /// `DamagedValue` if neither a file nor the [`ValueSource`] has the value. An obsolete version may fail so too.
+    pub(crate) fn inline(&self, name: VersionName<'_>, record: Bytes) -> Result<Bytes, StorageError> {
         let Some(pointer) = Pointer::of(&record) else { return Ok(record) };
-        let mut inline = self.read(pointer, &record[..record.len() - Pointer::BYTES])?;
-        inline[0] &= !HAS_POINTER;
-        Ok(inline.into())
+        self.read_or_fetch(name, pointer, &Pointer::head_of(&record))
     }
 
     /// Fails like [`ValueReader::inline`].
-    pub(crate) fn value(&self, pointer: Pointer) -> Result<Bytes, StorageError> {
-        self.read(pointer, &[]).map(Bytes::from)
+    pub(crate) fn value(&self, name: VersionName<'_>, pointer: Pointer) -> Result<Bytes, StorageError> {
+        self.read_or_fetch(name, pointer, &[])
     }
 
-    /// Verifies one value, and returns its size on disk.
+    /// Like [`ValueReader::value`], without the source.
+    pub(crate) fn own_value(&self, name: VersionName<'_>, pointer: Pointer) -> Result<Bytes, StorageError> {
+        self.read_or_note(name, pointer, &[])
+    }
+
+    /// Verifies one value, and returns its size on disk. Damage is not noted.
     pub(crate) fn check(&self, pointer: Pointer) -> Result<usize, StorageError> {
-        self.read(pointer, &[]).map(|_| pointer.stored_bytes as usize)
+        let (dir, files) = self.parts()?;
+        dir.read(files, pointer, &[]).map(|_| pointer.stored_bytes as usize)
     }
 
-    /// Verifies the files' own structure.
-    pub(crate) fn check_files(&self) -> Result<(), StorageError> {
-        self.0.iter().try_for_each(|(_, files)| files.check())
+    /// Verifies the names and the indexes of the files. The next garbage collection replaces those that fail.
+    pub(crate) fn are_files_intact(&self) -> bool {
+        let Some((dir, files)) = &self.0 else { return true };
+        for file in files.0.iter().filter(|file| !dir.is_intact(file)) {
+            file.set_damaged();
+        }
+        !files.0.iter().any(|file| file.is_damaged())
     }
 
-    fn read(&self, pointer: Pointer, prefix: &[u8]) -> Result<Vec<u8>, StorageError> {
-        let (dir, files) = self.0.as_ref().ok_or(StorageError::CorruptRecord { what: "a version has a pointer" })?;
-        dir.read(files, pointer, prefix)
+    /// Later reads open damaged files by their names.
+    pub(crate) fn close_damaged_files(&self) {
+        let Some((dir, files)) = &self.0 else { return };
+        files.0.iter().filter(|file| file.is_damaged()).for_each(|file| drop(dir.open.remove(&file.path)));
+    }
+
+    fn read_or_fetch(&self, name: VersionName<'_>, pointer: Pointer, prefix: &[u8]) -> Result<Bytes, StorageError> {
+        self.read_or_note(name, pointer, prefix).or_else(|error| {
+            let StorageError::DamagedValue(damaged) = &error else { return Err(error) };
+            let value = self.parts()?.0.damage.fetch(damaged).ok_or(error)?;
+            Ok([prefix, &value].concat().into())
+        })
+    }
+
+    fn read_or_note(&self, name: VersionName<'_>, pointer: Pointer, prefix: &[u8]) -> Result<Bytes, StorageError> {
+        let (dir, files) = self.parts()?;
+        dir.read(files, pointer, prefix).map(Bytes::from).map_err(|cause| {
+            if !cause.is_corruption() {
+                return cause;
+            }
+            let damaged = DamagedValue::new(name, pointer, &cause);
+            dir.saw_corruption.fetch_or(dir.damage.note(&damaged), Ordering::Relaxed);
+            StorageError::DamagedValue(damaged.into())
+        })
+    }
+
+    fn parts(&self) -> Result<&(Arc<ValueDir>, ValueFiles), StorageError> {
+        self.0.as_ref().ok_or(StorageError::CorruptRecord { what: "a version has a pointer" })
     }
 }

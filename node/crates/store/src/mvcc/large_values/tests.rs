@@ -14,27 +14,27 @@ use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
 use crate::storage::Storage;
 use crate::storage::tests::Noise;
 
-const KEYS: u32 = 200;
-const VALUE_BYTES: usize = 8 << 10;
-const LIVE_BYTES: u64 = KEYS as u64 * VALUE_BYTES as u64;
+pub(in crate::mvcc) const KEYS: u32 = 200;
+pub(in crate::mvcc) const VALUE_BYTES: usize = 8 << 10;
+pub(in crate::mvcc) const LIVE_BYTES: u64 = KEYS as u64 * VALUE_BYTES as u64;
 
-type Values = BTreeMap<Bytes, Bytes>;
+pub(in crate::mvcc) type Values = BTreeMap<Bytes, Bytes>;
 
-struct TestStore {
-    store: Store,
-    writer: StoreWriter,
-    values: Values,
+pub(in crate::mvcc) struct TestStore {
+    pub(in crate::mvcc) store: Store,
+    pub(in crate::mvcc) writer: StoreWriter,
+    pub(in crate::mvcc) values: Values,
     random: StdRng,
-    dir: tempfile::TempDir,
+    pub(in crate::mvcc) dir: tempfile::TempDir,
 }
 
-fn open(dir: &Path) -> Result<(Store, StoreWriter), StorageError> {
+pub(in crate::mvcc) fn open(dir: &Path) -> Result<(Store, StoreWriter), StorageError> {
     let floor = CompactionFloor::new();
     let storage = Storage::open(&dir.join("store"), floor.filters())?;
     mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 100)).map(|(store, writer, _)| (store, writer))
 }
 
-fn read(store: &Store) -> Result<Values, ReadError> {
+pub(in crate::mvcc) fn read(store: &Store) -> Result<Values, ReadError> {
     let all = RangeQuery { key: "\0".into(), range_end: "\0".into(), ..RangeQuery::default() };
     Ok(store.range(&all)?.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect())
 }
@@ -43,7 +43,7 @@ fn convert(store: &Store) {
     while store.convert_values().unwrap() != Conversion::Done {}
 }
 
-fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
+pub(in crate::mvcc) fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(dir.join("store/values")).unwrap().flatten();
     let files = entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len())));
     files.filter(|(path, bytes)| *bytes > 0 && !path.ends_with("synced")).collect()
@@ -51,7 +51,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
 
 impl TestStore {
     /// A store with all keys, whose values are in value files if it `is_converted`.
-    fn new(is_converted: bool) -> Self {
+    pub(in crate::mvcc) fn new(is_converted: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (store, writer) = open(dir.path()).unwrap();
         if is_converted {
@@ -62,12 +62,12 @@ impl TestStore {
         test
     }
 
-    fn put(&mut self, key: u32) {
+    pub(in crate::mvcc) fn put(&mut self, key: u32) {
         let value = Noise(self.random.random()).bytes(VALUE_BYTES);
         self.put_value(key, value);
     }
 
-    fn put_value(&mut self, key: u32, value: Bytes) {
+    pub(in crate::mvcc) fn put_value(&mut self, key: u32, value: Bytes) {
         let mut txn = self.writer.txn();
         txn.put(key.to_string().into(), value.clone(), 0);
         txn.finish();
@@ -76,7 +76,7 @@ impl TestStore {
     }
 
     /// Overwrites random keys, and removes the history.
-    fn churn(&mut self, puts: u32) -> CollectionStats {
+    pub(in crate::mvcc) fn churn(&mut self, puts: u32) -> CollectionStats {
         for _ in 0..puts {
             let key = self.random.random_range(0..KEYS);
             self.put(key);
@@ -87,11 +87,19 @@ impl TestStore {
         self.store.collect_values().unwrap()
     }
 
-    fn file_bytes(&self) -> u64 {
+    pub(in crate::mvcc) fn file_bytes(&self) -> u64 {
         files(self.dir.path()).iter().map(|(_, bytes)| bytes).sum()
     }
 
-    fn close(self) -> (tempfile::TempDir, Values) {
+    /// Closes the store, lets `change` work on its directory, and opens it again.
+    pub(in crate::mvcc) fn reopen(self, change: impl FnOnce(&Path)) -> Self {
+        let (dir, values) = self.close();
+        change(dir.path());
+        let (store, writer) = open(dir.path()).unwrap();
+        Self { random: StdRng::seed_from_u64(writer.revision().0.cast_unsigned()), store, writer, values, dir }
+    }
+
+    pub(in crate::mvcc) fn close(self) -> (tempfile::TempDir, Values) {
         (self.dir, self.values)
     }
 }
@@ -152,9 +160,7 @@ fn a_conversion_changes_no_answer_and_never_counts_a_value_twice() {
         assert!(test.store.sizes().allocated_bytes < LIVE_BYTES * 110 / 100);
         steps += 1;
         if steps == 5 {
-            let (dir, values) = test.close();
-            let (store, writer) = open(dir.path()).unwrap();
-            test = TestStore { store, writer, values, random: StdRng::seed_from_u64(2), dir };
+            test = test.reopen(|_| ());
         }
     }
     assert!(steps > 5 && test.store.0.storage.version_table_bytes() < LIVE_BYTES / 10);
@@ -189,11 +195,32 @@ fn a_start_cuts_off_the_values_that_no_table_points_to() {
 }
 
 #[test]
-fn a_flush_fails_if_its_value_file_was_deleted() {
-    let test = TestStore::new(true);
-    fs::remove_file(files(test.dir.path()).into_iter().max().unwrap().0).unwrap();
-    let error = test.store.persist().unwrap_err().to_string();
-    assert!(error.contains("the file was deleted"), "{error}");
+fn a_stale_file_synced_cuts_off_nothing() {
+    let mut test = TestStore::new(true);
+    test.store.persist().unwrap();
+    let path = test.dir.path().join("store/values/synced");
+    let stale = fs::read(&path).unwrap();
+    let earlier_release = [&stale[..8], &crc32c::crc32c(&stale[..8]).to_be_bytes()].concat();
+    for stale in [stale, earlier_release] {
+        (0..KEYS / 2).for_each(|key| test.put(key));
+        test = test.reopen(|_| fs::write(&path, stale).unwrap());
+        assert!(read(&test.store).unwrap() == test.values);
+    }
+}
+
+#[test]
+fn the_same_values_take_the_same_space_in_any_order() {
+    let value = |key: u32| match key % 21 {
+        0 => vec![b' '; 100_000].into(),
+        _ => Noise(key).bytes(2_100),
+    };
+    let [by_key, by_kind] = [|key| key, |key| key % 21].map(|rank: fn(u32) -> u32| {
+        let (mut test, mut keys) = (TestStore::new(true), (0..210).collect::<Vec<_>>());
+        keys.sort_by_key(|key| rank(*key));
+        keys.into_iter().for_each(|key| test.put_value(key, value(key)));
+        test.file_bytes() - LIVE_BYTES
+    });
+    assert!(by_key == by_kind && by_key < 500_000, "{by_key} and {by_kind} bytes");
 }
 
 #[test]
@@ -229,39 +256,4 @@ fn values_stay_inline_while_their_file_cannot_be_written() {
     test.churn(50);
     let (dir, values) = test.close();
     assert!(read(&open(dir.path()).unwrap().0).unwrap() == values);
-}
-
-#[test]
-fn a_damaged_value_file_is_never_served_and_the_scrub_finds_it() {
-    let mut test = TestStore::new(true);
-    test.churn(200);
-    test.store.defragment().unwrap();
-    (0..40).for_each(|key| test.put_value(key, [&Noise(key).bytes(2_000)[..], &[0; 4_000]].concat().into()));
-    let (dir, values) = test.close();
-    let (files, mut random, mut found) = (files(dir.path()), StdRng::seed_from_u64(3), 0);
-    for round in 0..200 {
-        let (path, _) = &files[random.random_range(0..files.len())];
-        let original = fs::read(path).unwrap();
-        let mut bytes = original.clone();
-        // Half of the flips are near the end, where a copy has its index.
-        let at = bytes.len() - 1 - random.random_range(0..bytes.len().min([100, usize::MAX][round % 2]));
-        bytes[at] ^= 1 << random.random_range(0..8);
-        match round % 20 {
-            0 => fs::remove_file(path),
-            1 => fs::write(path, &original[..at]),
-            _ => fs::write(path, bytes),
-        }
-        .unwrap();
-        let scrubbed = open(dir.path()).and_then(|(store, _)| {
-            let (answer, scrubbed) = (read(&store), store.check_tables(&mut |_| ()));
-            match answer {
-                Ok(answer) => assert!(answer == values, "{} at {at}", path.display()),
-                Err(error) => assert!(matches!(error, ReadError::Storage(_)) && scrubbed.is_err(), "{error}"),
-            }
-            scrubbed
-        });
-        found += usize::from(scrubbed.inspect_err(|error| assert!(error.is_corruption(), "{error}")).is_err());
-        fs::write(path, original).unwrap();
-    }
-    assert!(found > 190, "{found} were found");
 }

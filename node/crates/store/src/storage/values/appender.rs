@@ -1,22 +1,20 @@
 //! Appends values to the newest value file. They are synced before a table points to them.
 
 use std::borrow::Cow;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, IoSlice};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kuorum_base::warn;
 
-use super::{FILE_BYTES, Pointer, ValueFile, sync_dir, synced};
+use super::file::{CHUNK_BYTES, RESTORED_NAME};
+use super::{FILE_BYTES, Layout, Pointer, ValueDir, ValueFile, sync_dir, synced};
 use crate::storage::error::{StorageError, io_error};
 
 /// A value is stored compressed if that saves at least its size divided by this.
 const SAVING_DIVISOR: usize = 8;
-/// After this many values in a row that did not compress, only one in so many is tried.
-const TRIED_ONE_IN: u32 = 16;
 /// The most slices of one write (IOV_MAX).
 const SLICES_MAX: usize = 1_024;
 
@@ -24,7 +22,7 @@ const SLICES_MAX: usize = 1_024;
 type OpenFile = (Arc<ValueFile>, Arc<File>);
 
 pub(in crate::storage) struct Appender {
-    dir: PathBuf,
+    dir: Arc<ValueDir>,
     /// The address after the last value.
     end: u64,
     newest: Option<OpenFile>,
@@ -32,23 +30,21 @@ pub(in crate::storage) struct Appender {
     unsynced: Vec<OpenFile>,
     /// Whether a file was created since then.
     has_new_name: bool,
-    /// The number of values since the last one that was compressed.
-    uncompressed: u32,
     /// Whether the last append has failed.
     is_failing: bool,
 }
 
 /// The files that a flush must sync.
 pub(in crate::storage) struct UnsyncedFiles {
-    dir: PathBuf,
+    dir: Arc<ValueDir>,
     end: u64,
     files: Vec<OpenFile>,
     has_new_name: bool,
 }
 
 impl Appender {
-    pub(super) fn new(dir: PathBuf, end: u64) -> Self {
-        Self { dir, end, newest: None, unsynced: Vec::new(), has_new_name: false, uncompressed: 0, is_failing: false }
+    pub(super) fn new(dir: Arc<ValueDir>, end: u64) -> Self {
+        Self { dir, end, newest: None, unsynced: Vec::new(), has_new_name: false, is_failing: false }
     }
 
     /// Appends all values or none. Calls `add_file` with a new file before anything is in it.
@@ -69,19 +65,21 @@ impl Appender {
         values: impl Iterator<Item = &'a [u8]>,
         add_file: &mut dyn FnMut(Arc<ValueFile>),
     ) -> Result<Vec<Pointer>, StorageError> {
-        let (file, opened) = match self.newest.clone().filter(|(file, _)| file.bytes() < FILE_BYTES) {
-            Some(newest) => newest,
-            None => self.create(add_file)?,
-        };
+        let (file, opened) =
+            match self.newest.clone().filter(|(file, _)| file.bytes() < FILE_BYTES && !file.is_damaged()) {
+                Some(newest) => newest,
+                None => self.create(add_file)?,
+            };
         let (mut pointers, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0);
         for value in values {
-            let encoded = self.encode(value);
+            let encoded = encode(value);
             let [stored_bytes, value_bytes] = [encoded.len(), value.len()]
                 .map(|bytes| u32::try_from(bytes).expect("a request is smaller than 4 GiB"));
             pointers.push(Pointer { address: self.end + bytes, stored_bytes, value_bytes, crc: crc32c::crc32c(value) });
             bytes += u64::from(stored_bytes);
             stored.push(encoded);
         }
+        assert_eq!(file.addresses().end, self.end, "{} does not end at the last address", file.path.display());
         write_all_at(&opened, &stored, file.bytes()).map_err(io_error(&file.path))?;
         file.bytes.fetch_add(bytes, Ordering::Release);
         self.end += bytes;
@@ -91,20 +89,14 @@ impl Appender {
         Ok(pointers)
     }
 
-    fn encode<'a>(&mut self, value: &'a [u8]) -> Cow<'a, [u8]> {
-        let is_tried = self.uncompressed < TRIED_ONE_IN || self.uncompressed.is_multiple_of(TRIED_ONE_IN);
-        let compressed = is_tried.then(|| lz4_flex::block::compress(value));
-        let compressed = compressed.filter(|compressed| compressed.len() <= value.len() - value.len() / SAVING_DIVISOR);
-        self.uncompressed = if compressed.is_some() { 0 } else { self.uncompressed.wrapping_add(1) };
-        compressed.map_or(Cow::Borrowed(value), Cow::Owned)
-    }
-
     fn create(&mut self, add_file: &mut dyn FnMut(Arc<ValueFile>)) -> Result<OpenFile, StorageError> {
         // Skips an address, so that not even an empty file shares its name with the next one.
         self.end += 1;
         self.seal();
-        let file = Arc::new(ValueFile::appended(&self.dir, self.end, 0));
+        let file = Arc::new(ValueFile::appended(&self.dir.path, self.end, 0));
         let opened = Arc::new(File::create_new(&file.path).map_err(io_error(&file.path))?);
+        // Reads go on if another program deletes the file.
+        self.dir.open.insert(Arc::clone(&file.path), Arc::clone(&opened));
         self.has_new_name = true;
         add_file(Arc::clone(&file));
         Ok(self.newest.insert((file, opened)).clone())
@@ -115,26 +107,66 @@ impl Appender {
         self.newest = None;
     }
 
+    /// Whether a sealed file is not synced yet.
+    pub(in crate::storage) fn has_unsynced_sealed(&self) -> bool {
+        self.unsynced.len() > 1
+    }
+
     pub(in crate::storage) fn take_unsynced(&mut self) -> UnsyncedFiles {
         let (files, has_new_name) = (std::mem::take(&mut self.unsynced), std::mem::take(&mut self.has_new_name));
-        UnsyncedFiles { dir: self.dir.clone(), end: self.end, files, has_new_name }
+        UnsyncedFiles { dir: Arc::clone(&self.dir), end: self.end, files, has_new_name }
     }
 }
 
 impl UnsyncedFiles {
-    pub(in crate::storage) fn sync(self) -> Result<(), StorageError> {
+    /// Makes the values durable. Only `NoSpace` may be retried: after a failed sync, the next one would succeed without the data.
+    pub(in crate::storage) fn sync(&self) -> Result<(), StorageError> {
         for (file, opened) in &self.files {
             let metadata = opened.sync_data().and_then(|()| opened.metadata()).map_err(io_error(&file.path))?;
-            // The WAL still has these values, and must not be truncated.
             if metadata.nlink() == 0 {
-                return Err(io_error(&file.path)(io::Error::other("the file was deleted while it was written")));
+                self.restore(file, opened)?;
             }
         }
-        if self.has_new_name {
-            sync_dir(&self.dir)?;
-        }
-        if self.files.is_empty() { Ok(()) } else { synced::write(&self.dir, self.end) }
+        if self.has_new_name { sync_dir(&self.dir.path) } else { Ok(()) }
     }
+
+    /// Writes a file again that another program has deleted. The WAL is about to lose its copy of these values.
+    fn restore(&self, file: &ValueFile, opened: &File) -> Result<(), StorageError> {
+        warn!("a value file was deleted while it was written, and is restored", path = file.path.to_path_buf());
+        // Later values go to a new file.
+        file.set_damaged();
+        let (temporary, bytes) = (self.dir.path.join(RESTORED_NAME), file.bytes());
+        let copy = || {
+            let (out, mut chunk) = (File::create(&temporary)?, vec![0; CHUNK_BYTES]);
+            for offset in (0..bytes).step_by(CHUNK_BYTES) {
+                chunk.truncate(usize::try_from(bytes - offset).unwrap_or(usize::MAX));
+                opened.read_exact_at(&mut chunk, offset).and_then(|()| out.write_all_at(&chunk, offset))?;
+            }
+            out.sync_data().and_then(|()| fs::rename(&temporary, &file.path))
+        };
+        copy().map_err(|error| {
+            // The next start removes it if this fails.
+            fs::remove_file(&temporary).ok();
+            io_error(&temporary)(error).or_no_space(&self.dir.path, bytes)
+        })?;
+        sync_dir(&self.dir.path)
+    }
+
+    /// Notes that no table up to this sequence number points to a later value. A failure only leaves garbage after a crash.
+    pub(in crate::storage) fn write_end(&self, seqno: u64) {
+        if self.dir.layout() != Layout::Inline
+            && let Ok(written) = synced::write(&self.dir.path, self.end, seqno)
+            && !self.files.is_empty()
+        {
+            written.sync_data().ok();
+        }
+    }
+}
+
+/// The bytes to store. They depend on the value alone, so the same values take the same space in any order.
+fn encode(value: &[u8]) -> Cow<'_, [u8]> {
+    let compressed = lz4_flex::block::compress(value);
+    if compressed.len() <= value.len() - value.len() / SAVING_DIVISOR { compressed.into() } else { value.into() }
 }
 
 /// Writes the values one after the other, without copying them together first.

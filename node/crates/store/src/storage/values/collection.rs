@@ -2,23 +2,29 @@
 //!
 //! A file without live values is deleted. Neighbouring files with too much garbage, and small ones, are replaced by one copy of
 //! their live values. A copy is durable before those files are deleted. So a collection needs the space of one copy at a time.
+//!
+//! The emptiest files go first. If a copy does not fit, its files are copied one by one. If that fails too, holes are punched
+//! where their garbage is, which needs no space. Such a file counts with its whole length until it is copied.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kuorum_base::files::disk_reserve;
+use rustix::fs::{FallocateFlags, fallocate};
 
-use super::file::{CopyIndex, Extent, TEMPORARY_NAME};
+use super::file::{CHUNK_BYTES, CopyIndex, Extent, TEMPORARY_NAME};
 use super::{FILE_BYTES, Pointer, ValueFile, ValueFiles, sync_dir};
 use crate::storage::error::{StorageError, io_error};
 use crate::storage::fjall_engine::FjallEngine;
+use crate::storage::space::SPARE_BYTES;
 
 /// A smaller file is joined with its neighbours, if they are small too or are copied anyway.
 const SMALL_BYTES: u64 = FILE_BYTES / 16;
-/// The bytes of a copy that are written and synced at a time. WAL syncs may wait for that.
-const CHUNK_BYTES: usize = 2 << 20;
+/// A defragmentation leaves a file alone unless its garbage exceeds its size divided by this.
+const PERCENT_DIVISOR: u64 = 100;
+/// No hole is smaller than a block of the file system.
+const HOLE_BYTES_MIN: u64 = 4 << 10;
 
 /// How much garbage may stay in a file.
 #[derive(Clone, Copy)]
@@ -43,78 +49,83 @@ struct MarkedFile {
     is_wasteful: bool,
 }
 
+/// Neighbouring files that one copy replaces.
+type Group = Vec<MarkedFile>;
+
 impl FjallEngine {
     /// Frees the garbage in sealed files. `live` has the pointers of all live versions, by address.
     ///
     /// # Errors
-    /// `MissingValue` if one of them is in no file. `NoSpace` if a copy did not fit: files without live values are still deleted.
+    /// `NoSpace` for the smallest copy that did not fit, or the error of one that failed. All other files are still collected.
     pub(in crate::storage) fn collect_values(
         &self,
         sealed: ValueFiles,
-        mut live: &[Pointer],
+        live: &[Pointer],
         tolerance: Tolerance,
     ) -> Result<CollectionStats, StorageError> {
-        // Each file is let go after its turn, so that it can be deleted.
-        let files = sealed.0.to_vec();
-        drop(sealed);
-        let (mut stats, mut group, mut outcome) = (CollectionStats::default(), Vec::new(), Ok(()));
-        for file in files {
-            let pointers;
-            (pointers, live) = live.split_at(live.partition_point(|pointer| pointer.address < file.addresses().end));
-            let marked = self.mark(file, pointers, tolerance)?;
-            if marked.live.is_empty() {
-                self.replace_files(vec![marked.file], None, &mut stats);
-                continue;
-            }
-            let joins = marked.is_wasteful || marked.live_bytes < SMALL_BYTES;
-            group.extend(joins.then_some(marked));
-            if !joins || group.iter().map(|marked| marked.live_bytes).sum::<u64>() >= FILE_BYTES {
-                outcome = outcome.and(self.copy_group(std::mem::take(&mut group), &mut stats));
-            }
+        assert!(live.is_sorted(), "the live pointers are not in the order of their addresses");
+        // Values that were written since the seal are no concern of this collection.
+        let now = self.sources().value_files.clone();
+        let newer =
+            now.0.iter().find(|file| !sealed.0.iter().any(|sealed| Arc::ptr_eq(sealed, file))).map(|file| file.start);
+        let live = &live[..live.partition_point(|pointer| newer.is_none_or(|newer| pointer.address < newer))];
+        drop(now);
+        let mut stats = CollectionStats::default();
+        let (empty, mut groups): (Vec<_>, Vec<_>) =
+            plan(sealed, live, tolerance).into_iter().partition(|group| live_bytes(group) == 0);
+        self.replace_files(empty.into_iter().flatten().collect(), None, &mut stats);
+        groups.sort_by_key(|group| {
+            live_bytes(group) * FILE_BYTES / group.iter().map(|marked| marked.file.bytes()).sum::<u64>().max(1)
+        });
+        let mut left = Vec::new();
+        for group in groups {
+            left.extend(self.copy_group(group, &mut stats).err().into_iter().flat_map(|(group, _)| group));
         }
-        outcome.and(self.copy_group(group, &mut stats)).map(|()| stats)
+        left.retain(|marked| marked.is_wasteful);
+        left.sort_by_key(|marked| marked.live_bytes);
+        // Each file that is copied or gets holes leaves more space for the next.
+        let mut outcome = Ok(());
+        for marked in left {
+            let copied = self.copy_group(vec![marked], &mut stats).or_else(|(group, error)| {
+                if self.punch_holes(&group[0]) { self.copy_group(group, &mut stats) } else { Err((group, error)) }
+            });
+            outcome = outcome.and(copied.map_err(|(_, error)| error));
+        }
+        outcome.map(|()| stats)
     }
 
-    fn mark(
-        &self,
-        file: Arc<ValueFile>,
-        pointers: &[Pointer],
-        tolerance: Tolerance,
-    ) -> Result<MarkedFile, StorageError> {
-        let (mut live, mut live_bytes) = (Vec::new(), 0);
-        for &pointer in pointers {
-            let Some(offset) = file.offset_of(pointer).and_then(|offset| u32::try_from(offset).ok()) else {
-                self.values.saw_corruption.store(true, Ordering::Relaxed);
-                return Err(self.values.missing(pointer));
-            };
-            push_extent(&mut live, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
-            live_bytes += u64::from(pointer.stored_bytes);
+    /// Replaces neighbouring files by a copy. After a failure they stay in use, and are returned.
+    fn copy_group(&self, group: Group, stats: &mut CollectionStats) -> Result<(), (Group, StorageError)> {
+        let needed_bytes = live_bytes(&group) + SPARE_BYTES;
+        let copy = self.check().and_then(|()| self.await_free_space(needed_bytes)).and_then(|()| {
+            let copy = self.write_copy(&group).map_err(|error| {
+                // The next start removes it if this fails.
+                fs::remove_file(self.values.path.join(TEMPORARY_NAME)).ok();
+                error.or_no_space(&self.path, needed_bytes)
+            })?;
+            // After a failure it is unknown whether a start finds the copy, so no later copy may be made.
+            sync_dir(&self.values.path).map(|()| copy).map_err(|error| self.fail(error))
+        });
+        match copy {
+            Ok(copy) => self.replace_files(group, Some(Arc::new(copy)), stats),
+            Err(error) => return Err((group, error)),
         }
-        let divisor = match tolerance {
-            Tolerance::Half => 2,
-            Tolerance::Percent => 100,
-        };
-        let is_wasteful = file.value_bytes().saturating_sub(live_bytes) > file.value_bytes() / divisor;
-        Ok(MarkedFile { file, live, live_bytes, is_wasteful })
-    }
-
-    /// Replaces neighbouring files by a copy, unless nothing is gained.
-    fn copy_group(&self, group: Vec<MarkedFile>, stats: &mut CollectionStats) -> Result<(), StorageError> {
-        if matches!(&group[..], [] | [MarkedFile { is_wasteful: false, .. }]) {
-            return Ok(());
-        }
-        self.check()?;
-        // Half of the reserve for writes may go into this, since it frees more than it takes.
-        let live_bytes: u64 = group.iter().map(|marked| marked.live_bytes).sum();
-        self.check_free_space(live_bytes + disk_reserve::reserved_bytes() / 2)?;
-        let copy = self.write_copy(&group).inspect_err(|_| {
-            // The next start removes it if this fails.
-            fs::remove_file(self.values.path.join(TEMPORARY_NAME)).ok();
-        })?;
-        // After a failure it is unknown whether a start finds the copy, so no later copy may be made.
-        sync_dir(&self.values.path).map_err(|error| self.fail(error))?;
-        self.replace_files(group.into_iter().map(|marked| marked.file).collect(), Some(Arc::new(copy)), stats);
         Ok(())
+    }
+
+    /// Frees the blocks that hold only garbage. Returns false if an older view may still read them, or the file system can't.
+    fn punch_holes(&self, marked: &MarkedFile) -> bool {
+        // Older views keep their own list of files. Without them, only the new list and `marked` have this one.
+        self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], None));
+        if marked.file.is_damaged() || !self.await_release(|| Arc::strong_count(&marked.file) == 2) {
+            return false;
+        }
+        let Ok(opened) = File::options().write(true).open(&marked.file.path) else { return false };
+        let starts = marked.live.iter().map(|extent| u64::from(extent.offset)).chain([marked.file.value_bytes()]);
+        let ends = marked.live.iter().map(|extent| u64::from(extent.offset) + u64::from(extent.bytes));
+        let mut holes = [0].into_iter().chain(ends).zip(starts).filter(|(from, to)| from + HOLE_BYTES_MIN <= *to);
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        holes.all(|(from, to)| fallocate(&opened, flags, from, to - from).is_ok()) && opened.sync_data().is_ok()
     }
 
     /// The values are not verified here. Their checksums are in their pointers, so a read or a scrub still finds corruption.
@@ -142,6 +153,7 @@ impl FjallEngine {
             offset = offset.checked_add(extent.bytes).expect("a few files are smaller than 4 GiB");
         }
         let (start, end) = (group[0].file.start, group[group.len() - 1].file.addresses().end);
+        assert_eq!(u64::from(offset), live_bytes(group), "the copy lacks live values");
         let generation = self.values.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let index = CopyIndex { generation, end, extents: extents.into() };
         let encoded = index.encode(start);
@@ -151,14 +163,78 @@ impl FjallEngine {
         Ok(copy)
     }
 
-    fn replace_files(&self, old: Vec<Arc<ValueFile>>, copy: Option<Arc<ValueFile>>, stats: &mut CollectionStats) {
+    fn replace_files(&self, old: Group, copy: Option<Arc<ValueFile>>, stats: &mut CollectionStats) {
+        assert!(copy.is_some() || live_bytes(&old) == 0, "a value file with live values is deleted");
+        let old: Vec<_> = old.into_iter().map(|marked| marked.file).collect();
+        if old.is_empty() {
+            return;
+        }
         let copied_bytes = copy.as_ref().map_or(0, |copy| copy.bytes());
         stats.copied_bytes += copied_bytes;
         stats.freed_bytes += old.iter().map(|file| file.bytes()).sum::<u64>().saturating_sub(copied_bytes);
         self.publish(|sources| sources.value_files = sources.value_files.replaced(&old, copy));
         self.values.retired.lock().extend(old);
         self.values.delete_retired();
+        self.expect_free_space();
     }
+}
+
+/// Marks the files, and groups those that are to be copied. A file without live values is a group of its own.
+fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance) -> Vec<Group> {
+    let is_missing = |pointer: &Pointer| sealed.locate(*pointer).is_none();
+    let lacks_values = live.iter().any(is_missing);
+    let (mut groups, mut group) = (Vec::new(), Group::new());
+    let mut close = |group: &mut Group| {
+        let group = std::mem::take(group);
+        groups.extend((!matches!(&group[..], [] | [MarkedFile { is_wasteful: false, .. }])).then_some(group));
+    };
+    let mut empty = Vec::new();
+    for file in sealed.0.iter() {
+        let pointers;
+        (pointers, live) = live.split_at(live.partition_point(|pointer| pointer.address < file.addresses().end));
+        let marked = mark(file, pointers, tolerance);
+        // A copy across the addresses of a lost file would delete that file, should somebody put it back.
+        if pointers.iter().any(is_missing) {
+            close(&mut group);
+        }
+        if lacks_values && file.is_damaged() && file.copy.is_some() {
+            // It may hold the only bytes of a value that its index has lost.
+            close(&mut group);
+        } else if marked.live.is_empty() {
+            empty.push(vec![marked]);
+        } else {
+            let joins = marked.is_wasteful || marked.live_bytes < SMALL_BYTES;
+            group.extend(joins.then_some(marked));
+            if !joins || live_bytes(&group) >= FILE_BYTES {
+                close(&mut group);
+            }
+        }
+    }
+    close(&mut group);
+    groups.into_iter().chain(empty).collect()
+}
+
+/// Finds the live values of a file. Pointers to values that it lacks are skipped: a read or a scrub reports those.
+fn mark(file: &Arc<ValueFile>, pointers: &[Pointer], tolerance: Tolerance) -> MarkedFile {
+    let mut live = Vec::new();
+    for &pointer in pointers {
+        if let Some(offset) = file.offset_of(pointer).and_then(|offset| u32::try_from(offset).ok()) {
+            push_extent(&mut live, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
+        }
+    }
+    let live_bytes = live.iter().map(|extent| u64::from(extent.bytes)).sum();
+    let garbage_bytes = file.value_bytes().saturating_sub(live_bytes);
+    let exceeds = |divisor| garbage_bytes > file.value_bytes() / divisor;
+    file.garbage_bytes.store(if exceeds(PERCENT_DIVISOR) { garbage_bytes } else { 0 }, Ordering::Relaxed);
+    let divisor = match tolerance {
+        Tolerance::Half => 2,
+        Tolerance::Percent => PERCENT_DIVISOR,
+    };
+    MarkedFile { file: Arc::clone(file), live, live_bytes, is_wasteful: exceeds(divisor) || file.is_damaged() }
+}
+
+fn live_bytes(group: &[MarkedFile]) -> u64 {
+    group.iter().map(|marked| marked.live_bytes).sum()
 }
 
 /// Adds an extent, or lengthens the last one if the new one continues it.

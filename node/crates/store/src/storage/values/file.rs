@@ -8,6 +8,8 @@
 //!
 //! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files that begin
 //! within its addresses.
+//!
+//! A copy with a damaged index replaces nothing. Its plausible extents are used all the same, since each value has a checksum.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -15,17 +17,25 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::{Buf as _, BufMut as _};
+use kuorum_base::files::is_unreadable;
+use kuorum_base::warn;
 
 use super::{Pointer, synced};
 use crate::storage::error::{StorageError, io_error};
 
+/// No store writes this many bytes in its life. A higher address in a damaged index is wrong.
+const ADDRESS_MAX: u64 = 1 << 60;
 const ADDRESS_DIGITS: usize = 20;
 const COPY_PREFIX: &str = "copy-";
 /// The name of a copy until it is synced.
 pub(super) const TEMPORARY_NAME: &str = "copy.new";
+/// The same for a file that is written again after its deletion.
+pub(super) const RESTORED_NAME: &str = "restored.new";
+/// The bytes of a copy that are written and synced at a time. WAL syncs may wait for that.
+pub(super) const CHUNK_BYTES: usize = 2 << 20;
 const EXTENT_BYTES: usize = 16;
 const TRAILER_BYTES: usize = 24;
 
@@ -37,6 +47,10 @@ pub(in crate::storage) struct ValueFile {
     pub(super) bytes: AtomicU64,
     /// `None` for appended values.
     pub(super) copy: Option<CopyIndex>,
+    /// The bytes that a defragmentation would free, as of the last garbage collection.
+    pub(super) garbage_bytes: AtomicU64,
+    /// Whether it has lost its name or its index.
+    is_damaged: AtomicBool,
 }
 
 pub(super) struct CopyIndex {
@@ -60,12 +74,34 @@ pub(crate) struct ValueFiles(pub(super) Arc<[Arc<ValueFile>]>);
 
 impl ValueFile {
     pub(super) fn appended(dir: &Path, start: u64, bytes: u64) -> Self {
-        Self { path: dir.join(format!("{start:0ADDRESS_DIGITS$}")).into(), start, bytes: bytes.into(), copy: None }
+        Self::new(dir.join(format!("{start:0ADDRESS_DIGITS$}")).into(), start, bytes, None)
     }
 
     pub(super) fn copied(dir: &Path, start: u64, bytes: u64, copy: CopyIndex) -> Self {
-        let path = dir.join(format!("{COPY_PREFIX}{}", copy.generation)).into();
-        Self { path, start, bytes: bytes.into(), copy: Some(copy) }
+        Self::new(dir.join(format!("{COPY_PREFIX}{}", copy.generation)).into(), start, bytes, Some(copy))
+    }
+
+    fn new(path: Arc<Path>, start: u64, bytes: u64, copy: Option<CopyIndex>) -> Self {
+        Self { path, start, bytes: bytes.into(), copy, garbage_bytes: 0.into(), is_damaged: false.into() }
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_damaged(&self) {
+        if !self.is_damaged.swap(true, Ordering::Relaxed) {
+            warn!(
+                "a value file is missing, or its index is corrupt; it will be replaced",
+                path = self.path.to_path_buf()
+            );
+        }
+    }
+
+    /// Reads the index of a copy again.
+    pub(super) fn is_index_intact(&self) -> bool {
+        let read = |path: &Path| File::open(path).and_then(|file| StoredIndex::read(&file));
+        self.copy.is_none() || read(&self.path).map_or_else(|error| !is_damage(&error), |index| index.is_intact)
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -78,7 +114,8 @@ impl ValueFile {
 
     /// The bytes of values, live or not.
     pub(super) fn value_bytes(&self) -> u64 {
-        self.bytes() - self.copy.as_ref().map_or(0, |copy| (copy.extents.len() * EXTENT_BYTES + TRAILER_BYTES) as u64)
+        let index_bytes = self.copy.as_ref().map_or(0, |copy| copy.extents.len() * EXTENT_BYTES + TRAILER_BYTES);
+        self.bytes().saturating_sub(index_bytes as u64)
     }
 
     /// 0 for appended values.
@@ -125,36 +162,92 @@ impl ValueFile {
         let Some(generation) = name.strip_prefix(COPY_PREFIX).and_then(|number| number.parse().ok()) else {
             return Ok(None);
         };
-        match Self::load_copy(dir, &path, generation) {
-            Ok(file) => Ok(Some(file)),
-            Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) => {
-                let offset = fs::metadata(&path).map_or(0, |metadata| metadata.len());
-                Err(StorageError::CorruptFile { path, offset, what: "the index at the end of the file is invalid" })
-            }
-            Err(error) => Err(io_error(&path)(error)),
+        let bytes = fs::metadata(&path).map_err(io_error(&path))?.len();
+        let index = match File::open(&path).and_then(|file| StoredIndex::read(&file)) {
+            Err(error) if is_damage(&error) => StoredIndex::default(),
+            read => read.map_err(io_error(&path))?,
+        };
+        let StoredIndex { start, end, extents, is_intact } = index;
+        let file = Self::copied(dir, start, bytes, CopyIndex { generation, end, extents: extents.into() });
+        if !is_intact {
+            file.set_damaged();
         }
+        Ok(Some(file))
     }
 
-    fn load_copy(dir: &Path, path: &Path, generation: u64) -> io::Result<Self> {
-        let file = File::open(path)?;
+    /// Keeps those extents of a damaged index that lie in the file, and in the same gap between other files as most of them.
+    fn with_plausible_extents(mut self, others: &[Arc<ValueFile>]) -> Self {
+        let (value_bytes, copy) = (self.value_bytes(), self.copy.as_mut().expect("only a copy has an index"));
+        let mut extents = std::mem::take(&mut copy.extents).into_vec();
+        extents.sort_by_key(|extent| extent.address);
+        let middle = extents.get(extents.len() / 2).map_or(0, |extent| extent.address);
+        let below = others.iter().filter(|other| other.start <= middle).map(|other| other.addresses().end).max();
+        let above = others.iter().map(|other| other.start).filter(|start| *start > middle).min();
+        let (low, high) = (below.unwrap_or(0), above.unwrap_or(ADDRESS_MAX));
+        extents
+            .retain(|extent| low <= extent.address && extent.end() <= high && u64::from(extent.offset) < value_bytes);
+        self.start = extents.first().map_or(0, |extent| extent.address);
+        copy.end = extents.iter().map(Extent::end).max().unwrap_or(0);
+        copy.extents = extents.into();
+        self
+    }
+}
+
+impl Extent {
+    fn end(&self) -> u64 {
+        self.address.saturating_add(self.bytes.into())
+    }
+}
+
+/// The end of a copy, as it was read.
+#[derive(Default)]
+struct StoredIndex {
+    start: u64,
+    end: u64,
+    extents: Vec<Extent>,
+    is_intact: bool,
+}
+
+impl StoredIndex {
+    fn read(file: &File) -> io::Result<Self> {
         let bytes = file.metadata()?.len();
         let read_end = |count: usize| {
             let offset = bytes.checked_sub(count as u64).ok_or(ErrorKind::InvalidData)?;
             let mut end = vec![0; count];
             file.read_exact_at(&mut end, offset).map(|()| end)
         };
-        let trailer = read_end(TRAILER_BYTES)?;
-        let mut rest = &trailer[..];
-        let (start, end, count, crc) = (rest.get_u64(), rest.get_u64(), rest.get_u32() as usize, rest.get_u32());
-        let index = read_end(count * EXTENT_BYTES + TRAILER_BYTES)?;
-        if crc32c::crc32c(&index[..index.len() - size_of_val(&crc)]) != crc {
-            return Err(ErrorKind::InvalidData.into());
-        }
         let extent =
             |mut rest: &[u8]| Extent { address: rest.get_u64(), offset: rest.get_u32(), bytes: rest.get_u32() };
-        let extents = index.chunks(EXTENT_BYTES).take(count).map(extent).collect();
-        Ok(Self::copied(dir, start, bytes, CopyIndex { generation, end, extents }))
+        let tail = read_end(EXTENT_BYTES + TRAILER_BYTES)?;
+        let (last, mut rest) = (extent(&tail), &tail[EXTENT_BYTES..]);
+        let (start, end, count, crc) = (rest.get_u64(), rest.get_u64(), rest.get_u32() as usize, rest.get_u32());
+        let read = |count: usize| {
+            let index = read_end(count * EXTENT_BYTES + TRAILER_BYTES)?;
+            let is_intact = crc32c::crc32c(&index[..index.len() - size_of_val(&crc)]) == crc;
+            io::Result::Ok(Self {
+                start,
+                end,
+                extents: index.chunks(EXTENT_BYTES).take(count).map(extent).collect(),
+                is_intact,
+            })
+        };
+        // The values end where the extents begin. That gives their number too, should the stored one be wrong.
+        let index_bytes = bytes.saturating_sub(u64::from(last.offset) + u64::from(last.bytes) + TRAILER_BYTES as u64);
+        let counted = usize::try_from(index_bytes).map_or(count, |bytes| bytes / EXTENT_BYTES);
+        let begins_right =
+            |index: &Self| index.is_intact || index.extents.first().is_some_and(|first| first.offset == 0);
+        match read(count) {
+            Ok(index) if begins_right(&index) || counted == count => Ok(index),
+            Err(error) if !is_damage(&error) => Err(error),
+            Ok(_) | Err(_) => read(counted).map(|index| Self { is_intact: false, ..index }),
+        }
     }
+}
+
+/// Whether a read failed for a fault of the file, and not for one of this process, such as a lack of descriptors.
+fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof)
+        || is_unreadable(error)
 }
 
 impl CopyIndex {
@@ -175,20 +268,20 @@ impl CopyIndex {
 }
 
 impl ValueFiles {
-    /// Loads a directory. Deletes the files that a copy has replaced, and the values that no flush has synced. Returns the highest
-    /// generation and address too.
-    pub(super) fn load(dir: &Path) -> Result<(Self, u64, u64), StorageError> {
+    /// Loads a directory. Deletes the files that a copy has replaced, and the values that no table up to `seqno` points to.
+    /// Returns the highest generation and address too.
+    pub(super) fn load(dir: &Path, seqno: u64) -> Result<(Self, u64, u64), StorageError> {
         let (mut found, synced) = (Vec::new(), synced::read(dir));
-        let cut = |file: ValueFile| file.cut(synced.unwrap_or(u64::MAX));
+        let current = synced.filter(|synced| synced.seqno.is_some_and(|synced| synced >= seqno));
+        let cut = |file: ValueFile| file.cut(current.map_or(u64::MAX, |synced| synced.end));
         for entry in fs::read_dir(dir).map_err(io_error(dir))? {
             match entry.map_err(io_error(dir))?.file_name().to_str().unwrap_or_default() {
-                TEMPORARY_NAME => fs::remove_file(dir.join(TEMPORARY_NAME)).map_err(io_error(dir))?,
+                name @ (TEMPORARY_NAME | RESTORED_NAME) => fs::remove_file(dir.join(name)).map_err(io_error(dir))?,
                 name => found.extend(ValueFile::load(dir, name)?.map_or(Ok(None), cut)?),
             }
         }
         let generation = found.iter().map(ValueFile::generation).max().unwrap_or(0);
-        // The addresses of a lost file are not used again.
-        let end = found.iter().map(|file| file.addresses().end).chain(synced).max().unwrap_or(0);
+        let damaged: Vec<_> = found.extract_if(.., |file| file.is_damaged()).collect();
         // A copy comes before the files that it has replaced.
         found.sort_by_key(|file| (file.start, std::cmp::Reverse(file.generation())));
         let mut files: Vec<Arc<ValueFile>> = Vec::new();
@@ -208,15 +301,29 @@ impl ValueFiles {
             }
             files.push(Arc::new(file));
         }
-        Ok((Self(files.into()), generation, end))
+        for file in damaged {
+            files.push(Arc::new(file.with_plausible_extents(&files)));
+        }
+        // The addresses of a lost file are not used again.
+        let end = files.iter().map(|file| file.addresses().end).chain(synced.map(|synced| synced.end)).max();
+        Ok((Self::new(files), generation, end.unwrap_or(0)))
+    }
+
+    fn new(mut files: Vec<Arc<ValueFile>>) -> Self {
+        files.sort_by_key(|file| (file.start, file.addresses().end));
+        for pair in files.windows(2) {
+            let (one, next) = (&pair[0], &pair[1]);
+            assert!(one.addresses().end <= next.start, "{} overlaps {}", one.path.display(), next.path.display());
+        }
+        Self(files.into())
     }
 
     /// The same files, with `new` instead of `old`.
     pub(in crate::storage) fn replaced(&self, old: &[Arc<ValueFile>], new: Option<Arc<ValueFile>>) -> Self {
         let kept = self.0.iter().filter(|file| !old.iter().any(|old| Arc::ptr_eq(old, file)));
-        let mut files: Vec<_> = kept.cloned().chain(new).collect();
-        files.sort_by_key(|file| file.start);
-        Self(files.into())
+        let kept: Vec<_> = kept.cloned().collect();
+        assert_eq!(kept.len() + old.len(), self.0.len(), "a replaced value file is not in use");
+        Self::new(kept.into_iter().chain(new).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -227,18 +334,13 @@ impl ValueFiles {
         self.0.iter().map(|file| file.bytes()).sum()
     }
 
+    pub(in crate::storage) fn garbage_bytes(&self) -> u64 {
+        self.0.iter().map(|file| file.garbage_bytes.load(Ordering::Relaxed)).sum()
+    }
+
     /// The file of a value, and its offset there.
     pub(super) fn locate(&self, pointer: Pointer) -> Option<(&ValueFile, u64)> {
         let file = &self.0[self.0.partition_point(|file| file.start <= pointer.address).checked_sub(1)?];
         Some((file, file.offset_of(pointer)?))
-    }
-
-    /// Verifies what the next start would read.
-    pub(super) fn check(&self) -> Result<(), StorageError> {
-        for file in self.0.iter().filter(|file| file.copy.is_some()) {
-            let name = file.path.file_name().and_then(|name| name.to_str()).expect("this module has named the file");
-            ValueFile::load(file.path.parent().expect("the file is in a directory"), name)?;
-        }
-        Ok(())
     }
 }

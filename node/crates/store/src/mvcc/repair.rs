@@ -1,0 +1,191 @@
+//! Finds damaged values, and replaces them with good copies.
+//!
+//! A read that meets a damaged value notes it and asks the [`ValueSource`], so it does not wait for a repair. A repair writes the
+//! version's record again, with a pointer to a new copy. The damaged bytes are garbage then, and are never read again.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use kuorum_base::warn;
+
+use crate::mvcc::long_scan;
+use crate::mvcc::record::{self, BAD_KV_KEY, StoredValue};
+use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::store::Store;
+use crate::storage::values::{Layout, Pointer};
+use crate::storage::{DamagedValue, Keyspace, StorageError, ValueSource};
+
+/// The bytes of values that a repair holds in memory, and commits together.
+const BATCH_BYTES: usize = 2 << 20;
+
+impl Store {
+    /// Sets where reads and repairs get good copies of damaged values.
+    pub fn set_value_source(&self, source: ValueSource) {
+        self.0.storage.damage().set_source(Some(source));
+    }
+
+    /// The value of one version, for another member. It never calls the source. `None` if this store lacks the version.
+    pub fn stored_value(&self, key: &[u8], revision: i64, sub: u32) -> Result<Option<Bytes>, StorageError> {
+        let id = ChangeId { main: Revision(revision), sub };
+        if let Some(cached) = self.0.values.get(key, id) {
+            return Ok(Some(cached));
+        }
+        let view = self.0.storage.view();
+        let Some(record) = view.get(Keyspace::Kv, &record::kv_key(key, id))? else { return Ok(None) };
+        match record::stored_version(&record) {
+            Some((_, StoredValue::Inline(value))) => Ok(Some(Bytes::copy_from_slice(value))),
+            Some((_, StoredValue::Apart(pointer))) if !self.is_obsolete(key, id)? => {
+                view.values().own_value(id.of(key), pointer).map(Some)
+            }
+            Some((_, StoredValue::Apart(_))) | None => Ok(None),
+        }
+    }
+
+    /// The known damaged values that are neither repaired nor compacted.
+    pub fn damaged_values(&self) -> Vec<DamagedValue> {
+        let (damage, floor) = (self.0.storage.damage(), self.0.floor.get());
+        let mut known = damage.list();
+        known.retain(|(damaged, live_at)| {
+            // A value whose record can't be read counts as live.
+            let is_live = *live_at == Some(floor) || !matches!(self.live_record(damaged), Ok(None));
+            match is_live {
+                true => damage.set_live_at(damaged, floor),
+                false => damage.forget(damaged),
+            }
+            is_live
+        });
+        known.into_iter().map(|(damaged, _)| damaged).collect()
+    }
+
+    /// Replaces the known damaged values for which there is a good copy, and returns them. They are durable on return.
+    /// It waits for a running compaction or defragmentation.
+    pub fn repair_values(&self) -> Result<Vec<DamagedValue>, StorageError> {
+        let (mut repaired, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
+        for damaged in self.damaged_values() {
+            // The value cache may have it, and an I/O error may have passed.
+            let own = self.stored_value(&damaged.key, damaged.revision, damaged.sub).ok().flatten();
+            let own = own.filter(|value| damaged.matches(value));
+            let Some(value) = own.or_else(|| self.0.storage.damage().fetch(&damaged)) else { continue };
+            batch_bytes += value.len();
+            batch.push((damaged, value));
+            if batch_bytes >= BATCH_BYTES {
+                self.replace_values(std::mem::take(&mut batch), &mut repaired)?;
+                batch_bytes = 0;
+            }
+        }
+        self.replace_values(batch, &mut repaired)?;
+        if !repaired.is_empty() {
+            self.persist()?;
+            // A file that has lost all its values must not count against the quota beside their copies.
+            self.collect_or_warn();
+        }
+        Ok(repaired)
+    }
+
+    fn replace_values(
+        &self,
+        copies: Vec<(DamagedValue, Bytes)>,
+        repaired: &mut Vec<DamagedValue>,
+    ) -> Result<(), StorageError> {
+        if copies.is_empty() {
+            return Ok(());
+        }
+        self.0.storage.check_commit_space(copies.iter().map(|(_, value)| value.len() as u64).sum())?;
+        // A physical compaction must not remove a record between its read and its commit, which would bring it back.
+        let _alone = self.0.rewriting.lock();
+        let (mut batch, first) = (self.0.storage.batch(), repaired.len());
+        for (damaged, value) in copies {
+            assert!(damaged.matches(&value), "the copy differs: {damaged}");
+            if let Some(record) = self.live_record(&damaged)? {
+                let key = record::kv_key(&damaged.key, ChangeId::of_damaged(&damaged));
+                batch.put_version(&key, &Pointer::head_of(&record), &value);
+                repaired.push(damaged);
+            }
+        }
+        batch.commit()?;
+        repaired[first..].iter().for_each(|damaged| self.0.storage.damage().forget(damaged));
+        Ok(())
+    }
+
+    /// The record that points to a damaged value. `None` once the version is repaired or obsolete.
+    fn live_record(&self, damaged: &DamagedValue) -> Result<Option<Bytes>, StorageError> {
+        let id = ChangeId::of_damaged(damaged);
+        let record = self.0.storage.get(Keyspace::Kv, &record::kv_key(&damaged.key, id))?;
+        let is_live = !self.is_obsolete(&damaged.key, id)?;
+        Ok(record.filter(|record| is_live && Pointer::of(record) == Some(damaged.pointer)))
+    }
+
+    /// Whether a version is superseded at the floor, see [`super::filter`].
+    fn is_obsolete(&self, key: &[u8], id: ChangeId) -> Result<bool, StorageError> {
+        let floor = Revision(self.0.floor.get());
+        if id.main >= floor {
+            return Ok(false);
+        }
+        let (newest, own) = (record::kv_key(key, ChangeId::end_of(floor)), record::kv_key(key, id));
+        let mut newer = self.0.storage.view().scan(Keyspace::Kv, (Bound::Included(&newest), Bound::Excluded(&own)));
+        Ok(newer.next().transpose()?.is_some())
+    }
+
+    /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Damaged values are noted,
+    /// see [`Store::damaged_values`]. A value file that was deleted while it was open, or whose index is damaged, is written anew.
+    ///
+    /// # Errors
+    /// `CorruptFile` for a table that is corrupt or can't be read.
+    pub fn scrub(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+        self.0.storage.check_tables(pause)?;
+        if self.0.storage.layout() == Layout::Inline {
+            return Ok(());
+        }
+        if !self.0.storage.view().values().are_files_intact() {
+            self.collect_or_warn();
+            // What is still only in a deleted file is lost at the next start, and so counts as damaged.
+            self.0.storage.view().values().close_damaged_files();
+        }
+        let mut failed = BTreeSet::new();
+        for pointer in self.live_values()? {
+            // A view for each value, so that garbage collection can delete files meanwhile.
+            let checked = self.0.storage.view().values().check(pointer);
+            match checked {
+                Ok(bytes) => pause(bytes),
+                Err(error) if error.is_corruption() => drop(failed.insert(pointer)),
+                Err(error) => return Err(error),
+            }
+        }
+        if failed.is_empty() { Ok(()) } else { self.note_damage(&failed) }
+    }
+
+    /// Finds the versions of these values, and notes those that still fail. A compaction may have freed the others.
+    fn note_damage(&self, failed: &BTreeSet<Pointer>) -> Result<(), StorageError> {
+        let all = (Bound::Unbounded, Bound::Unbounded);
+        long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |view, record_key, record| {
+            if let Some(pointer) = Pointer::of(record).filter(|pointer| failed.contains(pointer))
+                && let Err(cause) = view.values().check(pointer)
+            {
+                let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_KV_KEY)?;
+                self.0.storage.damage().note(&DamagedValue::new(id.of(&record::unescape(prefix)), pointer, &cause));
+            }
+            Ok(())
+        })
+    }
+
+    /// Like [`Store::scrub`], and a damaged value is an error too.
+    pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+        self.scrub(pause)?;
+        self.damaged_values().into_iter().next().map_or(Ok(()), |first| Err(StorageError::DamagedValue(first.into())))
+    }
+
+    /// Whether a scrub is due: since the last call, a read or a merge has met new damage.
+    pub fn take_corruption_flag(&self) -> bool {
+        self.0.storage.take_corruption_flag() | self.0.storage.damage().take_overflow()
+    }
+
+    fn collect_or_warn(&self) {
+        if let Err(error) = self.collect_values() {
+            warn!("a damaged value file stays until the next compaction", error = error.to_string());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

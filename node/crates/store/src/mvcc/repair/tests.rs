@@ -1,0 +1,162 @@
+//! Tests of damaged value files: what is still served, what is reported, and how it is repaired.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::mvcc::ReadError;
+use crate::mvcc::large_values::tests::{KEYS, LIVE_BYTES, TestStore, Values, files, open, read};
+use crate::mvcc::query::RangeQuery;
+use crate::storage::tests::Noise;
+
+/// Flips a bit of this value in the file that has it.
+fn flip(dir: &Path, value: &[u8]) {
+    for (path, _) in files(dir) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(32).position(|bytes| bytes == &value[..32]) {
+            bytes[at] ^= 1;
+            return fs::write(path, bytes).unwrap();
+        }
+    }
+    panic!("no file has the value");
+}
+
+fn get(store: &Store, key: &Bytes) -> Result<Bytes, ReadError> {
+    Ok(store.range(&RangeQuery { key: key.clone(), ..RangeQuery::default() })?.kvs.remove(0).value)
+}
+
+fn source(values: &Values) -> ValueSource {
+    let values = values.clone();
+    Arc::new(move |damaged| values.get(&damaged.key).cloned())
+}
+
+/// A store in which the value of the key "7" is damaged, and that value.
+fn with_flipped_bit() -> (TestStore, Bytes) {
+    let test = TestStore::new(true);
+    let value = test.values[&b"7"[..]].clone();
+    (test.reopen(|dir| flip(dir, &value)), value)
+}
+
+#[test]
+fn damage_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
+    let (mut test, value) = with_flipped_bit();
+    let error = get(&test.store, &"7".into()).unwrap_err().to_string();
+    assert!(error.starts_with("the value of key \"7\" at revision 9 is corrupt ("), "{error}");
+    assert!(test.store.take_corruption_flag());
+    // Neither a scrub nor a read of known damage asks for another scrub.
+    test.store.scrub(&mut |_| ()).unwrap();
+    get(&test.store, &"7".into()).unwrap_err();
+    assert!(!test.store.take_corruption_flag());
+    assert!(matches!(&test.store.damaged_values()[..], [damaged] if damaged.matches(&value)));
+    assert_eq!(test.store.repair_values().unwrap(), []);
+    test.put(7);
+    assert_eq!(test.store.damaged_values().len(), 1);
+    test.churn(0);
+    assert_eq!(test.store.damaged_values(), []);
+    test.store.check_tables(&mut |_| ()).unwrap();
+}
+
+#[test]
+fn reads_and_exports_use_the_source_but_never_a_wrong_copy() {
+    let (test, value) = with_flipped_bit();
+    test.store.set_value_source(Arc::new(move |_| Some(vec![0; value.len()].into())));
+    assert!(read(&test.store).is_err() && test.store.repair_values().unwrap().is_empty());
+    test.store.set_value_source(source(&test.values));
+    // A peer must not get what this member has to fetch itself.
+    assert!(test.store.stored_value(b"7", 9, 0).is_err());
+    assert!(test.store.export().unwrap().into_records().all(|record| record.is_ok()));
+    assert!(read(&test.store).unwrap() == test.values);
+}
+
+#[test]
+fn lost_files_are_repaired_durably_however_many_values_they_had() {
+    let test = TestStore::new(true);
+    let test = test.reopen(|dir| files(dir).into_iter().skip(1).for_each(|(path, _)| fs::remove_file(path).unwrap()));
+    let hash = test.store.hash(0).unwrap().hash;
+    test.store.set_value_source(source(&test.values));
+    let mut repaired = 0;
+    loop {
+        test.store.scrub(&mut |_| ()).unwrap();
+        repaired += test.store.repair_values().unwrap().len();
+        if !test.store.take_corruption_flag() {
+            break;
+        }
+    }
+    assert!(repaired > KEYS as usize * 3 / 4 && test.file_bytes() < LIVE_BYTES * 101 / 100, "{repaired}");
+    let test = test.reopen(|_| ());
+    test.store.check_tables(&mut |_| ()).unwrap();
+    assert!(read(&test.store).unwrap() == test.values && test.store.hash(0).unwrap().hash == hash);
+}
+
+#[test]
+fn files_that_are_deleted_while_they_are_open_are_written_again() {
+    for is_flushed in [false, true] {
+        let test = TestStore::new(true);
+        if is_flushed {
+            test.store.persist().unwrap();
+        }
+        files(test.dir.path()).into_iter().for_each(|(path, _)| fs::remove_file(path).unwrap());
+        test.store.check_tables(&mut |_| ()).unwrap();
+        let test = test.reopen(|_| ());
+        assert!(read(&test.store).unwrap() == test.values);
+    }
+}
+
+#[test]
+fn garbage_collection_goes_on_beside_a_lost_file_which_can_be_put_back() {
+    let test = TestStore::new(true);
+    let mut all = files(test.dir.path());
+    all.sort();
+    let (path, lost) = (&all[2].0, fs::read(&all[2].0).unwrap());
+    let mut test = test.reopen(|_| fs::remove_file(path).unwrap());
+    (0..KEYS).filter(|key| key % 4 != 0).for_each(|key| test.put(key));
+    assert!(test.churn(0).freed_bytes > LIVE_BYTES / 2);
+    let test = test.reopen(|_| fs::write(path, lost).unwrap());
+    assert!(read(&test.store).unwrap() == test.values);
+}
+
+#[test]
+fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them() {
+    let mut test = TestStore::new(true);
+    test.churn(200);
+    test.store.defragment().unwrap();
+    (0..40).for_each(|key| test.put_value(key, [&Noise(key).bytes(2_000)[..], &[0; 4_000]].concat().into()));
+    let (original, values) = test.close();
+    let (mut random, mut whole) = (StdRng::seed_from_u64(3), 0);
+    for round in 0..60 {
+        let dir = tempfile::tempdir().unwrap();
+        let copied =
+            std::process::Command::new("cp").arg("-r").arg(original.path().join("store")).arg(dir.path()).status();
+        assert!(copied.unwrap().success());
+        let mut all = files(dir.path());
+        all.sort();
+        let (path, _) = &all[random.random_range(0..all.len())];
+        let mut bytes = fs::read(path).unwrap();
+        // Half of the flips are near the end, where a copy has its index.
+        let at = bytes.len() - 1 - random.random_range(0..bytes.len().min([60, usize::MAX][round % 2]));
+        bytes[at] ^= 1 << random.random_range(0..8);
+        match round % 20 {
+            0 => fs::remove_file(path),
+            1 => fs::write(path, &bytes[..at]),
+            _ => fs::write(path, bytes),
+        }
+        .unwrap();
+        let (store, _) = open(dir.path()).unwrap();
+        store.scrub(&mut |_| ()).unwrap();
+        let damaged: Vec<_> = store.damaged_values().into_iter().map(|damaged| damaged.key).collect();
+        for (key, value) in &values {
+            assert!(get(&store, key).ok().map_or(damaged.contains(key), |found| found == value), "round {round}");
+        }
+        assert!(damaged.len() < if round % 20 < 2 { 64 } else { 15 }, "round {round}: {damaged:?}");
+        whole += usize::from(damaged.is_empty());
+        store.set_value_source(source(&values));
+        store.repair_values().unwrap();
+        drop(store);
+        assert!(read(&open(dir.path()).unwrap().0).unwrap() == values, "round {round}");
+    }
+    assert!((5..30).contains(&whole), "{whole} flips cost no value");
+}

@@ -1,0 +1,67 @@
+//! The free space on the store's disk. No flush, merge or copy begins unless its output fits.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use kuorum_base::files::disk_reserve;
+
+use super::StorageError;
+use super::fjall_engine::FjallEngine;
+
+/// The disk space that any write needs besides its records, for manifests and the trailers of files.
+pub(super) const SPARE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+/// How long work that frees space waits for views to end and for replaced files to go, and how often it checks.
+const RELEASE_POLL: Duration = Duration::from_millis(20);
+const RELEASE_POLLS_MAX: u32 = 50;
+
+#[derive(Default)]
+pub(super) struct SpaceState {
+    /// Whether files were replaced, whose space may not be free yet.
+    is_freeing: AtomicBool,
+    /// In tests, the size of a disk that holds only this store. 0 for the real disk.
+    pub(super) test_disk_bytes: AtomicU64,
+}
+
+impl FjallEngine {
+    /// The free bytes, including the reserve for writes.
+    pub(super) fn free_bytes(&self) -> u64 {
+        match self.space.test_disk_bytes.load(Ordering::Relaxed) {
+            #[cfg(test)]
+            disk_bytes @ 1.. => disk_bytes.saturating_sub(super::tests::used_bytes(&self.path)),
+            _ => disk_reserve::free_bytes(&self.path),
+        }
+    }
+
+    pub(super) fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        let free_bytes = self.free_bytes();
+        if free_bytes < needed_bytes { Err(StorageError::NoSpace { needed_bytes, free_bytes }) } else { Ok(()) }
+    }
+
+    /// Fails unless the write buffer and this many more bytes can be flushed.
+    pub(super) fn check_flush_space(&self, more_bytes: u64) -> Result<(), StorageError> {
+        self.check_free_space(self.sources().active.record_bytes() + more_bytes + SPARE_BYTES)
+    }
+
+    /// Notes that files were replaced.
+    pub(super) fn expect_free_space(&self) {
+        self.space.is_freeing.store(true, Ordering::Relaxed);
+    }
+
+    /// Like [`FjallEngine::check_free_space`]. If files were replaced since the last wait, waits a moment for their space.
+    pub(super) fn await_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        if self.free_bytes() < needed_bytes && self.space.is_freeing.swap(false, Ordering::Relaxed) {
+            self.await_release(|| self.free_bytes() >= needed_bytes);
+        }
+        self.check_free_space(needed_bytes)
+    }
+
+    /// Deletes unused files until a condition holds, for a second at most. Returns whether it holds.
+    pub(super) fn await_release(&self, is_released: impl Fn() -> bool) -> bool {
+        for _ in (0..RELEASE_POLLS_MAX).take_while(|_| !is_released()) {
+            // A failure stops the store, which the caller learns at its next step.
+            self.delete_unused().ok();
+            std::thread::sleep(RELEASE_POLL);
+        }
+        is_released()
+    }
+}

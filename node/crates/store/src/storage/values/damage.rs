@@ -1,0 +1,115 @@
+//! The damaged values that reads and scrubs have met, and the source of good copies.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+use super::Pointer;
+use crate::storage::StorageError;
+
+/// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
+const DAMAGED_MAX: usize = if cfg!(test) { 64 } else { 1 << 16 };
+/// The most bytes of a key in a message.
+const SHOWN_KEY_BYTES_MAX: usize = 256;
+
+/// Fetches a good copy of a value. It is called on the thread that reads, and may block it.
+pub type ValueSource = Arc<dyn Fn(&DamagedValue) -> Option<Bytes> + Send + Sync>;
+
+/// The version that a value belongs to, as clients and other members know it.
+#[derive(Clone, Copy)]
+pub(crate) struct VersionName<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) revision: i64,
+    pub(crate) sub: u32,
+}
+
+/// A value that fails its checksum or can't be read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DamagedValue {
+    pub key: Bytes,
+    pub revision: i64,
+    pub sub: u32,
+    /// The file, and what is wrong with it.
+    pub cause: String,
+    pub(crate) pointer: Pointer,
+}
+
+// Locks, since any thread reads values. They are held for map operations only.
+#[derive(Default)]
+pub(crate) struct KnownDamage {
+    /// Each with the floor at which its version was last found live.
+    values: Mutex<BTreeMap<Pointer, (DamagedValue, Option<i64>)>>,
+    has_overflowed: AtomicBool,
+    source: RwLock<Option<ValueSource>>,
+}
+
+impl DamagedValue {
+    pub(crate) fn new(name: VersionName<'_>, pointer: Pointer, cause: &StorageError) -> Self {
+        let VersionName { key, revision, sub } = name;
+        Self { key: Bytes::copy_from_slice(key), revision, sub, cause: cause.to_string(), pointer }
+    }
+
+    /// Whether these bytes have the length and the checksum of the lost value.
+    pub fn matches(&self, value: &[u8]) -> bool {
+        value.len() == self.pointer.value_bytes as usize && crc32c::crc32c(value) == self.pointer.crc
+    }
+}
+
+impl fmt::Display for DamagedValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (shown, rest) = self.key.split_at(self.key.len().min(SHOWN_KEY_BYTES_MAX));
+        let (key, more) = (shown.escape_ascii(), if rest.is_empty() { "" } else { "..." });
+        write!(f, "the value of key \"{key}{more}\" at revision {} is corrupt ({})", self.revision, self.cause)
+    }
+}
+
+impl KnownDamage {
+    /// Returns whether the damage is new, and was remembered.
+    pub(crate) fn note(&self, damaged: &DamagedValue) -> bool {
+        let mut values = self.values.lock();
+        if values.contains_key(&damaged.pointer) {
+            return false;
+        }
+        if values.len() == DAMAGED_MAX {
+            self.has_overflowed.store(true, Ordering::Relaxed);
+            return false;
+        }
+        values.insert(damaged.pointer, (damaged.clone(), None));
+        true
+    }
+
+    /// The values in the order of their addresses, each with the floor at which it was last found live.
+    pub(crate) fn list(&self) -> Vec<(DamagedValue, Option<i64>)> {
+        self.values.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn set_live_at(&self, damaged: &DamagedValue, floor: i64) {
+        self.values.lock().entry(damaged.pointer).and_modify(|(_, live_at)| *live_at = Some(floor));
+    }
+
+    pub(crate) fn forget(&self, damaged: &DamagedValue) {
+        self.values.lock().remove(&damaged.pointer);
+    }
+
+    /// Whether damage was left out of the list, and would fit now. Returns true once.
+    pub(crate) fn take_overflow(&self) -> bool {
+        self.values.lock().len() < DAMAGED_MAX && self.has_overflowed.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_source(&self, source: Option<ValueSource>) {
+        *self.source.write() = source;
+    }
+
+    pub(crate) fn source(&self) -> Option<ValueSource> {
+        self.source.read().clone()
+    }
+
+    /// A verified copy from the source.
+    pub(crate) fn fetch(&self, damaged: &DamagedValue) -> Option<Bytes> {
+        self.source()?(damaged).filter(|value| damaged.matches(value))
+    }
+}

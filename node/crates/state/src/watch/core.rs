@@ -27,7 +27,7 @@ use kuorum_store::mvcc::revision::Revision;
 
 use self::unsynced::{BYTES_PER_TURN, SyncQueue};
 use crate::cluster::HeaderFields;
-use crate::watch::excerpt::{GroupChanges, PrevKvSource};
+use crate::watch::excerpt::{GroupChanges, PrevKvFailure, PrevKvSource};
 use crate::watch::groups::{GroupPosition, WatcherGroups, trim};
 use crate::watch::outbox::{EventOrigin, Outbox};
 use crate::watch::recent::{CachedChange, RecentChanges};
@@ -258,25 +258,25 @@ impl WatchCore {
         }
         // gRPC clients accept messages of up to 4 MiB by default.
         let next = self.revision.next();
-        let Some(rest) = self.send_events(number, changes, (first, next), BYTES_PER_TURN) else { return true };
+        let (Some(rest), _) = self.send_events(number, changes, (first, next), BYTES_PER_TURN) else { return true };
         self.mark_unsynced(number, rest);
         false
     }
 
     /// Sends a watcher the wanted changes from index `first` to before the revision `next`, up to about `bytes_max`. Returns the
-    /// first revision that this bound left out.
+    /// first revision that was left out, and the failure that did so.
     fn send_events(
         &mut self,
         number: u64,
         changes: &mut GroupChanges,
         (first, next): (usize, Revision),
         bytes_max: usize,
-    ) -> Option<Revision> {
+    ) -> (Option<Revision>, Option<PrevKvFailure>) {
         let watcher = &self.watchers[&number];
         let source = PrevKvSource { store: &self.store, compacted: self.compacted };
         let events = changes.events(first, watcher.options, bytes_max, source);
         if events.bytes.is_empty() {
-            return events.rest;
+            return (events.rest, events.failure);
         }
         let bytes = charge_once(&mut self.charged, &self.options.budget, events.bytes);
         let stream = self.streams.get_mut(&watcher.stream).expect("a notified watcher has a stream");
@@ -291,7 +291,7 @@ impl WatchCore {
             stream.push(response, Some(origin), &self.options);
             origin.continues = true;
         });
-        events.rest
+        (events.rest, events.failure)
     }
 
     fn skip(&mut self, revision: Revision, compacted: Revision) {

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kuorum_base::error;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
@@ -14,7 +15,7 @@ use crate::watch::watcher::WatcherOptions;
 /// options.
 const ENCODED_MAX: usize = 8;
 
-/// Bytes of events in one message past which `prev_kv` is omitted.
+/// Bytes of events with `prev_kv` in one message. Deleting all keys puts every old value into one, which must stay below 4 GiB.
 const PREVIOUS_BYTES_MAX: usize = 1 << 30;
 
 /// Changes in the order of their revisions.
@@ -31,8 +32,16 @@ pub(super) struct GroupChanges {
 pub(super) struct EncodedEvents {
     /// The events as fields of a response. Empty when the watcher wants none of them.
     pub(super) bytes: Bytes,
-    /// The first revision that the bound left out.
+    /// The first revision that was left out.
     pub(super) rest: Option<Revision>,
+    /// Why that revision can't be sent. `None` if only the bound left it out.
+    pub(super) failure: Option<PrevKvFailure>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PrevKvFailure {
+    Unreadable,
+    TooLarge,
 }
 
 #[derive(Clone, Copy)]
@@ -84,22 +93,29 @@ impl GroupChanges {
         source: PrevKvSource<'_>,
     ) -> EncodedEvents {
         let mut events: Vec<&Bytes> = Vec::new();
-        let (mut bytes, mut last, mut rest) = (0, Revision(0), None);
+        let (mut bytes, mut last, mut whole) = (0, Revision(0), 0);
         for change in self.changes[first..].iter().filter(|change| options.accepts(change)) {
-            if bytes > 0 && bytes >= bytes_max && change.revision() != last {
-                rest = Some(change.revision());
-                break;
+            let rest = Some(change.revision());
+            if change.revision() != last {
+                if bytes > 0 && bytes >= bytes_max {
+                    return EncodedEvents { bytes: encode::join(&events), rest, failure: None };
+                }
+                (last, whole) = (change.revision(), events.len());
             }
-            // Deleting all keys puts every old value into one message, which must stay below 4 GiB.
-            let event = if options.prev_kv && bytes < PREVIOUS_BYTES_MAX {
-                change.with_previous(source)
-            } else {
-                change.plain()
+            let event = match options.prev_kv {
+                false => Ok(change.plain()),
+                true if bytes >= PREVIOUS_BYTES_MAX => Err(PrevKvFailure::TooLarge),
+                true => change.with_previous(source).map_err(|cause| {
+                    error!("the previous value for watchers can't be read", error = cause.to_string());
+                    PrevKvFailure::Unreadable
+                }),
+            };
+            let Ok(event) = event else {
+                return EncodedEvents { bytes: encode::join(&events[..whole]), rest, failure: event.err() };
             };
             bytes += event.len();
-            last = change.revision();
             events.push(event);
         }
-        EncodedEvents { bytes: encode::join(&events), rest }
+        EncodedEvents { bytes: encode::join(&events), rest: None, failure: None }
     }
 }

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::query::{Change, ChangeKind, PreviousVersion};
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{ReadError, Store};
 
 use crate::watch::encode;
 use crate::watch::excerpt::PrevKvSource;
@@ -49,23 +49,30 @@ impl CachedChange {
     }
 
     /// Encodes the change with `prev_kv`. Omits it if there was no previous version or that is compacted.
-    pub(super) fn with_previous(&self, source: PrevKvSource<'_>) -> &Bytes {
+    pub(super) fn with_previous(&self, source: PrevKvSource<'_>) -> Result<&Bytes, ReadError> {
         if self.revision().0 - 1 < source.compacted.0 {
-            return self.plain();
+            return Ok(self.plain());
         }
-        self.with_previous.get_or_init(|| match self.previous(source.store) {
+        if let Some(encoded) = self.with_previous.get() {
+            return Ok(encoded);
+        }
+        let encoded = match self.previous(source.store)? {
             None => self.plain().clone(),
             previous => encode::event(self.change.kind, &self.change.kv, previous.as_ref()),
-        })
+        };
+        Ok(self.with_previous.get_or_init(|| encoded))
     }
 
-    fn previous(&self, store: &Store) -> Option<KeyValue> {
+    fn previous(&self, store: &Store) -> Result<Option<KeyValue>, ReadError> {
         match &self.change.previous {
-            PreviousVersion::Absent => None,
-            PreviousVersion::Known(kv) => Some(kv.clone()),
-            // The field stays empty after a compaction or a failed read, as in etcd.
+            PreviousVersion::Absent => Ok(None),
+            PreviousVersion::Known(kv) => Ok(Some(kv.clone())),
             PreviousVersion::Unread { id, .. } => {
-                store.get_at(self.key(), Revision(self.revision().0 - 1), *id).ok().flatten()
+                match store.get_at(self.key(), Revision(self.revision().0 - 1), *id) {
+                    // The field stays empty after a compaction, as in etcd.
+                    Err(ReadError::Refused(_)) => Ok(None),
+                    found => found,
+                }
             }
         }
     }

@@ -14,7 +14,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
 use super::WatchCore;
-use crate::watch::excerpt::GroupChanges;
+use crate::watch::excerpt::{GroupChanges, PrevKvFailure};
 use crate::watch::groups::WatcherGroups;
 use crate::watch::outbox::GUARANTEED_BYTES;
 use crate::watch::recent::CachedChange;
@@ -34,8 +34,7 @@ pub(super) const BYTES_PER_TURN: usize = 1 << 20;
 const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
 /// The backoff after a failed read of the store. Each try costs a read and a log line, and every write would otherwise cause one.
 const READ_BACKOFF_MS: u64 = 1_000;
-/// Failed reads in a row after which a watcher is canceled. A corrupt member that has peers exits sooner, and its
-/// clients resume their watches elsewhere.
+/// Failed reads in a row after which a watcher is canceled. A peer that has a copy of a damaged value may return meanwhile.
 pub(super) const READ_ATTEMPTS: u8 = 10;
 
 /// Changes in order, and the revision after the last one covered.
@@ -218,12 +217,26 @@ impl WatchCore {
             return;
         }
         let rest = group_changes.first_from(wanted);
-        let rest = rest.and_then(|first| self.send_events(number, group_changes, (first, next), bytes_max));
+        let sent = rest.map(|first| self.send_events(number, group_changes, (first, next), bytes_max));
+        let (rest, failure) = sent.unwrap_or_default();
         let next = rest.unwrap_or(next).max(wanted);
         let watcher = self.watchers.get_mut(&number).expect("looked up above");
-        watcher.failed_reads = 0;
+        if failure.is_none() || next > wanted {
+            watcher.failed_reads = 0;
+        }
         if next <= self.revision {
             watcher.state = SyncState::Unsynced { next };
+            match failure {
+                Some(PrevKvFailure::Unreadable) => {
+                    self.sync_queue.resume_ms = self.now_ms + READ_BACKOFF_MS;
+                    self.count_failed_read(next, &[(next, number)]);
+                }
+                Some(PrevKvFailure::TooLarge) => {
+                    let reason = format!("kuorum: the previous values of revision {} are too large to send", next.0);
+                    self.cancel_unsynced(number, Revision(0), reason);
+                }
+                None => {}
+            }
             return;
         }
         watcher.state = SyncState::Synced(self.synced.insert(number, &watcher.watched));

@@ -1,6 +1,7 @@
 //! Assembles a member: opens its data directory, starts its threads, and stops them in reverse order.
 //!
 //! - `corruption`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
+//! - `unreadable` decides about a Raft entry that needs corrupt data.
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
@@ -36,6 +37,7 @@ mod signals;
 mod store;
 mod takeover;
 mod trusted_keys;
+mod unreadable;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

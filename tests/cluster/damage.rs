@@ -23,7 +23,7 @@ const ROUNDS: u64 = 5;
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 /// The line in the log of a member that has read all its tables.
-const READ: &str = "all tables of the store are intact";
+pub(crate) const READ: &str = "all tables of the store are intact";
 
 /// Rebuilds this member from the other members.
 pub(crate) fn rebuild(member: &Member) -> String {
@@ -181,7 +181,7 @@ fn a_member_that_runs_is_not_taken_away() {
 }
 
 /// All files of a member's data, but those that hold none.
-fn files(dir: &Path, found: &mut Vec<PathBuf>) {
+pub(crate) fn files(dir: &Path, found: &mut Vec<PathBuf>) {
     let mut entries: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     entries.sort();
     for path in entries {

@@ -4,6 +4,7 @@
 //! and `membership` membership changes. `faults` breaks members and links under load. `greedy` has clients that
 //! could harm others, and `leases` lease holders. `secured` has mTLS, and `strangers` connections that the peer URL must refuse.
 //! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place, and `follow` while it runs.
+//! `repair` has damaged values and tables, which must cost neither a request nor the quorum.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
@@ -22,6 +23,7 @@ mod loss;
 mod membership;
 mod monitoring;
 mod predecessor;
+mod repair;
 mod replacement;
 mod run_books;
 mod secured;

@@ -200,3 +200,21 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, plugin: guard}
             exp_annotations: {summary: "Plugin guard keeps failing on m0: kuorum plugin inspect tells why"}
+  - name: damaged and repaired values
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_disk_damaged_values{job="kuorum", cluster="a", instance="m0"}', values: 2x9}
+      - {series: 'kuorum_disk_damaged_values{job="kuorum", cluster="b", instance="m0"}', values: 0x6 1 0x2}
+      - {series: 'kuorum_disk_repaired_values_total{job="kuorum", cluster="a", instance="m0"}', values: 0x9}
+      - {series: 'kuorum_disk_repaired_values_total{job="kuorum", cluster="b", instance="m0"}', values: 0x6 1x2}
+    alert_rule_test:
+      - alertname: KuorumValuesDamaged
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "m0 has damaged values that no member repairs: kuorum status names their keys"}
+      - alertname: KuorumValuesRepaired
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: b, instance: m0}
+            exp_annotations: {summary: "m0 has repaired damaged values: check its disk"}

@@ -30,6 +30,16 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $labels.instance }} will soon refuse writes: compact, defragment, or raise the quota"
+      - alert: KuorumValuesDamaged
+        expr: kuorum_disk_damaged_values > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} has damaged values that no member repairs: kuorum status names their keys"
+      - alert: KuorumValuesRepaired
+        # The scrub runs right after a start, before the counter was scraped at 0. The second part sees that.
+        expr: increase(kuorum_disk_repaired_values_total[1h]) > 0 or (kuorum_disk_repaired_values_total > 0 and time() - process_start_time_seconds < 3600)
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged values: check its disk"
       - alert: KuorumBackupsFail
         expr: increase(kuorum_backup_failures_total[1h]) > 3
         annotations:

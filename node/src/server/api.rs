@@ -67,7 +67,7 @@ pub(super) fn node(
         backups: handles.backups.clone(),
         backup_target: service::backup::configured_target(&config.backup),
         activity: service::activity::Activity::default(),
-        corruption: parking_lot::Mutex::default(),
+        repair: handles.repair.clone(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),

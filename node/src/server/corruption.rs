@@ -1,22 +1,21 @@
 //! Handles corruption of this member's own data.
 //!
-//! Corruption is found at startup or at run time. A running member waits until the others form a quorum without it, records the
-//! finding in `member/damaged` so that no restart misses it, and exits. Corrupt data is never served while other members have a
-//! good copy. A [`rebuild`] fetches theirs, on the operator's command or automatically with --rebuild-if-damaged.
+//! Corruption is found at startup or at run time. A running member repairs damaged values with its peers' copies. Where that does
+//! not help, it waits for its turn, records the finding in `member/damaged` so that no restart misses it, and exits. Corrupt data
+//! is never served. A [`rebuild`] fetches that of the others, on the operator's command or automatically with --rebuild-if-damaged.
 
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_api::service::{Node, others_are_quorum};
+use kuorum_api::service::Node;
+use kuorum_api::service::repair::Repair;
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
-use kuorum_maintenance::background::scrub;
-use kuorum_store::mvcc::Store;
+use kuorum_maintenance::background::scrub::{self, Findings, RepairFailure};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
 use parking_lot::Mutex;
@@ -24,12 +23,9 @@ use parking_lot::Mutex;
 use super::api::timeout;
 use super::data_dir::DataDir;
 use super::hashes;
-use super::raft::transfer_leadership;
 use super::rebuild::{self, CORRUPTION_MARKER};
 use super::takeover::{self, DataLocation};
 
-/// How often a corrupt member checks whether the others have a quorum without it.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RESTORE_ADVICE: &str =
     "--initial-cluster names no other member that may have the data: name them, or restore a backup";
 const REBUILD_ADVICE: &str = "to give this member the data of the others, run `kuorum member rebuild` with the flags \
@@ -135,39 +131,50 @@ pub(super) fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::
     error
 }
 
-/// Starts the scrub thread, with the handler for corrupt tables.
+/// Starts the scrub thread, with the handler for its findings.
 pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
-    let (node, data_dir, store) = (Arc::clone(node), config.member.data_dir.clone(), node.store.clone());
-    let found = move |error: &StorageError, corrupt: &Store| {
-        let is_replaced = || node.store.get() != *corrupt;
-        let mut is_logged = false;
-        *node.corruption.lock() = error.to_string();
-        // Without this member the others could neither serve nor re-add it.
-        while !others_are_quorum(&node) && !is_replaced() {
-            if node.members.list().len() < 2 {
-                return error!(
-                    "the data is corrupt, and nobody else has it: restore a backup",
-                    error = error.to_string()
-                );
-            }
-            if !std::mem::replace(&mut is_logged, true) {
-                error!(
-                    "the data is corrupt; the member exits for a rebuild once the other members are a quorum \
-                     without it: start those that are down, or add one",
-                    error = error.to_string()
-                );
-            }
-            std::thread::sleep(POLL_INTERVAL);
+    let (node, store) = (Arc::clone(node), node.store.clone());
+    let mut exit = RebuildExit::new(config, &node.repair);
+    scrub::start(store, move |findings: &Findings| {
+        node.repair.publish(findings);
+        if node.members.list().len() < 2 {
+            return;
         }
-        if is_replaced() {
-            // A Raft snapshot has replaced the corrupt store.
-            return node.corruption.lock().clear();
+        if let Some(table) = &findings.table {
+            exit.attempt(table);
+        } else if let Some(value) = findings.values.first()
+            && findings.repair_failure == Some(RepairFailure::NoCopy)
+            && node.repair.has_peer_without_repair()
+        {
+            exit.attempt(&value.to_string());
         }
-        write_marker(&data_dir, &error.to_string());
-        transfer_leadership(&node);
-        fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = error.to_string())
-    };
-    scrub::start(store, found)
+    })
+}
+
+/// The exit of a member that only a rebuild can repair.
+pub(super) struct RebuildExit {
+    data_dir: PathBuf,
+    repair: Repair,
+    /// The reason to stay that was logged last.
+    obstacle: String,
+}
+
+impl RebuildExit {
+    pub(super) fn new(config: &Config, repair: &Repair) -> Self {
+        Self { data_dir: config.member.data_dir.clone(), repair: repair.clone(), obstacle: String::new() }
+    }
+
+    /// Ends the process if it is this member's turn. Until then the others need it, to serve and to re-add it.
+    pub(super) fn attempt(&mut self, found: &str) {
+        let Err(obstacle) = self.repair.take_turn() else {
+            write_marker(&self.data_dir, found);
+            fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = found);
+        };
+        if obstacle != self.obstacle {
+            error!("the data is corrupt; the member waits to exit for a rebuild", reason = obstacle, error = found);
+            self.obstacle = obstacle;
+        }
+    }
 }
 
 /// Writes the corruption marker for the next start. Best effort: if the write fails, the corruption is found again.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use kuorum_api::service::repair::Repair;
 use kuorum_api::service::users::TokenProvider;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::memory::memory_bytes;
@@ -53,6 +54,7 @@ pub(super) struct SharedHandles {
     pub(super) backups: backup::BackupHandle,
     /// The memory budget for buffered responses.
     pub(super) budget: Budget,
+    pub(super) repair: Repair,
 }
 
 pub(super) struct ReplicatedState {
@@ -113,6 +115,7 @@ impl SharedHandles {
             wal,
             backups: backup::BackupHandle::new(started),
             budget: Budget::new(client_buffer_bytes_max(&config.limits)),
+            repair: Repair::default(),
         })
     }
 }

@@ -33,10 +33,13 @@ pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
 /// The corruption marker, which describes the finding (see `corruption`).
 pub(super) const CORRUPTION_MARKER: &str = "damaged";
+/// The index of the entry that this member has given up, and that file while it is written (see `unreadable`).
+pub(super) const GIVEN_UP: &str = "given-up";
+pub(super) const GIVEN_UP_TEMPORARY: &str = "given-up.tmp";
 
 /// Whether a directory entry belongs to a rebuild or marks corruption.
 pub(super) fn is_known(name: &str) -> bool {
-    [PROGRESS_FILE, TEMPORARY, CORRUPTION_MARKER].contains(&name)
+    [PROGRESS_FILE, TEMPORARY, CORRUPTION_MARKER, GIVEN_UP, GIVEN_UP_TEMPORARY].contains(&name)
 }
 
 /// Has the other members re-add this one, and empties its data directory. Returns its new id.
@@ -149,7 +152,7 @@ fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> R
     // This takes the WAL's lock. The directory may be another member's by mistake.
     let disk = Arc::new(FileDisk::open(&wal_dir).with_context(context)?);
     let empty = || {
-        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, restore::MARKER])?;
+        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, GIVEN_UP, restore::MARKER])?;
         data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;

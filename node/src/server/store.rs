@@ -1,6 +1,7 @@
 //! Starts the threads that own the store: apply writes it, watch publishes the changes, disk compacts and defragments it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::handles::SharedHandles;
-use super::{corruption, current, join, millis};
+use super::unreadable::UnreadableEntries;
+use super::{current, join, millis};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
@@ -61,6 +63,8 @@ pub(super) struct RunningStore {
 
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartParts) -> anyhow::Result<RunningStore> {
     let (state, links) = (&handles.state, &handles.links);
+    let repair = handles.repair.clone();
+    state.store.set_value_source(Arc::new(move |damaged| repair.fetch(damaged)));
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
     let (hub, feed, watch) =
@@ -85,7 +89,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
         install: install(handles.member_dir.clone(), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
-        failed: mark_corruption(config, handles),
+        corruption: Some(Box::new(UnreadableEntries::new(config, handles, parts.stop.clone())?)),
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,
     })?;
@@ -135,16 +139,6 @@ fn watch_options(config: &Config, handles: &SharedHandles) -> watch::WatchOption
         stream_bytes_max: WATCH_STREAM_BYTES_MAX,
         budget: handles.budget.clone(),
     }
-}
-
-/// Returns the callback that marks the data as corrupt for the next start, if the other members have a quorum without this one.
-fn mark_corruption(config: &Config, handles: &SharedHandles) -> Box<dyn Fn(&StorageError) + Send> {
-    let (data_dir, members) = (config.member.data_dir.clone(), handles.state.members.clone());
-    Box::new(move |error| {
-        if error.is_corruption() && members.list().iter().filter(|member| !member.is_learner).count() > 2 {
-            corruption::write_marker(&data_dir, &error.to_string());
-        }
-    })
 }
 
 /// Returns the callback that replaces the store with a received Raft snapshot. The old store is removed once it has no readers.

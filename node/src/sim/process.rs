@@ -169,7 +169,7 @@ impl Process {
             // Members prepare no plugins here. The operator acknowledges for all of them.
             plugins_changed: Box::new(|| ()),
             install: snapshots::install(directory, current.clone(), Arc::clone(&arrivals)),
-            failed: Box::new(|_| ()),
+            corruption: None,
             sizes: sizes.clone(),
             slow_after: Duration::MAX,
         });

@@ -11,7 +11,7 @@
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`], [`member_space`] and [`backup_health`] are the peer RPCs.
+//! - [`peer_rpc`], [`member_space`], [`backup_health`] and [`repair`] are the peer RPCs.
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -41,6 +41,7 @@ pub mod quota;
 pub mod range_encoding;
 pub(crate) mod range_stream;
 mod reads;
+pub mod repair;
 pub mod snapshot;
 pub mod status;
 pub(crate) mod stream_rights;
@@ -73,7 +74,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchHub;
 use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
-pub use self::cluster::{MembershipRules, others_are_quorum};
+pub use self::cluster::MembershipRules;
 pub(crate) use self::cluster::{ReplaceError, replace_member};
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
@@ -108,9 +109,7 @@ pub struct Node {
     /// The target that the flags name. A plugin may replace its directory.
     pub backup_target: BackupTarget,
     pub activity: activity::Activity,
-    /// The corruption that the scrub has found, while the member has to keep running with it.
-    // A lock, since the scrub thread writes and every I/O worker may read. It is held only for a copy.
-    pub corruption: parking_lot::Mutex<String>,
+    pub repair: repair::Repair,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.

@@ -1,10 +1,12 @@
 //! The apply thread: batches of committed entries in, responses and watch events out. An idle sole voter applies on its raft
 //! thread instead, see [`ApplyQueue::try_apply`].
+//!
+//! A batch ends before an entry that needs corrupt data. The [`CorruptionHandler`] then decides whether it is repeated or refused.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use std::vec::IntoIter;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::inbox::Inbox;
@@ -17,7 +19,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchFeed;
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
-use kuorum_wal::Index;
+use kuorum_wal::{Index, LogEntry};
 use parking_lot::Mutex;
 
 use crate::consensus::effects::CommittedEntry;
@@ -52,6 +54,29 @@ pub struct InstalledStore {
     pub switch_readers: Box<dyn FnOnce()>,
 }
 
+/// The decisions about corruption, which depend on the other members. Each call may block.
+pub trait CorruptionHandler: Send {
+    /// The entry that an earlier process has promised not to apply by itself.
+    fn given_up(&self) -> Option<Index>;
+
+    /// Decides about an entry whose data can't be read. All entries before it are committed.
+    fn resolve(&mut self, index: Index, cause: &str) -> Resolution;
+
+    /// Reports that this entry is committed. If it was refused, the store must be durable on return.
+    fn finish(&mut self, index: Index);
+
+    /// Reports the error that ends the process.
+    fn fail(&mut self, error: &StorageError);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resolution {
+    Repeat,
+    Refuse,
+    /// The member stops, and its next start meets the entry again.
+    Stop,
+}
+
 /// Everything the apply thread works with.
 pub struct ApplyParts {
     pub applier: Applier,
@@ -71,8 +96,8 @@ pub struct ApplyParts {
     pub plugins_changed: Box<dyn Fn() + Send>,
     /// Durably replaces the store with the received Raft snapshot at this index.
     pub install: Box<dyn FnMut(Index) -> InstalledStore + Send>,
-    /// Called with the error that ends the process.
-    pub failed: Box<dyn Fn(&StorageError) + Send>,
+    /// Without a handler, corruption ends the process.
+    pub corruption: Option<Box<dyn CorruptionHandler>>,
     /// Gets the bytes that each batch adds, so that the quota holds between two measurements of the disk.
     pub sizes: DiskUsage,
     /// How long a batch may take before a warning is logged (etcd: --warning-apply-duration).
@@ -103,7 +128,10 @@ impl ApplyQueue {
     /// Makes a queue that [`ApplyQueue::run_turn`] drains, on the apply thread or in the simulation.
     pub fn new(parts: ApplyParts) -> Self {
         parts.shared.set_level(parts.applier.level());
-        let apply_loop = ApplyLoop { parts, reads: Vec::new() };
+        let given_up = parts.corruption.as_ref().and_then(|handler| handler.given_up());
+        let cause = || "this member gave it up before a restart".to_owned();
+        let unreadable = given_up.map(|index| UnreadableEntry { index, cause: cause(), resolution: None });
+        let apply_loop = ApplyLoop { parts, reads: Vec::new(), unreadable };
         Self { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
 
@@ -111,13 +139,14 @@ impl ApplyQueue {
         self.inbox.push(task);
     }
 
-    /// Applies on the calling thread. Returns the entries instead if apply is busy or has queued tasks. Only the one thread that
-    /// pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
+    /// Applies on the calling thread. Returns the entries instead if apply is busy, has queued tasks, or would have to wait. Only the
+    /// one thread that pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
     pub(crate) fn try_apply(&self, committed: Vec<CommittedEntry>) -> Result<(), Vec<CommittedEntry>> {
         match self.apply_loop.try_lock() {
-            Some(mut apply_loop) if self.inbox.is_empty() => {
-                apply_loop.apply(committed);
-                Ok(())
+            Some(mut apply_loop) if self.inbox.is_empty() && apply_loop.unreadable.is_none() => {
+                let mut entries = committed.into();
+                apply_loop.apply_readable(&mut entries);
+                if entries.is_empty() { Ok(()) } else { Err(entries.into()) }
             }
             Some(_) | None => Err(committed),
         }
@@ -164,14 +193,43 @@ struct ApplyLoop {
     parts: ApplyParts,
     /// Reads whose read index is not applied yet. Bounded by the requests that may wait on the I/O workers.
     reads: Vec<(Index, Waiter)>,
+    unreadable: Option<UnreadableEntry>,
+}
+
+/// An entry whose data can't be read.
+struct UnreadableEntry {
+    index: Index,
+    cause: String,
+    /// `None` until the handler has decided.
+    resolution: Option<Resolution>,
 }
 
 impl ApplyLoop {
     fn apply(&mut self, entries: Vec<CommittedEntry>) {
-        let mut entries = entries.into_iter();
-        while entries.len() > 0 {
+        let mut entries = VecDeque::from(entries);
+        self.apply_readable(&mut entries);
+        while !entries.is_empty()
+            && let (Some(unreadable), Some(handler)) = (&mut self.unreadable, &mut self.parts.corruption)
+            && unreadable.resolution.is_none()
+        {
+            unreadable.resolution = Some(handler.resolve(unreadable.index, &unreadable.cause));
+            self.apply_readable(&mut entries);
+        }
+    }
+
+    /// Whether the next entry has to wait for a resolution, or for the next start.
+    fn is_blocked(&self) -> bool {
+        self.unreadable.as_ref().is_some_and(|unreadable| {
+            unreadable.index == self.parts.applied.index.next()
+                && matches!(unreadable.resolution, None | Some(Resolution::Stop))
+        })
+    }
+
+    /// Applies entries until one is blocked.
+    fn apply_readable(&mut self, entries: &mut VecDeque<CommittedEntry>) {
+        while !entries.is_empty() && !self.is_blocked() {
             self.parts.shared.begin_apply();
-            self.apply_batch(&mut entries);
+            self.apply_batch(entries);
             // Responds after each batch, so that no request waits for later batches.
             self.release_reads();
             self.parts.delivery.send();
@@ -184,23 +242,25 @@ impl ApplyLoop {
         clippy::disallowed_methods,
         reason = "the clock seam of apply: how long a batch took, for metrics and log"
     )]
-    fn apply_batch(&mut self, waiting: &mut IntoIter<CommittedEntry>) {
+    fn apply_batch(&mut self, waiting: &mut VecDeque<CommittedEntry>) {
         let begun = Instant::now();
         let mut stopwatch = Stopwatch::start();
         let (mut entries, mut bytes) = (0, 0);
         let mut results = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
         let mut reconfigured = Vec::new();
         let mut tapped = self.parts.tap.begin(self.parts.applied.index);
-        for CommittedEntry { entry, waiter } in waiting {
-            entries += 1;
-            bytes += entry.data.len() as u64;
+        while let Some(CommittedEntry { entry, waiter }) = waiting.pop_front() {
             let (index, applied) = (entry.index, self.parts.applied.index);
             assert!(index == applied.next(), "entry {index} applied after {applied}");
-            self.parts.applied = LastApplied { index, term: entry.term };
             let origin = if matches!(waiter, Waiter::None) { EntryOrigin::Remote } else { EntryOrigin::Local };
+            let Some(result) = self.apply_entry(&entry, origin) else {
+                waiting.push_front(CommittedEntry { entry, waiter });
+                break;
+            };
+            entries += 1;
+            bytes += entry.data.len() as u64;
+            self.parts.applied = LastApplied { index, term: entry.term };
             tapped.begin_entry(&entry);
-            let result = self.parts.applier.apply(entry, origin);
-            let result = result.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
             self.parts.tap.finish_entry(&mut tapped, &result);
             self.record_metrics(&result, &mut stopwatch);
             match self.parts.applier.take_reconfiguration() {
@@ -209,7 +269,8 @@ impl ApplyLoop {
                 }
                 None => results.push((waiter, result)),
             }
-            if entries == BATCH_ENTRIES_MAX || self.parts.applier.is_batch_full() {
+            let was_unreadable = self.unreadable.as_ref().is_some_and(|unreadable| unreadable.index == index);
+            if entries == BATCH_ENTRIES_MAX || was_unreadable || self.parts.applier.is_batch_full() {
                 break;
             }
         }
@@ -218,7 +279,8 @@ impl ApplyLoop {
         // Before the commit, or a measurement in between would count this batch twice.
         self.parts.sizes.add_allocated_bytes(bytes);
         let committed = self.parts.applier.commit(self.parts.applied);
-        let committed = committed.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
+        let committed = committed.unwrap_or_else(|error| self.exit_on(&error));
+        self.finish_unreadable();
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
@@ -236,6 +298,47 @@ impl ApplyLoop {
         );
         // Watchers get a change before its writer does, because etcd notifies inside the write.
         self.parts.feed.publish(committed);
+        self.announce(reconfigured);
+        for (waiter, result) in results {
+            self.parts.delivery.add(waiter, result);
+        }
+    }
+
+    /// Applies or refuses one entry. `None` if it has to wait for a resolution.
+    fn apply_entry(&mut self, entry: &LogEntry, origin: EntryOrigin) -> Option<ProposalResult> {
+        let (index, term) = (entry.index, entry.term);
+        if let Some(unreadable) = self.unreadable.as_ref().filter(|unreadable| unreadable.index == index) {
+            match unreadable.resolution? {
+                Resolution::Repeat => {}
+                Resolution::Refuse => {
+                    let entry = LastApplied { index, term };
+                    return Some(Err(self.parts.applier.refuse_unreadable(entry, &unreadable.cause)));
+                }
+                Resolution::Stop => return None,
+            }
+        }
+        match self.parts.applier.apply(entry.clone(), origin) {
+            Ok(result) => Some(result),
+            Err(error) if self.parts.applier.is_repeatable() && self.parts.corruption.is_some() => {
+                self.unreadable = Some(UnreadableEntry { index, cause: error.to_string(), resolution: None });
+                None
+            }
+            Err(error) => self.exit_on(&error),
+        }
+    }
+
+    /// Tells the handler once the unreadable entry is committed.
+    fn finish_unreadable(&mut self) {
+        let applied = self.parts.applied.index;
+        if let Some(unreadable) = self.unreadable.take_if(|unreadable| unreadable.index <= applied)
+            && let Some(handler) = &mut self.parts.corruption
+        {
+            handler.finish(unreadable.index);
+        }
+    }
+
+    /// Tells the other threads what a committed batch has changed.
+    fn announce(&mut self, reconfigured: Vec<RaftEvent>) {
         if !reconfigured.is_empty() {
             (self.parts.members_changed)();
         }
@@ -249,9 +352,6 @@ impl ApplyLoop {
         self.parts.shared.set_applied(self.parts.applied.index);
         for revision in self.parts.applier.take_compactions() {
             self.parts.compactions.push(revision);
-        }
-        for (waiter, result) in results {
-            self.parts.delivery.add(waiter, result);
         }
     }
 
@@ -274,7 +374,7 @@ impl ApplyLoop {
             applied.index
         );
         let replaced = self.parts.applier.replace(&store, writer, switch_readers);
-        replaced.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
+        replaced.unwrap_or_else(|error| self.exit_on(&error));
         self.parts.applied = applied;
         // The sender may not have compacted physically yet. The disk thread finds out.
         self.parts.compactions.push(store.compacted());
@@ -297,15 +397,17 @@ impl ApplyLoop {
             self.parts.delivery.add(waiter, Ok(Reply::Empty));
         }
     }
-}
 
-/// Ends the process. Memory may be ahead of the store, and only a restart reconciles them.
-fn exit_on(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
-    failed(error);
-    if matches!(error, StorageError::TooNew { .. }) {
-        fatal!("the data needs a newer build; the member stops, and its data is intact", error = error.to_string());
+    /// Ends the process. Memory may be ahead of the store, and only a restart reconciles them.
+    fn exit_on(&mut self, error: &StorageError) -> ! {
+        if let Some(handler) = &mut self.parts.corruption {
+            handler.fail(error);
+        }
+        if matches!(error, StorageError::TooNew { .. }) {
+            fatal!("the data needs a newer build; the member stops, and its data is intact", error = error.to_string());
+        }
+        fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
     }
-    fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
 }
 
 #[cfg(test)]
@@ -393,7 +495,7 @@ mod tests {
             members_changed: Box::new(|| ()),
             plugins_changed: Box::new(|| ()),
             install: Box::new(|_| unreachable!("nothing arrives here")),
-            failed: Box::new(|_| ()),
+            corruption: None,
             sizes: DiskUsage::default(),
             slow_after: Duration::MAX,
         };

@@ -2,7 +2,8 @@
 //!
 //! Apply is deterministic: no await, no clock, no randomness. The effect of an entry depends only on the entries before it.
 //! A refusal is deterministic too: the client gets it, and the entry counts as applied. A storage error is not, so the process
-//! stops: it no longer knows what its store holds. An entry that only a newer build knows stops it too.
+//! stops: it no longer knows what its store holds. An entry that only a newer build knows stops it too. An entry reads all that
+//! it needs before it changes anything, so one that meets corruption can be repeated, see [`Applier::is_repeatable`].
 //!
 //! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together with its
 //! applied index, publishes the events to the watchers, and then responds.
@@ -50,8 +51,12 @@ use auth::author_of;
 use deferred::ResponseReads;
 
 pub use compactions::CompactionQueue;
+pub use compare::needs_whole_value;
 pub use deferred::{DeferredReply, EntryOrigin};
 pub use txn::read_only as read_only_txn;
+
+/// The key of the record in the store's `sys` keyspace that has the index of the last entry that was refused for corruption.
+const UNREADABLE_KEY: &[u8] = b"unreadable";
 
 pub type ProposalResult = Result<Reply, Refusal>;
 
@@ -84,6 +89,18 @@ enum ApplyError {
     Refused(Refusal),
     /// This member's store failed. If it continued, its state would diverge.
     Fatal(StorageError),
+    /// The entry needs data that this member can't read. Nothing has changed.
+    Unreadable(StorageError),
+}
+
+impl ApplyError {
+    /// Classifies the failure of a read that precedes all changes of its entry.
+    fn before_changes(self) -> Self {
+        match self {
+            Self::Fatal(error) if error.is_corruption() || error.is_unreadable() => Self::Unreadable(error),
+            Self::Refused(_) | Self::Fatal(_) | Self::Unreadable(_) => self,
+        }
+    }
 }
 
 impl From<Refusal> for ApplyError {
@@ -123,6 +140,7 @@ pub struct Applier {
     applied: LastApplied,
     /// The name of that entry's command, until it is taken. `None` if it has none.
     command: Option<&'static str>,
+    is_repeatable: bool,
 }
 
 impl Applier {
@@ -149,6 +167,7 @@ impl Applier {
             reconfiguration: None,
             applied: LastApplied::default(),
             command: None,
+            is_repeatable: false,
         }
     }
 
@@ -249,7 +268,7 @@ impl Applier {
                 }
                 txn::would_write(&self.writer.txn(), request).or_else(|failure| match failure {
                     ApplyError::Refused(_) => Ok(false),
-                    ApplyError::Fatal(error) => Err(error),
+                    ApplyError::Fatal(error) | ApplyError::Unreadable(error) => Err(error),
                 })
             }
             Command::Compact(_)
@@ -271,10 +290,12 @@ impl Applier {
     /// change or a refusal.
     ///
     /// # Errors
-    /// A failure of the store, or `TooNew` for an entry that this build does not know. Both are fatal.
+    /// A failure of the store, or `TooNew` for an entry that this build does not know. Both are fatal, unless
+    /// [`Applier::is_repeatable`].
     pub fn apply(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
         let applied = LastApplied { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
+        self.is_repeatable = false;
         let result = self.apply_entry(entry, origin)?;
         let (index, new_revision, new_epoch) = (applied.index, self.writer.revision(), self.registry.epoch().get());
         let is_valid = new_revision == revision || new_revision == revision.next();
@@ -283,6 +304,19 @@ impl Applier {
         assert!(is_valid, "entry {index} moved the policy epoch from {epoch} to {new_epoch}");
         self.applied = applied;
         Ok(result)
+    }
+
+    /// Whether the last entry failed for data that can't be read, and changed nothing. It may be applied again, or be refused.
+    pub fn is_repeatable(&self) -> bool {
+        self.is_repeatable
+    }
+
+    /// Refuses an entry whose data no member can read. A replay might decide otherwise, so the batch must end here, and be durable
+    /// before a later entry is applied.
+    pub fn refuse_unreadable(&mut self, entry: LastApplied, cause: &str) -> Refusal {
+        self.writer.sys_put(UNREADABLE_KEY, entry.index.get().to_be_bytes().to_vec());
+        self.applied = entry;
+        Refusal::unreadable(cause)
     }
 
     fn apply_entry(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
@@ -321,6 +355,10 @@ impl Applier {
             Ok(reply) => Ok(Ok(reply)),
             Err(ApplyError::Refused(refusal)) => Ok(Err(refusal)),
             Err(ApplyError::Fatal(error)) => Err(error),
+            Err(ApplyError::Unreadable(error)) => {
+                self.is_repeatable = true;
+                Err(error)
+            }
         }
     }
 
@@ -440,11 +478,17 @@ impl Applier {
         if needs_space && self.alarms.no_space() { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
-    fn put(&mut self, request: PutRequest, entry_bytes: usize, mut reads: ResponseReads) -> Result<Reply, ApplyError> {
+    fn put(
+        &mut self,
+        mut request: PutRequest,
+        entry_bytes: usize,
+        mut reads: ResponseReads,
+    ) -> Result<Reply, ApplyError> {
         validation::check_put(&request)?;
         let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
         txn::check_put(&txn, &self.leases, &request)?;
         txn::check_put_limits(&txn, &request)?;
+        txn::read_kept_value(&txn, &mut request)?;
         let response = txn::put(&mut txn, &self.leases, request, &mut reads)?;
         let reply = reads.finish(&mut txn, Reply::Put(response));
         txn.finish();
@@ -614,6 +658,13 @@ pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Plugi
     check(registry.timeline().recover(&record(timeline::RECORD_KEY)?), "the timeline record")?;
     check(registry.quota().recover(&record(policy::quota::RECORD_KEY)?), "the quota record")?;
     check(registry.epoch().recover(store.sys_get(epoch::RECORD_KEY)?.as_deref()), "the policy epoch record")
+}
+
+/// The last entry that was refused because no member could read its data.
+pub fn last_unreadable(store: &Store) -> Result<Option<Index>, StorageError> {
+    let Some(record) = store.sys_get(UNREADABLE_KEY)? else { return Ok(None) };
+    let index = record[..].try_into().map_err(|_| StorageError::CorruptRecord { what: "the last unreadable entry" })?;
+    Ok(Some(Index::new(u64::from_be_bytes(index))))
 }
 
 fn header(revision: Revision) -> Option<ResponseHeader> {

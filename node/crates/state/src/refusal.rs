@@ -128,6 +128,13 @@ pub enum Refusal {
     Internal(String),
 }
 
+impl Refusal {
+    /// The refusal of a write that needs data which no member can read.
+    pub fn unreadable(cause: &str) -> Self {
+        Self::Internal(format!("the write is refused, since it needs corrupt data: {cause}"))
+    }
+}
+
 /// The reason why an election or a lock can't go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConcurrencyError {

@@ -45,6 +45,10 @@ impl HealthProbe {
 
     async fn run(self, node: &Node) -> ProbeOutcome {
         let reason = match self {
+            // Anyone may ask, so the reason names no key.
+            Self::DataCorruption if node.repair.is_unrepaired() => {
+                Some("the store has corrupt data: see `kuorum status`".to_owned())
+            }
             Self::DataCorruption => {
                 node.alarms.corrupt().then(|| format!("alarm activated: {}", AlarmType::Corrupt.as_str_name()))
             }
@@ -173,7 +177,8 @@ async fn read(node: &Node, serializable: bool) -> Result<(), String> {
         if !serializable {
             node.consensus.read_index().await?;
         }
-        let query = RangeQuery { key: Bytes::from_static(PROBED_KEY), limit: 1, ..RangeQuery::default() };
+        // A client may have written the key, and a restart repairs no damaged value.
+        let query = RangeQuery { key: Bytes::from_static(PROBED_KEY), count_only: true, ..RangeQuery::default() };
         node.store.get().range(&query).map_err(crate::service::refusal_of)?;
         Ok(())
     };

@@ -210,7 +210,7 @@ fn keeps_quorum(members: &[cluster::Member], without: Option<MemberId>, more: us
     started + more_started >= quorum(voters.count() + more)
 }
 
-fn quorum(voters: usize) -> usize {
+pub(super) fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
@@ -222,14 +222,6 @@ fn connected(node: &Node, members: &[cluster::Member]) -> usize {
                 || node.peers.connected_for(member.id).is_some_and(|connected| connected > HEALTHY_AFTER))
     };
     members.iter().filter(is_connected).count()
-}
-
-/// Whether the other connected voters are a quorum without this member.
-pub fn others_are_quorum(node: &Node) -> bool {
-    let members = node.members.list();
-    let voters = members.iter().filter(|member| !member.is_learner).count();
-    let is_voter = members.iter().any(|member| member.id == node.header_fields.member_id && !member.is_learner);
-    connected(node, &members) - usize::from(is_voter) >= quorum(voters)
 }
 
 /// Validates a non-empty list of URLs.

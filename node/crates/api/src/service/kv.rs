@@ -154,6 +154,9 @@ async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, result: ProposalR
         Ok(response) => response,
         Err(Refusal::ResponseTooLarge) => Err(Refusal::WriteResponseTooLarge),
         Err(Refusal::BudgetExhausted | Refusal::TooManyRequests) => Err(Refusal::Timeout),
+        Err(Refusal::Internal(cause)) => {
+            Err(Refusal::Internal(format!("the write was applied, but its response can't be read: {cause}")))
+        }
         Err(refusal) => Err(refusal),
     }
 }

@@ -37,11 +37,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const READABLE_RANGES_MAX: usize = 128;
 
-struct MemberAnswer {
-    member: Member,
-    is_reachable: bool,
-    build: Option<MemberBuild>,
-    report: Option<ReportResponse>,
+pub(super) struct MemberAnswer {
+    pub(super) member: Member,
+    pub(super) is_reachable: bool,
+    pub(super) build: Option<MemberBuild>,
+    pub(super) report: Option<ReportResponse>,
 }
 
 pub(crate) async fn status(
@@ -189,7 +189,7 @@ async fn reports_for(
     permit.confirm(node).map(|()| (reports, missing))
 }
 
-async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberAnswer> {
+pub(super) async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberAnswer> {
     join_all(node.members.list().into_iter().map(|member| async move {
         let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, upgrade::ask(node, member.id, Level(0))).await else {
             return MemberAnswer { member, is_reachable: false, build: None, report: None };
@@ -243,9 +243,8 @@ async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<Mem
         && timeout(READ_TIMEOUT, node.consensus.read_barrier()).await.is_ok_and(|barrier| barrier.is_ok());
     let (raft, sizes, store, uptime_ms) =
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
-    let corruption = node.corruption.lock().clone();
     Ok(MemberReport {
-        corruption,
+        corruption: node.repair.corruption(),
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),
         committed: raft.committed.get(),

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build,
-//!           6 backup health, 7 report), the request in protobuf
+//!           6 backup health, 7 report, 8 value, 9 entry, 10 turn), the request in protobuf
 //! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, upgrade};
+use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, repair, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -47,9 +47,13 @@ pub(super) enum PeerMethod {
     BackupHealth,
     /// Only for a member whose build has said that it has reports.
     Report,
+    /// Only for a member whose build has said that it has repair, like the next two.
+    Value,
+    Entry,
+    Turn,
 }
 
-const METHODS: [PeerMethod; 8] = [
+const METHODS: [PeerMethod; 11] = [
     PeerMethod::Renew,
     PeerMethod::TimeToLive,
     PeerMethod::Promote,
@@ -58,6 +62,9 @@ const METHODS: [PeerMethod; 8] = [
     PeerMethod::Build,
     PeerMethod::BackupHealth,
     PeerMethod::Report,
+    PeerMethod::Value,
+    PeerMethod::Entry,
+    PeerMethod::Turn,
 ];
 
 pub(super) struct PeerRequest {
@@ -97,6 +104,7 @@ impl PeerRpcs {
     /// Serves incoming requests until the node stops. Runs on one I/O worker.
     pub(crate) async fn serve(self, node: Arc<Node>) {
         let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
+        node.repair.attach(&node);
         while let Some(incoming) = incoming_rx.recv().await {
             tokio::spawn(serve_request(Arc::clone(&node), incoming));
         }
@@ -185,6 +193,9 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
         PeerMethod::BackupHealth => call_local(&node, request, backup_health::health_local).await,
         PeerMethod::Report => call_local(&node, request, monitor::report_local).await,
+        PeerMethod::Value => call_local(&node, request, repair::value_local).await,
+        PeerMethod::Entry => call_local(&node, request, repair::entries::entry_local).await,
+        PeerMethod::Turn => call_local(&node, request, repair::turns::turn_local).await,
     };
     let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),

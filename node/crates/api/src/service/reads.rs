@@ -10,6 +10,7 @@ use std::time::Duration;
 use kuorum_base::budget::{BudgetUse, Reservation};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store};
+use kuorum_store::storage::StorageError;
 use parking_lot::Mutex;
 
 use super::caller::Caller;
@@ -20,7 +21,7 @@ use super::{Node, Result, refusal_of};
 pub(super) const INLINE_LIMITS: ReadBudget =
     ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, result_bytes: usize::MAX };
 /// The limits of a read in the medium pool: about twenty milliseconds.
-const MEDIUM_LIMITS: ReadBudget =
+pub(super) const MEDIUM_LIMITS: ReadBudget =
     ReadBudget { keys: 65_536, bytes: 8 << 20, allows_scans: true, result_bytes: usize::MAX };
 /// The initial result limit of a long read. A read that exceeds it restarts with [`GROWTH`] times as much.
 const RESULT_BYTES_FIRST: usize = 64 << 20;
@@ -61,6 +62,10 @@ pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R)
         let mut meter = INLINE_LIMITS;
         let found = read.read(&node.store.get(), &mut meter);
         caller.record_read(INLINE_LIMITS.keys - meter.keys, INLINE_LIMITS.bytes - meter.bytes);
+        if matches!(found, Err(ReadError::Storage(StorageError::DamagedValue(_)))) {
+            // A thread of a pool may wait for a peer's copy.
+            break;
+        }
         let found = unless_large(found)?;
         if !was_full || !found.as_ref().is_some_and(R::is_counted) {
             return Ok(found);

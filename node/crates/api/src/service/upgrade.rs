@@ -167,7 +167,7 @@ pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Re
         founder_level: founder_level.0,
         failure: failure.map(|error| error.to_string()).unwrap_or_default(),
         has_reports: true,
-        has_repair: false,
+        has_repair: true,
     })
 }
 

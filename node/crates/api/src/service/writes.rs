@@ -125,6 +125,7 @@ async fn propose_once(
     let checked = full_disk::alarm_if_full(node, checked).await?;
     let permit = users::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
+    super::repair::admission::check(node, caller, write).await?;
     let named = permit.named(caller);
     let named = named.as_ref().unwrap_or(caller);
     let stamp = match admit_inline(node, named, write, retries, CallSite::IoWorker) {
@@ -348,7 +349,7 @@ impl AdmissionCheck<'_> {
             let mut unbounded = ReadBudget::UNBOUNDED;
             let meter = if put.ignore_value || !is_in_pool { &mut meter } else { &mut unbounded };
             let found = self.node.store.get().range_within(&query, meter).map_err(|error| match error {
-                ReadError::OverBudget if !is_in_pool => Refusal::SlowPolicy,
+                ReadError::OverBudget | ReadError::Storage(_) if !is_in_pool => Refusal::SlowPolicy,
                 ReadError::OverBudget => Refusal::Invalid(format!(
                     "the txn keeps values of more than {RETAINED_BYTES_MAX} bytes; do it in parts"
                 )),

@@ -351,6 +351,7 @@ impl RaftDriver {
                 RaftEvent::ReadIndex { waiter } => self.reads.add(waiter, self.now_ticks + self.request_ticks()),
                 RaftEvent::Persisted { number } => self.persisted(number),
                 RaftEvent::StoreDurable { index } => self.compact_log(index),
+                RaftEvent::Withhold { index } => self.node.mut_store().withheld = Some(index),
                 RaftEvent::Message(message) => self.step(*message),
                 RaftEvent::EntriesFetched(entries) => self.entries_fetched(entries),
                 RaftEvent::SnapshotReady(mark) => self.node.mut_store().prepare(Some(mark)),

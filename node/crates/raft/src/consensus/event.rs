@@ -25,6 +25,9 @@ pub enum RaftEvent {
     CheckLearner { learner: MemberId, waiter: Waiter },
     /// The store is durable up to this index, so the Raft log may be compacted.
     StoreDurable { index: Index },
+    /// The entry at this index was refused for corruption, and a replay might apply it. So a member that lacks it must get a Raft
+    /// snapshot. The store is durable up to there.
+    Withhold { index: Index },
     /// A decoded Raft message from a peer.
     Message(Box<Message>),
     /// Proposals that a follower forwarded.

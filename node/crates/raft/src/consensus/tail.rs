@@ -33,6 +33,8 @@ pub struct LogTail {
     /// The prepared Raft snapshot, and whether a member needs one. `Cell`s, because Raft asks through `&self`.
     prepared: Cell<Option<SnapshotMark>>,
     wanted: Cell<bool>,
+    /// The entry through which the log is compacted as soon as Raft knows that it is applied.
+    pub(crate) withheld: Option<Index>,
 }
 
 impl LogTail {
@@ -51,6 +53,7 @@ impl LogTail {
             conf_state,
             prepared: Cell::default(),
             wanted: Cell::default(),
+            withheld: None,
         }
     }
 

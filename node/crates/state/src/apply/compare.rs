@@ -13,6 +13,7 @@ use kuorum_store::mvcc::WriteTxn;
 use kuorum_store::mvcc::key_index::FieldBounds;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
+use kuorum_store::storage::StorageError;
 
 use crate::apply::ApplyError;
 use crate::refusal::Refusal;
@@ -93,17 +94,45 @@ fn holds_for_each(
     budget: &mut CompareBudget,
 ) -> Result<bool, ApplyError> {
     let mut scan = CompareScan::new(compare);
-    let mut charged = Ok(());
-    txn.visit(keys, scan.by_value, &mut |kv| {
-        charged = budget.charge_key();
-        if scan.by_value && charged.is_ok() {
-            charged = budget.charge_value(kv.value.len());
+    let (mut rest, mut after) = (keys, Vec::new());
+    loop {
+        let mut charged = Ok(());
+        let visited = txn.visit(rest, scan.by_value, &mut |kv| {
+            charged = budget.charge_key();
+            if scan.by_value && charged.is_ok() {
+                charged = budget.charge_value(kv.value.len());
+            }
+            let flow = scan.push(kv);
+            if charged.is_ok() { flow } else { ControlFlow::Break(()) }
+        });
+        charged?;
+        let damaged = match visited {
+            Ok(()) => return Ok(scan.holds()),
+            Err(StorageError::DamagedValue(damaged)) if !needs_whole_value(compare) => damaged,
+            Err(error) => return Err(error.into()),
+        };
+        // The cost and the outcome are those of a member that can read the value.
+        let pair_bytes = txn.usage_of(&[KeyRange::One(&damaged.key)]).bytes;
+        budget.charge_key()?;
+        budget.charge_value(usize::try_from(pair_bytes).expect("it was in memory once") - damaged.key.len())?;
+        let is_equal = matches!(&compare.target_union, Some(TargetUnion::Value(value)) if damaged.matches(value));
+        if !is_met(compare, if is_equal { Ordering::Equal } else { Ordering::Greater }) {
+            return Ok(false);
         }
-        let flow = scan.push(kv);
-        if charged.is_ok() { flow } else { ControlFlow::Break(()) }
-    })?;
-    charged?;
-    Ok(scan.holds())
+        scan.has_keys = true;
+        after.clear();
+        after.extend(damaged.key.iter().chain(&[0]));
+        rest = match keys {
+            KeyRange::One(_) => return Ok(true),
+            KeyRange::Span(_, end) => KeyRange::Span(&after, end),
+            KeyRange::From(_) => KeyRange::From(&after),
+        };
+    }
+}
+
+/// Whether a compare orders values. For equality, the length and the checksum of a damaged value suffice.
+pub fn needs_whole_value(compare: &Compare) -> bool {
+    compare.target() == CompareTarget::Value && matches!(compare.result(), CompareResult::Greater | CompareResult::Less)
 }
 
 /// A compare, and its result over the keys scanned so far.

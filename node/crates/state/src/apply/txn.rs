@@ -18,7 +18,7 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::limits::WriteSet;
-use kuorum_store::mvcc::query::{self, RangeQuery, RangeResult};
+use kuorum_store::mvcc::query::{self, PreviousVersion, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
 use kuorum_store::storage::StorageError;
@@ -39,11 +39,12 @@ type BranchPath = Vec<bool>;
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
-    request: TxnRequest,
+    mut request: TxnRequest,
     reads: &mut ResponseReads,
 ) -> Result<TxnResponse, ApplyError> {
     let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
-    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), &request, &mut path)?;
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), &request, &mut path)
+        .map_err(ApplyError::before_changes)?;
     check(txn, leases, &request, &mut path.iter(), &mut budget)?;
     if txn.has_limits() {
         let mut write_set = WriteSet::default();
@@ -51,7 +52,29 @@ pub(super) fn execute(
         write_set.drop_deleted_puts();
         txn.check_limits(&write_set).map_err(Refusal::OverLimit)?;
     }
+    read_kept_values(txn, &mut request, &mut path.iter())?;
     run(txn, leases, request, &mut path.iter(), reads)
+}
+
+fn read_kept_values(txn: &WriteTxn<'_>, request: &mut TxnRequest, path: &mut Iter<'_, bool>) -> Result<(), ApplyError> {
+    let operations = if next_outcome(path) { &mut request.success } else { &mut request.failure };
+    for operation in operations {
+        match &mut operation.request {
+            Some(RequestPut(put)) => read_kept_value(txn, put)?,
+            Some(RequestTxn(nested)) => read_kept_values(txn, nested, path)?,
+            Some(RequestRange(_) | RequestDeleteRange(_)) | None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Reads the value that a put with `ignore_value` keeps into the put. So a read that fails does so before any change.
+pub(super) fn read_kept_value(txn: &WriteTxn<'_>, request: &mut PutRequest) -> Result<(), ApplyError> {
+    if request.ignore_value {
+        let kept = txn.get(&request.key).map_err(|error| ApplyError::from(error).before_changes())?;
+        request.value = kept.ok_or(Refusal::KeyNotFound)?.value;
+    }
+    Ok(())
 }
 
 /// Whether a transaction would change a key, if it is not refused.
@@ -287,7 +310,7 @@ fn run(
     Ok(TxnResponse { header: header(txn.revision()), succeeded, responses })
 }
 
-/// Applies a put that passed [`check_put`].
+/// Applies a put that passed [`check_put`] and [`read_kept_value`].
 pub(super) fn put(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -296,9 +319,11 @@ pub(super) fn put(
 ) -> Result<PutResponse, ApplyError> {
     let state = txn.state(&request.key);
     let prev_kv = if request.prev_kv { reads.previous(txn, &request.key) } else { None };
-    let value = match request.ignore_value {
-        true => txn.get(&request.key)?.ok_or(Refusal::KeyNotFound)?.value,
-        false => request.value,
+    // An earlier operation of the transaction may have changed the key.
+    let value = match request.ignore_value.then(|| txn.previous(&request.key)) {
+        Some(PreviousVersion::Absent) => return Err(Refusal::KeyNotFound.into()),
+        Some(PreviousVersion::Known(kv)) => kv.value,
+        Some(PreviousVersion::Unread { .. }) | None => request.value,
     };
     let lease = match request.ignore_lease {
         true => state.ok_or(Refusal::KeyNotFound)?.lease,

@@ -118,8 +118,14 @@ fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &Mem
     }
     if !report.corruption.is_empty() {
         let advice = match status.members.len() {
-            1 => "nobody else has the data, so restore a backup",
-            _ => "start the members that are down; it then exits, and `kuorum member rebuild` repairs it",
+            1 => {
+                "nobody else has the data: overwrite or delete the keys of damaged values and run `etcdctl compact`, or \
+                restore a backup"
+            }
+            _ => {
+                "start the members that are down; it then repairs its values, or exits for `kuorum member rebuild`; if no \
+                member has a good copy, follow \"Disaster recovery\" in the manual"
+            }
         };
         all.push(problem(Critical, "data-corrupt", format!("has corrupt data: {}", report.corruption), advice));
     }

@@ -170,8 +170,12 @@ impl RaftDriver {
         self.effects.compaction = Some(LogCompaction { mark, through, evicted });
     }
 
-    /// Bounds the memory of applied entries.
+    /// Bounds the memory of applied entries, and drops those that must not be sent.
     pub(super) fn evict_applied(&mut self) {
+        let applied = self.applied();
+        if let Some(index) = self.node.mut_store().withheld.take_if(|index| *index <= applied) {
+            self.node.mut_store().compact(index);
+        }
         if self.installing.is_none() && self.node.store().held_bytes() > KEPT_BYTES_MAX.min(self.retained_bytes_max) {
             let (applied, not_lacked) = (self.applied(), self.not_lacked(self.applied()));
             self.node.mut_store().evict(not_lacked, KEPT_BYTES_MAX);

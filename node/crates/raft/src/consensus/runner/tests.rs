@@ -86,7 +86,7 @@ impl TestNode {
             members_changed: Box::new(|| ()),
             plugins_changed: Box::new(|| ()),
             install: Box::new(|_| unreachable!("nothing arrives here")),
-            failed: Box::new(|_| ()),
+            corruption: None,
             sizes: DiskUsage::default(),
             slow_after: Duration::MAX,
         });

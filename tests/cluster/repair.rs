@@ -1,0 +1,416 @@
+//! Damaged values are repaired from the other members while they serve. Where no copy is left, all that is intact stays in use.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kuorum_tests::client::Client;
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::http1::Answer;
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{ask, metrics, run_with};
+use kuorum_tests::plugin_file::PluginFile;
+use kuorum_tests::random::Random;
+use kuorum_tests::subject::Subject;
+use serde_json::json;
+
+use crate::damage::{READ, files};
+use crate::{block_on, get, put};
+
+const DONE_WITHIN: Duration = Duration::from_secs(90);
+const POLL: Duration = Duration::from_millis(20);
+/// Values of the first size go to value files, and those of the second stay in tables.
+const LARGE: usize = 4_096;
+const SMALL: usize = 1_024;
+const REPAIRED: &str = "repaired a damaged value";
+
+/// Fails each read of a byte that the file `SECTORS` lists, as pairs of an inode and an offset.
+const BAD_SECTORS: &str = "#include <errno.h>
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
+    unsigned long bad[128][2];
+    struct stat status;
+    int list = open(getenv(\"SECTORS\"), O_RDONLY);
+    long listed = list < 0 || fstat(fd, &status) ? 0 : read(list, bad, sizeof bad) / (long)sizeof *bad;
+    if (list >= 0) close(list);
+    while (listed-- > 0)
+        if (bad[listed][0] == status.st_ino && bad[listed][1] - offset < count) return errno = EIO, -1;
+    return syscall(SYS_pread64, fd, buffer, count, offset);
+}";
+
+fn key(number: usize) -> Bytes {
+    format!("k{number:03}").into()
+}
+
+/// A value that does not compress, so that it can be found in a file.
+fn value(number: usize, bytes: usize) -> Bytes {
+    let mut random = Random::new(number as u64 + 1);
+    (0..bytes / 8).flat_map(|_| random.number().to_le_bytes()).collect()
+}
+
+async fn until(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
+    let deadline = Deadline::after(DONE_WITHIN);
+    while !is_done().await {
+        assert!(!deadline.has_passed(), "timeout until {what}");
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Stops the members in order, which flushes their stores. Forgets their logs.
+fn stop(members: &mut [Member]) {
+    members.iter().for_each(|member| member.signal("TERM"));
+    for member in members {
+        member.exited_within(DONE_WITHIN).expect("it stops");
+        fs::remove_file(member.log_path()).unwrap();
+    }
+}
+
+/// Starts the members, and waits until their scrubs have found nothing.
+async fn start_intact(cluster: &mut Cluster) {
+    cluster.start().await;
+    until("the scrubs end", async || cluster.members.iter().all(|member| member.log().contains(READ))).await;
+}
+
+/// Writes values, and stops the members.
+async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
+    cluster.start().await;
+    let has_value_files = |member: &Member| member.data_dir().join("member/store/values/converted").exists();
+    until("the stores have value files", async || cluster.members.iter().all(has_value_files)).await;
+    let client = cluster.client(0);
+    let put = |number| pb::PutRequest { key: key(number), value: value(number, bytes), ..Default::default() };
+    futures::future::join_all((0..keys).map(|number| client.put_for_sure(put(number)))).await;
+    cluster.aligned().await;
+    stop(&mut cluster.members);
+}
+
+/// The file and the offset of a byte of this value.
+fn place(member: &Member, number: usize) -> (PathBuf, u64) {
+    let (mut all, part) = (Vec::new(), value(number, SMALL).slice(500..532));
+    files(&member.data_dir().join("member/store"), &mut all);
+    let find = |path: PathBuf| Some((path.clone(), offset_of(&fs::read(path).ok()?, &part)?));
+    all.into_iter().find_map(find).expect("the store has the value")
+}
+
+fn offset_of(content: &[u8], part: &[u8]) -> Option<u64> {
+    content.windows(part.len()).position(|window| window[0] == part[0] && window == part).map(|at| at as u64)
+}
+
+fn flip((path, offset): &(PathBuf, u64)) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, *offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], *offset).unwrap();
+}
+
+async fn read(client: &mut Client, number: usize) -> Result<Bytes, tonic::Status> {
+    let range = pb::RangeRequest { key: key(number), ..Default::default() };
+    Ok(client.kv.range(range).await?.into_inner().kvs.remove(0).value)
+}
+
+/// Puts the key `marker` if the value of a key compares so. Returns whether it did.
+async fn compare(
+    client: &mut Client,
+    (number, result, operand): (usize, CompareResult, Bytes),
+    marker: &str,
+) -> Result<bool, tonic::Status> {
+    let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(operand)));
+    let compare = pb::Compare { key: key(number), result: result.into(), target, target_union, ..Default::default() };
+    let put = pb::PutRequest { key: marker.to_owned().into(), value: "set".into(), ..Default::default() };
+    let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
+    let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+    Ok(client.kv.txn(txn).await?.into_inner().succeeded)
+}
+
+fn is_not_empty(number: usize) -> (usize, CompareResult, Bytes) {
+    (number, CompareResult::Greater, Bytes::new())
+}
+
+fn keeping(number: usize) -> pb::PutRequest {
+    pb::PutRequest { key: key(number), ignore_value: true, ..Default::default() }
+}
+
+/// Watches all keys with `prev_kv`. The sender keeps the stream open.
+async fn watch(client: &mut Client) -> (impl Sized + use<>, tonic::Streaming<pb::WatchResponse>) {
+    let (requests, outgoing) = tokio::sync::mpsc::channel(1);
+    let create = pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    requests.send(pb::WatchRequest { request_union }).await.unwrap();
+    let stream = client.watch.watch(tokio_stream::wrappers::ReceiverStream::new(outgoing)).await;
+    let mut responses = stream.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    (requests, responses)
+}
+
+async fn next(responses: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
+    tokio::time::timeout(DONE_WITHIN, responses.message()).await.expect("a response comes").unwrap().unwrap()
+}
+
+fn is_ok(member: &Member, path: &str) -> bool {
+    Answer::ask(member.client_port, "GET", path, "", b"").status == 200
+}
+
+async fn compact(client: &mut Client) {
+    let revision = put(client, "last", "").await.unwrap();
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+}
+
+/// Has all members read the list of bad sectors from this file.
+fn preload_bad_sectors(cluster: &mut Cluster, list: &Path) {
+    let (source, library) = (list.with_extension("c"), list.with_extension("so"));
+    fs::write(&source, BAD_SECTORS).unwrap();
+    assert!(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap().success());
+    let variables = [format!("LD_PRELOAD={}", library.display()), format!("SECTORS={}", list.display())];
+    for member in &mut cluster.members {
+        member.wrapper = ["env".to_owned()].into_iter().chain(variables.clone()).map(Into::into).collect();
+    }
+}
+
+/// Uses a key in one of the ways that read its value. The last two write it.
+async fn use_key(mut client: Client, number: usize) {
+    let expected = value(number, LARGE);
+    match number % 5 {
+        0 => assert_eq!(read(&mut client, number).await.unwrap(), expected),
+        1 => assert!(compare(&mut client, is_not_empty(number), "compared").await.unwrap()),
+        2 => {
+            let range = pb::RangeRequest { key: key(number), range_end: key(number + 1), ..Default::default() };
+            let put = pb::request_op::Request::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() });
+            let success = [put, pb::request_op::Request::RequestRange(range)];
+            let success = success.map(|request| pb::RequestOp { request: Some(request) }).into();
+            let response = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap().into_inner();
+            let found = response.responses[1].response.clone();
+            assert!(matches!(found, Some(pb::response_op::Response::ResponseRange(it)) if it.kvs[0].value == expected));
+        }
+        3 => drop(client.kv.put(keeping(number)).await.unwrap()),
+        _ => {
+            let put = pb::PutRequest { key: key(number), prev_kv: true, ..Default::default() };
+            assert_eq!(client.kv.put(put).await.unwrap().into_inner().prev_kv.unwrap().value, expected);
+        }
+    }
+}
+
+#[test]
+fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
+    const KEYS: usize = 50;
+    block_on(async {
+        let (mut cluster, home) = (Cluster::new(&Subject::kuorum(), 3, &[]), tempfile::tempdir().unwrap());
+        let list = home.path().join("sectors");
+        preload_bad_sectors(&mut cluster, &list);
+        fill(&mut cluster, KEYS, LARGE).await;
+        start_intact(&mut cluster).await;
+        let mut watchers = Vec::new();
+        for number in 0..3 {
+            watchers.push(watch(&mut cluster.client(number)).await);
+        }
+        // Each value keeps one good copy, and its client asks a member without one.
+        let places = (0..2 * KEYS).map(|fault| place(&cluster.members[(fault / 2 + fault % 2) % 3], fault / 2));
+        let mut sectors = Vec::new();
+        for (fault, place) in places.collect::<Vec<_>>().iter().enumerate() {
+            if fault % 4 < 3 {
+                flip(place);
+                continue;
+            }
+            // The link keeps a new file from getting the inode.
+            fs::hard_link(&place.0, home.path().join(fault.to_string())).unwrap();
+            sectors.extend([place.0.metadata().unwrap().ino(), place.1].map(u64::to_ne_bytes).concat());
+        }
+        fs::write(&list, sectors).unwrap();
+        futures::future::join_all((0..KEYS).map(|number| use_key(cluster.client(number % 3), number))).await;
+        for (_, responses) in &mut watchers {
+            let mut events = Vec::new();
+            while events.len() < 2 * KEYS / 5 {
+                let response = next(responses).await;
+                assert!(!response.canceled, "{response:?}");
+                events.extend(response.events);
+            }
+            for previous in events.into_iter().map(|event| event.prev_kv.unwrap()) {
+                assert_eq!(previous.value, value(str::from_utf8(&previous.key[1..]).unwrap().parse().unwrap(), LARGE));
+            }
+        }
+        let repairs = |member: &Member| member.log().matches(REPAIRED).count();
+        until("all is repaired", async || cluster.members.iter().map(repairs).sum::<usize>() >= 2 * KEYS).await;
+        let counted = format!("kuorum_disk_repaired_values_total {}\n", repairs(&cluster.members[0]));
+        assert!(metrics(&cluster.members[0]).contains(&counted));
+        assert!(cluster.members.iter_mut().all(Member::is_running));
+        stop(&mut cluster.members);
+        start_intact(&mut cluster).await;
+        assert!(cluster.members.iter().all(|member| repairs(member) == 0));
+        cluster.aligned().await;
+    });
+}
+
+#[test]
+fn a_plugin_reads_the_copy_of_a_learner() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+        fill(&mut cluster, 1, LARGE).await;
+        start_intact(&mut cluster).await;
+        let rules = json!({"match": [{"ops": ["put"], "prefix": "guarded"}]});
+        let manifest = json!({"name": "probe", "version": "0.1.0", "kv_read": ["k"], "admission": rules});
+        let (file, config) = (cluster.members[0].home().join("probe.wasm"), r#"{"while_absent": [["", "k000"]]}"#);
+        fs::write(&file, PluginFile::golden("probe").with_manifest(&manifest).bytes()).unwrap();
+        ask(&cluster.members[0], &["load", file.to_str().unwrap(), "--kv-read", "k", "--config-json", config]).json();
+        ask(&cluster.members[0], &["activate", "probe"]).json();
+        let (learner, mut client) = (cluster.joining(&Subject::kuorum(), &[]), cluster.client(0));
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[learner].peer_url()], is_learner: true };
+        client.cluster.member_add(add).await.unwrap();
+        cluster.members[learner].start();
+        cluster.members[learner].ready().await;
+        flip(&place(&cluster.members[0], 0));
+        assert_eq!(put(&mut client, "guarded", "").await.unwrap_err().message(), "k000 is there");
+        until("it is repaired", async || cluster.members[0].log().contains(REPAIRED)).await;
+    });
+}
+
+#[test]
+fn a_deleted_value_file_is_fetched_again() {
+    const KEYS: usize = 20;
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+        fill(&mut cluster, KEYS, LARGE).await;
+        for member in &cluster.members[..2] {
+            fs::remove_file(place(member, 0).0).unwrap();
+        }
+        cluster.start().await;
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let kvs = cluster.client(0).kv.range(all).await.unwrap().into_inner().kvs;
+        assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(|number| value(number, LARGE))));
+        until("the scrubs are clean", async || cluster.members.iter().all(|member| member.log().contains(READ))).await;
+        assert!(cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED)));
+        cluster.aligned().await;
+    });
+}
+
+#[test]
+fn members_with_corrupt_tables_take_turns() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--rebuild-if-damaged"]);
+        fill(&mut cluster, 100, SMALL).await;
+        for number in [0, 1] {
+            flip(&place(&cluster.members[number], 50 * number));
+        }
+        cluster.members.iter_mut().for_each(Member::start);
+        for _ in 0..2 {
+            let has_exited = |member: &mut Member| !member.is_running();
+            until("a member exits", async || cluster.members.iter_mut().any(has_exited)).await;
+            let gone = cluster.members.iter_mut().position(has_exited).unwrap();
+            cluster.members[2].ready().await.put_for_sure(keeping(99)).await;
+            assert_eq!(cluster.members.iter_mut().map(has_exited).filter(|is_gone| *is_gone).count(), 1);
+            cluster.members[gone].kill();
+            cluster.members[gone].start();
+            cluster.members[gone].ready().await;
+        }
+        cluster.aligned_by_status().await;
+        cluster.aligned().await;
+    });
+}
+
+#[test]
+fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+        fill(&mut cluster, 2, LARGE).await;
+        start_intact(&mut cluster).await;
+        assert!(compare(&mut cluster.client(0), is_not_empty(0), "acknowledged").await.unwrap());
+        let before = cluster.aligned().await;
+        cluster.members.iter_mut().for_each(Member::kill);
+        for member in &mut cluster.members[..2] {
+            flip(&place(member, 0));
+            member.start();
+        }
+        let waits = |member: &Member| member.log().contains("writes wait for corrupt data");
+        until("both replays wait", async || cluster.members[..2].iter().all(waits)).await;
+        cluster.members[2].start();
+        for member in &mut cluster.members {
+            member.ready().await;
+        }
+        assert_eq!(cluster.aligned().await, before);
+        until("both repair", async || cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED))).await;
+
+        stop(&mut cluster.members);
+        start_intact(&mut cluster).await;
+        cluster.members.iter().for_each(|member| flip(&place(member, 1)));
+        let refused = cluster.client(0).kv.put(keeping(1)).await.unwrap_err();
+        assert!(refused.message().contains("needs corrupt data") && refused.message().contains("k001"), "{refused}");
+        put(&mut cluster.client(1), "k001", "new").await.unwrap();
+        compact(&mut cluster.client(2)).await;
+        assert_eq!(cluster.aligned().await.0, before.0 + 2);
+        assert!(cluster.members.iter().all(|member| !member.data_dir().join("member/given-up").exists()));
+    });
+}
+
+#[test]
+fn a_lone_member_keeps_all_that_is_intact() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+        fill(&mut cluster, 4, LARGE).await;
+        (0..3).for_each(|number| flip(&place(&cluster.members[0], number)));
+        cluster.start().await;
+        let (member, mut client) = (&cluster.members[0], cluster.client(0));
+        until("it is not ready", async || !is_ok(member, "/readyz/data_corruption")).await;
+        assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
+        assert!(metrics(member).contains("kuorum_disk_damaged_values 3\n"));
+        let status = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+        assert!(["k000", "k001", "k002"].iter().all(|key| status().contains(key) && member.log().contains(key)));
+        assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
+        assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));
+
+        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+        assert!(!compare(&mut client, (0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
+        let delete = pb::DeleteRangeRequest { key: key(1), ..Default::default() };
+        for refused in [
+            compare(&mut client, is_not_empty(0), "ordered").await.unwrap_err(),
+            client.kv.put(keeping(0)).await.unwrap_err(),
+            client.kv.put(pb::PutRequest { key: key(0), prev_kv: true, ..Default::default() }).await.unwrap_err(),
+            client.kv.delete_range(pb::DeleteRangeRequest { prev_kv: true, ..delete.clone() }).await.unwrap_err(),
+        ] {
+            assert!(refused.message().contains("the write is refused"), "{refused}");
+        }
+        assert!(!member.log().contains("Raft entry"), "they were proposed");
+
+        let (_open, mut responses) = watch(&mut client).await;
+        put(&mut client, "k000", "new").await.unwrap();
+        let canceled = next(&mut responses).await;
+        assert!(canceled.events.is_empty() && canceled.cancel_reason.contains("can't be read"), "{canceled:?}");
+        assert_eq!(client.kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
+        put(&mut client, "k002", "new").await.unwrap();
+        compact(&mut client).await;
+        until("it is ready", async || is_ok(member, "/readyz")).await;
+        assert!(!status().contains("corrupt"));
+    });
+}
+
+#[test]
+fn a_lone_member_replays_what_it_can_and_its_refusal_is_final() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+        fill(&mut cluster, 1, LARGE).await;
+        start_intact(&mut cluster).await;
+        let (mut client, damage) = (cluster.client(0), place(&cluster.members[0], 0));
+        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+        assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
+        // The second start can read the value again.
+        for _ in 0..2 {
+            cluster.members[0].kill();
+            flip(&damage);
+            cluster.start().await;
+            client = cluster.client(0);
+            assert_eq!(get(&mut client, "equal", false).await.unwrap(), "set");
+            assert_eq!(get(&mut client, "ordered", false).await.unwrap(), "");
+        }
+        let joining = cluster.joining(&Subject::kuorum(), &[]);
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: false };
+        client.cluster.member_add(add).await.unwrap();
+        cluster.members[joining].start();
+        assert_eq!(get(&mut cluster.members[joining].ready().await, "ordered", false).await.unwrap(), "");
+        cluster.aligned().await;
+    });
+}

@@ -38,6 +38,7 @@ use handshake::{Handshake, RefusalReason};
 pub use handshake::{MAGIC, PeerStream};
 use inbound::InboundConnections;
 use link::PeerLink;
+pub use link::{REDIAL_MAX, REDIAL_NOT_LISTENING_MAX};
 pub use socket::{PROTOCOL, PeerSocket};
 pub use transfer::TransferConnection;
 
@@ -76,6 +77,9 @@ pub trait PeerHandler: Send + Sync {
 
     /// A known member has refused this member's handshake.
     fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str);
+
+    /// A peer has called this member, which is the only one of its cluster. Repeated for as long as that peer calls.
+    fn called_while_alone(&self, _hello: &Handshake) {}
 }
 
 /// The connections of this member. Cheap to clone.
@@ -192,6 +196,16 @@ impl Peers {
         self.0.members.get(id).is_some()
     }
 
+    /// Reports a caller to the handler if this member is the only one of its cluster, and returns whether it is. The only voter
+    /// has every membership change in its own log. So the caller has another history, or will be known after WAL replay.
+    fn report_if_alone(&self, hello: &Handshake) -> bool {
+        let is_alone = matches!(&self.0.members.list()[..], [only] if only.id == self.0.identity.member_id);
+        if is_alone {
+            self.0.handler.called_while_alone(hello);
+        }
+        is_alone
+    }
+
     /// The metrics of a peer. `None` if it is not a member.
     fn member_metrics(&self, id: MemberId) -> Option<metrics::PeerMetrics> {
         self.0.members.get(id).map(|_| self.peer_metrics(id))
@@ -209,6 +223,7 @@ impl Peers {
     /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was down, or this
     /// member may have just joined.
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
+        self.report_if_alone(hello);
         check(self.0.identity, &self.0.members, hello)?;
         let links = self.0.links.read();
         if links.contains_key(&hello.from) {

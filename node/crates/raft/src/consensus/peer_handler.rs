@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use crossbeam_channel::Sender;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, warn};
 use kuorum_state::cluster::{Fence, Level, MemberId};
@@ -13,7 +14,7 @@ use crate::consensus::event::RaftEvent;
 use crate::consensus::proposals::{Declined, Placement, ProposalPayload};
 use crate::consensus::wire;
 use crate::snapshot_transfer;
-use crate::transport::handshake::RefusalReason;
+use crate::transport::handshake::{Handshake, RefusalReason};
 use crate::transport::{self, FrameKind, TransferConnection};
 
 /// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
@@ -41,6 +42,7 @@ pub struct RaftPeerHandler {
     /// How often peers have reported that this member was removed.
     removal_reports: AtomicU32,
     fence: Fence,
+    lone_calls: Option<Sender<Handshake>>,
 }
 
 impl RaftPeerHandler {
@@ -51,12 +53,17 @@ impl RaftPeerHandler {
         is_removed: Box<dyn Fn() -> bool + Send + Sync>,
     ) -> Self {
         let fence = Fence::in_memory(Level::MAX);
-        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0), fence }
+        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0), fence, lone_calls: None }
     }
 
     /// Accepts forwarded proposals of the levels that this fence is raised to. Without it, only those of level 0 pass.
     pub fn with_fence(self, fence: Fence) -> Self {
         Self { fence, ..self }
+    }
+
+    /// Passes on the calls that this member gets while it is the only one of its cluster.
+    pub fn with_lone_calls(self, lone_calls: Option<Sender<Handshake>>) -> Self {
+        Self { lone_calls, ..self }
     }
 
     /// Refuses a proposal that would stop the members that apply it.
@@ -144,6 +151,13 @@ impl transport::PeerHandler for RaftPeerHandler {
 
     fn requests_lost(&self, member: MemberId) {
         self.peer_rpcs.lost(member);
+    }
+
+    fn called_while_alone(&self, hello: &Handshake) {
+        if let Some(calls) = &self.lone_calls {
+            // The call is reported again if the queue is full.
+            calls.try_send(hello.clone()).ok();
+        }
     }
 
     fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str) {

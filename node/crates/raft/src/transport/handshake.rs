@@ -41,13 +41,13 @@ impl PeerStream {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Handshake {
     pub(crate) stream: PeerStream,
-    pub(crate) cluster: ClusterId,
-    pub(crate) from: MemberId,
-    pub(crate) to: MemberId,
+    pub cluster: ClusterId,
+    pub from: MemberId,
+    pub to: MemberId,
     /// The id of the dialling member's data directory. 0 if it has none.
     pub(crate) data_dir: u64,
     /// The URLs at which a member that does not know the sender yet can dial it back.
-    pub(crate) peer_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
     /// The highest feature level that the sender accepts.
     pub(crate) level_max: Level,
 }

@@ -157,6 +157,7 @@ impl InboundConnections {
             serial
         };
         let ended = match hello.stream {
+            PeerStream::Snapshot if peers.report_if_alone(hello) => "this member has no peers".to_owned(),
             PeerStream::Snapshot => {
                 let is_member = peers.member_metrics(hello.from).is_some();
                 self.handler.receive_snapshot(hello.from, TransferConnection::new(connection, is_member));
@@ -213,7 +214,10 @@ impl InboundConnections {
             if let Err(detail) = handshake::check_level(hello.from, hello.level_max, peers.0.members.level()) {
                 return detail;
             }
+            // A leader of another history would depose this member with its term.
+            let is_foreign = received.is_none() && peers.report_if_alone(hello);
             let handled = match next {
+                Ok((FrameKind::Message, _)) if is_foreign => Ok(()),
                 Ok((FrameKind::Level, payload)) => peers.raise_fence(payload),
                 Ok((FrameKind::Ping, _)) => Ok(()),
                 Ok((kind, payload)) => self.handler.frame(hello.from, kind, payload),

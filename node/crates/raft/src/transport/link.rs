@@ -34,7 +34,10 @@ const BULK_BYTES: usize = 256 << 10;
 const REQUEST_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reconnect backoff. It is short at first, because a member that restarts is soon back.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+pub const REDIAL_MAX: Duration = Duration::from_millis(500);
+/// The longest backoff while nothing listens at the peer's address. It is etcd's rate of dialling. A member that returns without
+/// its data learns of that only from a call, and waits for one.
+pub const REDIAL_NOT_LISTENING_MAX: Duration = Duration::from_millis(100);
 /// The idle time after which a ping is sent. It fits several times into [`super::IO_TIMEOUT`].
 const PING_AFTER: Duration = Duration::from_secs(1);
 /// How many claimed URLs are tried. Seven members with two URLs each may have swapped addresses.
@@ -261,6 +264,9 @@ impl Dialer {
             let last_peer = self.last_peer.take();
             let dialed = self.dial(last_peer.as_ref(), attempt, failed);
             failed = if dialed.is_ok() && !self.is_claimed { 0 } else { failed + 1 };
+            if matches!(dialed, Err(DialError::NotListening(_))) {
+                backoff = backoff.min(REDIAL_NOT_LISTENING_MAX);
+            }
             match dialed {
                 Ok((mut connection, peer)) => {
                     self.last_warnings = Default::default();
@@ -303,7 +309,7 @@ impl Dialer {
             if self.shared.backoff(delay).is_none() {
                 return;
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff = (backoff * 2).min(REDIAL_MAX);
         }
     }
 

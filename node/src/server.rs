@@ -3,6 +3,7 @@
 //! - `corruption`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
 //! - `unreadable` decides about a Raft entry that needs corrupt data.
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
+//! - `second_cluster` stops a member that has founded a new cluster because its data is lost.
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
 //! - `initial_policies` gives a new cluster its plugins before it serves clients.
@@ -33,6 +34,7 @@ mod raft;
 mod rebuild;
 pub(crate) mod recovery;
 mod restore;
+mod second_cluster;
 mod signals;
 mod store;
 mod takeover;

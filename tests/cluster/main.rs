@@ -7,6 +7,7 @@
 //! `repair` has damaged values and tables, which must cost neither a request nor the quorum.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
+//! `second_cluster` has a first member that returns without its data.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -26,6 +27,7 @@ mod predecessor;
 mod repair;
 mod replacement;
 mod run_books;
+mod second_cluster;
 mod secured;
 mod strangers;
 mod upgrade;

@@ -95,6 +95,9 @@ pub(super) fn start(
 ) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, audit);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
+    if let Some(founder) = handles.links.lone_founder.clone() {
+        founder.watch(config, node)?;
+    }
     publish_attributes(config, data_dir_id, node, opener, policies);
     Ok(server)
 }

@@ -41,7 +41,7 @@ use kuorum_wal::{
 use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
 use super::{
     backups, corruption, discovery, fence, founding, initial_policies, join, move_in, rebuild, recovery, restore,
-    takeover, url_texts,
+    second_cluster, takeover, url_texts,
 };
 
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -128,6 +128,7 @@ impl DataDir {
     fn open_locked(config: &Config, lock: File) -> Result<Self> {
         let path = config.member.data_dir.clone();
         let member_dir = path.join("member");
+        second_cluster::check_marker(config)?;
         let fence = fence::open(config)?;
         let config = &discovery::with_members(config, &member_dir)?;
         restore::at_first_start(config, &member_dir)?;
@@ -174,6 +175,7 @@ impl DataDir {
         check_wal_covers_store(&recovered, applied, &store_dir)?;
         if config.cluster.force_new {
             drop_applied_entries(&mut log, &mut recovered, members.snapshot_mark(applied.index, applied.term))?;
+            second_cluster::forget(&member_dir, wal_identity).with_context(|| member_dir.display().to_string())?;
         }
         let (id, founder_level) = (recovered.metadata.data_dir, founding::read(config, &member_dir)?);
         Ok(Self {
@@ -199,6 +201,7 @@ fn is_known(name: &str) -> bool {
     MEMBER_ENTRIES.contains(&name)
         || current::is_known(name)
         || rebuild::is_known(name)
+        || second_cluster::is_known(name)
         || discovery::is_known(name)
         || takeover::is_known(name)
         || move_in::is_known(name)

@@ -17,6 +17,7 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Scheme, Url};
 use kuorum_net::tls::{self, TlsCredentials};
+use kuorum_raft::transport::handshake::Handshake;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,6 +32,8 @@ use super::{new_runtime, url_texts};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member of a new cluster waits for the others, which are usually starting too (etcd: --bootstrap-timeout, 1 s).
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many of the URLs that a caller claims are queried.
+const CALLER_URLS_MAX: usize = 4;
 /// The largest response body. It fits a list of thousands of members.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it is
@@ -151,6 +154,29 @@ pub(super) fn is_known_here(config: &Config, member_id: MemberId) -> bool {
     query_any(config, BOOTSTRAP_TIMEOUT, &is_known).is_ok()
 }
 
+/// Asks a caller for its members, and returns the peer URLs of all but this one.
+///
+/// # Errors
+/// If it does not answer, or its cluster does not have this member.
+pub(super) fn other_members_of_caller(config: &Config, local: MemberIdentity, call: &Handshake) -> Result<Vec<String>> {
+    let urls = call.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
+    let urls: Vec<Url> = urls.take(CALLER_URLS_MAX).collect();
+    query(config, &urls.iter().collect::<Vec<_>>(), BOOTSTRAP_TIMEOUT, &|others| {
+        let listed = |id: MemberId| others.members.iter().find(|member| member.id == id.0);
+        let is_caller = others.cluster_id == call.cluster && call.from != call.to && listed(call.from).is_some();
+        let is_here = |called: &RemoteMember| match call.to == local.member_id {
+            // Another cluster may only be waiting for a member with this URL.
+            true => call.cluster == local.cluster_id || !called.client_urls.is_empty(),
+            false => find(&others, &config.cluster.advertise_peer_urls).is_some_and(|found| found.id == called.id),
+        };
+        if !is_caller || !listed(call.to).is_some_and(is_here) {
+            bail!("its member list does not have both the caller and this member");
+        }
+        let urls = others.members.iter().filter(|member| member.id != call.to.0).flat_map(|member| &member.peer_urls);
+        Ok(urls.filter(|text| Url::parse(text).is_ok()).cloned().collect())
+    })
+}
+
 /// Refuses to bootstrap from other data than the members that are waiting for this one.  The cluster ids then differ.
 pub(super) fn check_same_cluster_id(others: Option<ClusterId>, local: ClusterId) -> Result<()> {
     match others {
@@ -225,10 +251,13 @@ async fn within<T>(timeout: Duration, request: impl Future<Output = Result<T>>) 
 
 /// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
 fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster) -> Result<T>) -> Result<T> {
+    query(config, &other_peer_urls(config), timeout, read)
+}
+
+fn query<T>(config: &Config, urls: &[&Url], timeout: Duration, read: &dyn Fn(RemoteCluster) -> Result<T>) -> Result<T> {
     let runtime = new_runtime()?;
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
-    let urls = other_peer_urls(config);
-    let response = runtime.block_on(first_response(&urls, timeout, &credentials, read));
+    let response = runtime.block_on(first_response(urls, timeout, &credentials, read));
     // Do not wait for pending DNS lookups.
     runtime.shutdown_background();
     response

@@ -28,6 +28,7 @@ use tokio::sync::Notify;
 
 use super::data_dir::DataDir;
 use super::handles::SharedHandles;
+use super::second_cluster::LoneFounder;
 use super::{recovery, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
@@ -48,6 +49,7 @@ pub(super) struct RaftLinks {
     pub(super) peers: Peers,
     pub(super) peer_rpcs: PeerRpcs,
     pub(super) snapshot_receiver: SnapshotReceiver,
+    pub(super) lone_founder: Option<LoneFounder>,
 }
 
 impl RaftLinks {
@@ -64,13 +66,15 @@ impl RaftLinks {
         let peer_rpcs = PeerRpcs::new();
         let (members, member_id) = (data.members.clone(), data.identity.member_id);
         let is_removed = Box::new(move || members.was_removed(member_id));
+        let lone_founder = LoneFounder::of(data);
         let peer_handler = RaftPeerHandler::new(
             Arc::clone(&inbox),
             Arc::new(peer_rpcs.clone()),
             snapshot_receiver.clone(),
             is_removed,
         )
-        .with_fence(data.fence.clone());
+        .with_fence(data.fence.clone())
+        .with_lone_calls(lone_founder.as_ref().map(|founder| founder.caller.clone()));
         let urls = url_texts(&config.cluster.advertise_peer_urls);
         let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone() };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
@@ -83,6 +87,7 @@ impl RaftLinks {
             peers,
             peer_rpcs,
             snapshot_receiver,
+            lone_founder,
         })
     }
 }

@@ -27,7 +27,7 @@ use kuorum_state::cluster::{MemberId, MemberIdentity};
 use kuorum_wal::{FileDisk, Log, LogOptions};
 use rustix::process::geteuid;
 
-use super::{corruption, data_dir, discovery, join, replace_file, restore, takeover};
+use super::{corruption, data_dir, discovery, join, replace_file, restore, second_cluster, takeover};
 
 pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
@@ -47,6 +47,7 @@ pub(super) fn is_known(name: &str) -> bool {
 /// # Errors
 /// One sentence that says what prevents it. Nothing is deleted before the others have agreed.
 pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
+    let config = &second_cluster::with_real_members(config)?;
     data_dir::check_can_bootstrap(config)?;
     if !corruption::has_others(config) {
         bail!(corruption::RESTORE_ADVICE);
@@ -152,7 +153,7 @@ fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> R
     // This takes the WAL's lock. The directory may be another member's by mistake.
     let disk = Arc::new(FileDisk::open(&wal_dir).with_context(context)?);
     let empty = || {
-        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, GIVEN_UP, restore::MARKER])?;
+        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, GIVEN_UP, restore::MARKER, second_cluster::MARKER])?;
         data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;

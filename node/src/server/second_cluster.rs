@@ -1,0 +1,208 @@
+//! Keeps a member that has lost its data from serving as a second cluster.
+//!
+//! ```text
+//! member/second-cluster    the peer URLs of the real cluster's other members, and on a second line the finding
+//! ```
+//!
+//! The first member of a grown cluster often keeps an `--initial-cluster` that names only itself, as with kubeadm. On an empty
+//! directory it has nobody to ask, and founds a cluster of one. But the other members keep dialling it, and a cluster of one has no
+//! peers. So a *lone founder* asks each caller for its members. If it is among them, it records that and exits.
+//!
+//! A member that was restored, has taken over from etcd, or has had other members is no lone founder. Its former peers may still
+//! call, and the transport keeps them from Raft.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use crossbeam_channel::{Receiver, Sender};
+use kuorum_api::service::Node;
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::{fatal, warn};
+use kuorum_config::{Config, Url};
+use kuorum_raft::transport::handshake::Handshake;
+use kuorum_raft::transport::{REDIAL_MAX, REDIAL_NOT_LISTENING_MAX};
+use kuorum_state::cluster::{ClusterId, MemberIdentity, Members};
+use kuorum_wal::EntryKind;
+
+use super::current::FOUNDER;
+use super::data_dir::DataDir;
+use super::{join, replace_file};
+
+pub(super) const MARKER: &str = "second-cluster";
+const TEMPORARY: &str = "second-cluster.tmp";
+/// The calls that wait to be checked. Further ones are dropped, and their callers try again.
+const CALLS_MAX: usize = 8;
+/// The time from a peer's attempt to dial until its call is seen here. It covers a TLS handshake.
+const CALL_DELAY: Duration = Duration::from_millis(150);
+/// The pause after a call that proves nothing.
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+/// A member that has founded a cluster of one on an empty directory, and has never had another member.
+#[derive(Clone)]
+pub(super) struct LoneFounder {
+    identity: MemberIdentity,
+    /// Whether an earlier start may have served clients.
+    has_served: bool,
+    pub(super) caller: Sender<Handshake>,
+    calls: Receiver<Handshake>,
+}
+
+/// Whether a directory entry belongs to this module.
+pub(super) fn is_known(name: &str) -> bool {
+    [MARKER, TEMPORARY].contains(&name)
+}
+
+/// Refuses a directory that was found to hold a second cluster.
+pub(super) fn check_marker(config: &Config) -> Result<()> {
+    match read_marker(config)? {
+        Some((_, finding)) if !config.cluster.force_new => bail!("{}", with_remedy(config, &finding)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Adds the real cluster's members to `--initial-cluster`, so that a rebuild works with the member's usual flags.
+pub(super) fn with_real_members(config: &Config) -> Result<Config> {
+    let mut config = config.clone();
+    if let Some((urls, _)) = read_marker(&config)? {
+        let member = |text: &str| Some((text.to_owned(), vec![Url::parse(text).ok()?]));
+        config.cluster.initial.extend(urls.split(',').filter_map(member));
+    }
+    Ok(config)
+}
+
+/// Records the operator's decision that a cluster of one stands, whoever calls (--force-new-cluster).
+pub(super) fn forget(member_dir: &Path, identity: MemberIdentity) -> std::io::Result<()> {
+    for name in is_founded_alone(identity).then_some([FOUNDER, MARKER]).into_iter().flatten() {
+        match fs::remove_file(member_dir.join(name)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+    }
+    fs::File::open(member_dir)?.sync_all()
+}
+
+impl LoneFounder {
+    pub(super) fn of(data: &DataDir) -> Option<Self> {
+        let unapplied = || data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
+        // After a crash the store may lack members that the WAL adds.
+        let is_lone = is_founded_alone(data.identity)
+            && data.path.join("member").join(FOUNDER).exists()
+            && has_been_alone(&data.members, data.identity)
+            && unapplied().all(|entry| entry.kind == EntryKind::Normal);
+        // A member publishes its name before it serves. An election appends an empty entry.
+        let has_served = data.members.list().iter().any(|member| member.has_started())
+            || unapplied().any(|entry| !entry.data.is_empty());
+        let (caller, calls) = crossbeam_channel::bounded(CALLS_MAX);
+        is_lone.then_some(Self { identity: data.identity, has_served, caller, calls })
+    }
+
+    /// Checks calls from now on. The peer URLs must be served already, and clients not yet. A first start blocks here until
+    /// running peers must have called.
+    pub(super) fn watch(mut self, config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
+        let (waiting, wait) = (Stopwatch::start(), if self.has_served { Duration::ZERO } else { first_wait(config) });
+        let mut has_warned = false;
+        while let Some(call) = wait.checked_sub(waiting.elapsed()).and_then(|left| self.calls.recv_timeout(left).ok()) {
+            self.check(config, node, &call, &mut has_warned);
+        }
+        self.has_served = true;
+        let (config, node) = (config.clone(), Arc::clone(node));
+        let check_all = move || {
+            for call in &self.calls {
+                self.check(&config, &node, &call, &mut has_warned);
+                std::thread::sleep(CHECK_PAUSE);
+            }
+        };
+        std::thread::Builder::new().name("lone-founder".into()).spawn(check_all).map(drop)
+    }
+
+    /// Exits if the caller's cluster has this member.
+    fn check(&self, config: &Config, node: &Node, call: &Handshake, has_warned: &mut bool) {
+        // A rebuild changes the member id, and a restore the cluster id. Only another token or URL changes both.
+        let is_related = call.cluster == self.identity.cluster_id || call.to == self.identity.member_id;
+        if !is_related || !has_been_alone(&node.members, self.identity) {
+            return;
+        }
+        match join::other_members_of_caller(config, self.identity, call) {
+            Ok(urls) if has_been_alone(&node.members, self.identity) => self.exit(config, node, call, &urls),
+            Err(error) if !std::mem::replace(has_warned, true) => warn!(
+                "an unknown member calls this cluster of one, and does not confirm that this member belongs to its cluster; if it \
+                 does, stop this member, since its data is lost",
+                "remote-peer-id" = call.from.to_string(),
+                error = format!("{error:#}")
+            ),
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    fn exit(&self, config: &Config, node: &Node, call: &Handshake, urls: &[String]) -> ! {
+        let urls = urls.join(",");
+        let served = match self.has_served {
+            false => "No client was served".to_owned(),
+            true => format!(
+                "IT HAS SERVED CLIENTS: any writes that it acknowledged are missing in the real cluster. They are kept in this \
+                 directory, at revision {} (an empty store is at 1): copy it and the WAL before you go on",
+                node.store.get().revision()
+            ),
+        };
+        let finding = format!(
+            "this member has lost its data, and has founded a second cluster on an empty directory: it is member {} of cluster {}, \
+             whose other members are at {urls}. {served}",
+            call.to, call.cluster
+        );
+        let member_dir = config.member.data_dir.join("member");
+        if let Err(error) = replace_file(&member_dir, MARKER, TEMPORARY, format!("{urls}\n{finding}\n").as_bytes()) {
+            warn!(
+                "the finding can't be recorded, so do not start this member again as it is, and name the other members in \
+                 --initial-cluster for a rebuild",
+                error = error.to_string()
+            );
+        }
+        fatal!("the member exits, so that it does not serve as a second cluster", error = with_remedy(config, &finding))
+    }
+}
+
+fn is_founded_alone(identity: MemberIdentity) -> bool {
+    identity.cluster_id == ClusterId::of(&[identity.member_id])
+}
+
+fn has_been_alone(members: &Members, identity: MemberIdentity) -> bool {
+    matches!(&members.list()[..], [only] if only.id == identity.member_id) && members.removed().is_empty()
+}
+
+/// The time within which a running peer calls. On loopback its last attempt was refused at once. Elsewhere it may have met a
+/// host that was down, or a name that did not resolve.
+fn first_wait(config: &Config) -> Duration {
+    let is_local = |url: &Url| url.port() == 0 || url.socket_address().is_some_and(|at| at.ip().is_loopback());
+    let are_local = config.cluster.advertise_peer_urls.iter().all(is_local);
+    CALL_DELAY + if are_local { REDIAL_NOT_LISTENING_MAX } else { REDIAL_MAX }
+}
+
+fn marker_path(config: &Config) -> PathBuf {
+    config.member.data_dir.join("member").join(MARKER)
+}
+
+/// Reads the URLs and the finding. A damaged marker still counts.
+fn read_marker(config: &Config) -> Result<Option<(String, String)>> {
+    let path = marker_path(config);
+    let text = match fs::read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => return Ok(None),
+        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+    };
+    let (urls, finding) = text.trim_end().split_once('\n').unwrap_or((&text, "this member has lost its data"));
+    Ok(Some((urls.to_owned(), finding.to_owned())))
+}
+
+fn with_remedy(config: &Config, finding: &str) -> String {
+    format!(
+        "{}: {finding}. Put the original data directory in the place of this one, if you have it. Otherwise run `kuorum member \
+         rebuild` with the flags that this member is started with, and start it again. If the others have no quorum, start one of \
+         them with --force-new-cluster instead, and add this member anew (member add) with an empty directory. If a new cluster is \
+         intended, stop the others, and start this member once with --force-new-cluster",
+        config.member.data_dir.display()
+    )
+}

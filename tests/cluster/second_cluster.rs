@@ -1,0 +1,160 @@
+//! The first member of a grown cluster, whose `--initial-cluster` names only itself. Without its data it must not serve as a
+//! second cluster. With data that the operator has chosen, its former peers must not stop it.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::member::Member;
+use kuorum_tests::subject::{Subject, oracle};
+
+use crate::damage::rebuild;
+use crate::strangers::says;
+use crate::{block_on, get, put};
+
+const ENDED_WITHIN: Duration = Duration::from_secs(60);
+const STRICT_OFF: &str = "--strict-reconfig-check=false";
+const LOST: &str = "this member has lost its data";
+/// A member logs this when it dials back a former peer, which knows it by another directory.
+const TOLD_OFF: &str = "has another data directory";
+
+/// Grows a cluster from one member to three. Its key `k` has the value `real`, and the first member leads.
+async fn grown() -> Cluster {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[STRICT_OFF]).await;
+    for _ in 0..2 {
+        let joins = cluster.joining(&Subject::kuorum(), &[STRICT_OFF]);
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joins].peer_url()], is_learner: false };
+        cluster.client(0).cluster.member_add(add).await.unwrap();
+        cluster.members[joins].start();
+        cluster.members[joins].ready().await;
+    }
+    put(&mut cluster.client(0), "k", "real").await.unwrap();
+    cluster.aligned().await;
+    cluster
+}
+
+/// Stops a member, and removes its data and its log.
+fn wipe(member: &mut Member) {
+    member.kill();
+    fs::remove_dir_all(member.data_dir()).unwrap();
+    fs::remove_file(member.log_path()).unwrap();
+}
+
+/// Waits for the member to fail, and returns its line about the lost data.
+fn last_words(member: &mut Member) -> String {
+    assert!(!member.exited_within(ENDED_WITHIN).expect("it exits").success());
+    let log = member.log();
+    fs::remove_file(member.log_path()).unwrap();
+    log.lines().find(|line| line.contains(LOST)).unwrap_or_else(|| panic!("{log}")).to_owned()
+}
+
+#[test]
+fn a_first_member_without_its_data_exits_and_is_rebuilt_with_its_usual_flags() {
+    block_on(async {
+        let mut cluster = grown().await;
+        // In the second round, the others know it under the id that the rebuild gave it.
+        for round in ["first", "second"] {
+            wipe(&mut cluster.members[0]);
+            cluster.members[0].start();
+            let said = last_words(&mut cluster.members[0]);
+            assert!(said.contains("kuorum member rebuild") && said.contains(&cluster.members[2].peer_url()), "{said}");
+            rebuild(&cluster.members[0]);
+            cluster.members[0].start();
+            let mut client = cluster.members[0].ready().await;
+            assert_eq!(get(&mut client, "k", false).await.unwrap(), "real");
+            put(&mut client, round, "v").await.unwrap();
+            cluster.aligned().await;
+        }
+    });
+}
+
+#[test]
+fn a_late_call_without_a_quorum_ends_a_second_cluster_for_good_and_its_writes_are_kept() {
+    block_on(async {
+        let mut cluster = grown().await;
+        cluster.members.iter_mut().for_each(Member::kill);
+        let [first, other, _] = &mut cluster.members[..] else { unreachable!() };
+        wipe(first);
+        // Each start raises its term above that of the others.
+        for _ in 0..3 {
+            first.kill();
+            first.start();
+            put(&mut first.ready().await, "k", "astray").await.unwrap();
+        }
+        other.start();
+        let said = last_words(first);
+        assert!(said.contains("IT HAS SERVED CLIENTS") && said.contains("at revision 4"), "{said}");
+
+        other.kill();
+        first.flags.push("--rebuild-if-damaged".to_owned());
+        first.start();
+        assert!(last_words(first).contains("IT HAS SERVED CLIENTS"));
+
+        first.flags.push("--force-new-cluster".to_owned());
+        first.start();
+        first.ready().await;
+        first.kill();
+        first.flags.pop();
+        other.start();
+        first.start();
+        says(first, TOLD_OFF);
+        assert_eq!(get(&mut first.ready().await, "k", false).await.unwrap(), "astray");
+    });
+}
+
+#[test]
+fn former_peers_do_not_stop_a_member_that_starts_anew_on_purpose() {
+    block_on(async {
+        let mut cluster = grown().await;
+        let snapshot = cluster.members[1].home().join("saved.db");
+        let first = &mut cluster.members[0];
+        assert!(etcdctl(&first.endpoint(), &["snapshot", "save", snapshot.to_str().unwrap()]).success);
+        let serves = async |first: &mut Member, refusal: &str, value: &str| {
+            first.start();
+            let mut client = first.ready().await;
+            says(first, refusal);
+            assert_eq!(get(&mut client, "k", false).await.unwrap(), value);
+            // Enough entries to reach the commit index that the former leader announces.
+            for _ in 0..30 {
+                put(&mut client, "other", "v").await.unwrap();
+            }
+            assert!(first.is_running() && !first.log().contains(LOST));
+        };
+
+        // etcdutl gives the restored cluster its old id.
+        for (program, refusal) in [(oracle("etcdutl"), TOLD_OFF), (Subject::kuorum().binary, "cluster ID mismatch")] {
+            wipe(first);
+            let (url, mut restore) = (first.peer_url(), Command::new(program));
+            restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(first.data_dir());
+            restore.args(["--name=n1", &format!("--initial-cluster=n1={url}"), "--initial-advertise-peer-urls", &url]);
+            assert!(restore.output().unwrap().status.success());
+            serves(first, refusal, "real").await;
+        }
+
+        wipe(first);
+        first.flags.push("--initial-cluster-token=another".to_owned());
+        serves(first, "cluster ID mismatch", "").await;
+    });
+}
+
+#[test]
+fn a_first_member_with_its_data_survives_a_crash_and_a_forced_new_cluster() {
+    block_on(async {
+        let mut cluster = grown().await;
+        // Only its WAL has the other members yet.
+        cluster.members[0].kill();
+        cluster.members[0].start();
+        put(&mut cluster.members[0].ready().await, "k", "later").await.unwrap();
+
+        let first = &mut cluster.members[0];
+        first.signal("TERM");
+        first.exited_within(ENDED_WITHIN).expect("it stops");
+        first.flags.push("--force-new-cluster".to_owned());
+        first.start();
+        says(first, "has been permanently removed from cluster");
+        assert_eq!(get(&mut first.ready().await, "k", false).await.unwrap(), "later");
+    });
+}

@@ -388,29 +388,57 @@ fn a_lone_member_keeps_all_that_is_intact() {
     });
 }
 
+/// Kills the first member, flips a bit or flips it back, and starts the member again.
+async fn crash_and_flip(cluster: &mut Cluster, damage: &(PathBuf, u64)) -> Client {
+    cluster.members[0].kill();
+    flip(damage);
+    cluster.members[0].start();
+    cluster.members[0].ready().await
+}
+
 #[test]
-fn a_lone_member_replays_what_it_can_and_its_refusal_is_final() {
+fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+        fill(&mut cluster, 2, LARGE).await;
+        start_intact(&mut cluster).await;
+        let (mut client, places) = (cluster.client(0), [0, 1].map(|number| place(&cluster.members[0], number)));
+        client.kv.put(keeping(1)).await.unwrap();
+        client = crash_and_flip(&mut cluster, &places[1]).await;
+        assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
+        assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
+        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+        assert!(!compare(&mut client, (0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
+        client = crash_and_flip(&mut cluster, &places[0]).await;
+        for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
+            assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");
+        }
+    });
+}
+
+#[test]
+fn a_refusal_for_a_damaged_value_is_final() {
     block_on(async {
         let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
         fill(&mut cluster, 1, LARGE).await;
         start_intact(&mut cluster).await;
-        let (mut client, damage) = (cluster.client(0), place(&cluster.members[0], 0));
-        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
-        assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
-        // The second start can read the value again.
-        for _ in 0..2 {
-            cluster.members[0].kill();
-            flip(&damage);
-            cluster.start().await;
-            client = cluster.client(0);
-            assert_eq!(get(&mut client, "equal", false).await.unwrap(), "set");
-            assert_eq!(get(&mut client, "ordered", false).await.unwrap(), "");
-        }
+        let damage = place(&cluster.members[0], 0);
+        flip(&damage);
+        compare(&mut cluster.client(0), is_not_empty(0), "refused").await.unwrap_err();
+        // The disk reads the value again, and a new member could apply the entry too.
+        let mut client = crash_and_flip(&mut cluster, &damage).await;
         let joining = cluster.joining(&Subject::kuorum(), &[]);
         let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: false };
         client.cluster.member_add(add).await.unwrap();
         cluster.members[joining].start();
-        assert_eq!(get(&mut cluster.members[joining].ready().await, "ordered", false).await.unwrap(), "");
-        cluster.aligned().await;
+        assert_eq!(get(&mut cluster.members[joining].ready().await, "refused", false).await.unwrap(), "");
+        let (revision, _) = cluster.aligned().await;
+
+        // The only good copy is lost for good, and the WAL has an entry that needs it.
+        assert!(compare(&mut client, is_not_empty(0), "replayed").await.unwrap());
+        cluster.members[joining].kill();
+        cluster.members[0].flags.push("--force-new-cluster".to_owned());
+        client = crash_and_flip(&mut cluster, &damage).await;
+        assert_eq!(put(&mut client, "next", "").await.unwrap(), revision + 1);
     });
 }

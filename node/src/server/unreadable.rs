@@ -106,7 +106,7 @@ impl UnreadableEntries {
     fn decide(&mut self, index: Index, cause: &str) -> io::Result<Option<Resolution>> {
         let state = if self.given_up == Some(index) { EntryState::GivenUp } else { EntryState::Waiting };
         self.repair.set_blocked(Some(BlockedEntry { index, cause: cause.to_owned(), state }));
-        let is_alone = self.members.list().iter().all(|member| member.id == self.member_id);
+        let is_alone = self.is_alone();
         let peers = if is_alone { Some(Vec::new()) } else { self.repair.progress_of_peers(index) };
         let verdict = peers.map_or(Verdict::Unknown, |peers| verdict(&peers, state));
         let attempts = self.streak.filter(|(last, _)| *last == verdict).map_or(0, |(_, count)| count.saturating_add(1));
@@ -127,6 +127,10 @@ impl UnreadableEntries {
             _ => {}
         }
         Ok((self.given_up != Some(index)).then_some(Resolution::Repeat))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.members.list().iter().all(|member| member.id == self.member_id)
     }
 
     /// Takes back the promise, once the entry's outcome is known.
@@ -203,6 +207,15 @@ impl CorruptionHandler for UnreadableEntries {
         }
         self.streak = None;
         self.repair.set_blocked(None);
+    }
+
+    /// Spares a lone member the replay. It would have to refuse an acknowledged write if the value were damaged by then.
+    fn protect_replay(&mut self) {
+        if self.is_alone()
+            && let Err(error) = self.store.get().persist()
+        {
+            warn!("the store can't be flushed after a write that needs an old value", error = error.to_string());
+        }
     }
 
     /// Keeps a corrupt voter in Raft until it is its turn to exit.

@@ -65,6 +65,9 @@ pub trait CorruptionHandler: Send {
     /// Reports that this entry is committed. If it was refused, the store must be durable on return.
     fn finish(&mut self, index: Index);
 
+    /// Reports a committed batch whose replay would need a large value, before it is acknowledged.
+    fn protect_replay(&mut self);
+
     /// Reports the error that ends the process.
     fn fail(&mut self, error: &StorageError);
 }
@@ -327,8 +330,13 @@ impl ApplyLoop {
         }
     }
 
-    /// Tells the handler once the unreadable entry is committed.
+    /// Tells the handler of a committed batch that had the unreadable entry, or one that might become so.
     fn finish_unreadable(&mut self) {
+        if self.parts.applier.take_needed_large_value()
+            && let Some(handler) = &mut self.parts.corruption
+        {
+            handler.protect_replay();
+        }
         let applied = self.parts.applied.index;
         if let Some(unreadable) = self.unreadable.take_if(|unreadable| unreadable.index <= applied)
             && let Some(handler) = &mut self.parts.corruption

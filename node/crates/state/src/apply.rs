@@ -141,6 +141,8 @@ pub struct Applier {
     /// The name of that entry's command, until it is taken. `None` if it has none.
     command: Option<&'static str>,
     is_repeatable: bool,
+    /// Whether a replay of the open batch would need a value from a value file.
+    has_needed_large_value: bool,
 }
 
 impl Applier {
@@ -168,6 +170,7 @@ impl Applier {
             applied: LastApplied::default(),
             command: None,
             is_repeatable: false,
+            has_needed_large_value: false,
         }
     }
 
@@ -311,6 +314,11 @@ impl Applier {
         self.is_repeatable
     }
 
+    /// Whether an entry since the last call has kept a large value, or ordered one. A checksum could not decide its replay.
+    pub fn take_needed_large_value(&mut self) -> bool {
+        std::mem::take(&mut self.has_needed_large_value)
+    }
+
     /// Refuses an entry whose data no member can read. A replay might decide otherwise, so the batch must end here, and be durable
     /// before a later entry is applied.
     pub fn refuse_unreadable(&mut self, entry: LastApplied, cause: &str) -> Refusal {
@@ -375,6 +383,7 @@ impl Applier {
                 }
                 metrics::get().mvcc.txns.increment(1);
                 let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
+                self.has_needed_large_value |= txn::may_need_large_value(&txn, &request);
                 let response = txn::execute(&mut txn, &self.leases, request, &mut reads)?;
                 let reply = reads.finish(&mut txn, Reply::Txn(response));
                 txn.finish();
@@ -489,6 +498,7 @@ impl Applier {
         txn::check_put(&txn, &self.leases, &request)?;
         txn::check_put_limits(&txn, &request)?;
         txn::read_kept_value(&txn, &mut request)?;
+        self.has_needed_large_value |= txn::keeps_large_value(&txn, &request);
         let response = txn::put(&mut txn, &self.leases, request, &mut reads)?;
         let reply = reads.finish(&mut txn, Reply::Put(response));
         txn.finish();

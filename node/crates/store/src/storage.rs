@@ -41,7 +41,7 @@ pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
-pub use self::values::{CollectionStats, DamagedValue, ValueSource};
+pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
 

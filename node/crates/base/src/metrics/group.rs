@@ -172,7 +172,6 @@ pub struct DiskMetrics {
     pub defrag_seconds: Histogram,
     pub snapshot_seconds: Histogram,
     pub defrag_inflight: Gauge,
-    /// Set by the scrape.
     pub damaged_values: Gauge,
     pub repaired_values: Counter,
 }

@@ -21,7 +21,7 @@ use kuorum_store::mvcc::limits::WriteSet;
 use kuorum_store::mvcc::query::{self, PreviousVersion, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
-use kuorum_store::storage::StorageError;
+use kuorum_store::storage::{LARGE_BYTES, StorageError};
 
 use crate::admission::validation;
 use crate::apply::compare::{self, CompareBudget, CompareScan};
@@ -75,6 +75,27 @@ pub(super) fn read_kept_value(txn: &WriteTxn<'_>, request: &mut PutRequest) -> R
         request.value = kept.ok_or(Refusal::KeyNotFound)?.value;
     }
     Ok(())
+}
+
+/// Whether a transaction orders or keeps a value that may be in a value file, in any branch.
+pub(super) fn may_need_large_value(txn: &WriteTxn<'_>, request: &TxnRequest) -> bool {
+    let orders = |compare: &Compare| {
+        compare::needs_whole_value(compare) && (!compare.range_end.is_empty() || may_be_large(txn, &compare.key))
+    };
+    let keeps = |operation: &RequestOp| match &operation.request {
+        Some(RequestPut(put)) => keeps_large_value(txn, put),
+        Some(RequestTxn(nested)) => may_need_large_value(txn, nested),
+        Some(RequestRange(_) | RequestDeleteRange(_)) | None => false,
+    };
+    request.compare.iter().any(orders) || request.success.iter().chain(&request.failure).any(keeps)
+}
+
+pub(super) fn keeps_large_value(txn: &WriteTxn<'_>, request: &PutRequest) -> bool {
+    request.ignore_value && may_be_large(txn, &request.key)
+}
+
+fn may_be_large(txn: &WriteTxn<'_>, key: &[u8]) -> bool {
+    txn.state(key).is_some_and(|state| state.record_bytes as usize >= LARGE_BYTES)
 }
 
 /// Whether a transaction would change a key, if it is not refused.

@@ -40,7 +40,7 @@ use super::sync_dir;
 /// The directory below the store's.
 pub(super) const VALUES_DIR: &str = "values";
 /// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little more.
-const LARGE_BYTES: usize = 2 << 10;
+pub const LARGE_BYTES: usize = 2 << 10;
 /// The size at which a file is sealed.
 const FILE_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 64 << 20 };
 /// The flag in the first byte of a record that ends in a pointer.

@@ -119,8 +119,8 @@ fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &Mem
     if !report.corruption.is_empty() {
         let advice = match status.members.len() {
             1 => {
-                "nobody else has the data: overwrite or delete the keys of damaged values and run `etcdctl compact`, or \
-                restore a backup"
+                "nobody else has the data: overwrite or delete the keys of damaged values and run `etcdctl compact`; \
+                for a corrupt table, stop it and run `kuorum snapshot salvage`, or restore a backup"
             }
             _ => {
                 "start the members that are down; it then repairs its values, or exits for `kuorum member rebuild`; if no \

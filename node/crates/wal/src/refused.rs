@@ -17,7 +17,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use kuorum_base::warn;
+use kuorum_base::fatal;
 use parking_lot::Mutex;
 
 use super::Index;
@@ -140,19 +140,36 @@ impl RefusedList {
             file.sync_data()?;
         }
         fs::rename(&temporary, path)?;
-        if let Some(dir) = path.parent().filter(|_| self.syncs) {
-            File::open(dir)?.sync_all()?;
-        }
+        self.sync_dir()?;
         (self.file, self.records) = (Some(file), self.indexes.len());
         Ok(())
     }
 
+    /// Makes sure that no later process reads the file, which may lack entries. Ends the process if that is impossible, since the
+    /// store must not get ahead of the list.
     fn remove_file(&mut self) {
         self.file = None;
-        let removed = self.path.as_ref().map_or(Ok(()), fs::remove_file);
-        if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-            warn!("an outdated list of refused entries can't be removed", error = error.to_string());
+        let Some(path) = &self.path else { return };
+        let removed = match fs::remove_file(path) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return,
+            Ok(()) => self.sync_dir(),
+            // Whatever else has this name is never read as a list.
+            Err(_) if !path.is_file() => return,
+            // An empty file is no list either.
+            Err(_) => File::create(path).and_then(|file| file.sync_all()),
+        };
+        if let Err(error) = removed {
+            fatal!(
+                "an outdated list of refused entries can't be removed, and backups must not trust it; remove it and start again",
+                path = path.clone(),
+                error = error.to_string()
+            );
         }
+    }
+
+    fn sync_dir(&self) -> io::Result<()> {
+        let dir = self.path.as_ref().and_then(|path| path.parent()).filter(|_| self.syncs);
+        dir.map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 }
 

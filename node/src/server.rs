@@ -63,7 +63,7 @@ use tokio::sync::Notify;
 use data_dir::DataDir;
 use handles::SharedHandles;
 pub(crate) use rebuild::rebuild;
-pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, make_new_dir, open_snapshot};
+pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, open_snapshot, store_alone};
 
 /// Serves until SIGTERM or SIGINT.
 ///

@@ -37,6 +37,7 @@ const EDGES: [Edge; 8] = [
             "base/files",
             "base/logging",
             "base/metrics/process",
+            "maintenance/compression",
             "maintenance/encryption",
             "net/tls/self_signed",
             "wal",

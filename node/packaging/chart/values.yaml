@@ -9,7 +9,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Each member's volume.
+# Each member's volume: three times the quota, plus the WAL and the reserve. 8Gi suits the default quota of 2 GiB.
 storage:
   size: 8Gi
   className: ""

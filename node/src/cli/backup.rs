@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_maintenance::backup::{self, CHILD_FLAG};
+use kuorum_maintenance::backup::{self, CHILD_FLAG, CopyForm};
 use kuorum_maintenance::encryption::DecryptionKeys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
@@ -113,7 +113,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             show::list(&backup::inventory(&dir, None)?, output.format);
         }
         BackupCommand::Verify { dir, for_member: Some(id), verify, output, .. } => {
-            backup::prepare_child()?;
+            backup::prepare_child(&verify.work_dir())?;
             // The member takes all of standard error for the reason of a failure.
             kuorum_base::progress::show(None);
             let text = io::read_to_string(io::stdin())?;
@@ -124,7 +124,8 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } if local_target::is_component(&dir) => {
             let copies = ScratchDir::within(&verify.work_dir())?;
-            LocalTarget::open(&dir, &plugin)?.fetch(NEWEST_BACKUP, &copies.0)?;
+            let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
+            LocalTarget::open(&dir, &plugin)?.fetch(NEWEST_BACKUP, &copies.0, CopyForm::Compressed(&keys))?;
             verify_all(&copies.0, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {

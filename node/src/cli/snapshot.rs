@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
-use kuorum_maintenance::backup::RestoreRequest;
+use kuorum_maintenance::backup::{CopyForm, RestoreRequest};
+use kuorum_maintenance::encryption::DecryptionKeys;
 use kuorum_maintenance::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 
 use super::UsageError;
@@ -257,7 +258,8 @@ fn restore_from_plugin(
     }
     let copies = ScratchDir::within(&work_dir)?;
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
-    LocalTarget::open(&from.file, setup)?.fetch(wanted, &copies.0)?;
+    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    LocalTarget::open(&from.file, setup)?.fetch(wanted, &copies.0, CopyForm::Compressed(&keys))?;
     server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
@@ -275,7 +277,5 @@ pub(super) fn restore_and_remove<'a>(
     work_dir: &Path,
 ) -> Result<RestoreSummary> {
     let scratch = ScratchDir::within(work_dir)?;
-    let mut config = parse_server_flags(Vec::new())?;
-    config.member.data_dir.clone_from(&scratch.0);
-    server::make_new_dir(&config, open)
+    server::store_alone(&parse_server_flags(Vec::new())?, open()?, &scratch.0)
 }

@@ -80,7 +80,33 @@ impl InitialRaftState {
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
 pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
-    make_new_dir(config, || open_snapshot(from))
+    check_is_new(config)?;
+    let source = open_snapshot(from)?;
+    let data_dir = &config.member.data_dir;
+    let existed = data_dir.exists();
+    let member_dir = data_dir.join("member");
+    data_dir::make_dir(&member_dir)?;
+    let lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
+    let wal_dir = config.member.wal_dir();
+    if member_dir.join(MARKER).exists() {
+        clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
+    }
+    // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
+    if !has_only(&member_dir, "lock") || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?) {
+        bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other data: name ones that are new or empty");
+    }
+    let restored = make(config, source, InitialRaftState::of_new_cluster(config), &member_dir);
+    if restored.is_err() {
+        // Best effort: leftovers are marked, and refused at startup. The WAL may have its own directory.
+        clear(&member_dir, &config.member.wal_dir()).ok();
+        fs::remove_dir_all(if existed { &member_dir } else { data_dir }).ok();
+    }
+    // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
+    File::create(member_dir.join(current::NEVER_STARTED)).ok();
+    fs::remove_file(member_dir.join("lock")).ok();
+    // The lock is held until the cleanup is complete.
+    drop(lock);
+    restored
 }
 
 /// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
@@ -115,38 +141,9 @@ fn has_only(dir: &Path, name: &str) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == name)))
 }
 
-/// Creates the new data directory that `config` names, from the source that `open` returns.
-pub(crate) fn make_new_dir<'a>(
-    config: &Config,
-    open: impl FnOnce() -> Result<RestoreInput<'a>>,
-) -> Result<RestoreSummary> {
-    check_is_new(config)?;
-    let source = open()?;
-    let data_dir = &config.member.data_dir;
-    let existed = data_dir.exists();
-    let member_dir = data_dir.join("member");
-    data_dir::make_dir(&member_dir)?;
-    let lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
-    let wal_dir = config.member.wal_dir();
-    if member_dir.join(MARKER).exists() {
-        clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
-    }
-    // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
-    if !has_only(&member_dir, "lock") || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?) {
-        bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other data: name ones that are new or empty");
-    }
-    let restored = make(config, source, InitialRaftState::of_new_cluster(config), &member_dir);
-    if restored.is_err() {
-        // Best effort: leftovers are marked, and refused at startup. The WAL may have its own directory.
-        clear(&member_dir, &config.member.wal_dir()).ok();
-        fs::remove_dir_all(if existed { &member_dir } else { data_dir }).ok();
-    }
-    // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
-    File::create(member_dir.join(current::NEVER_STARTED)).ok();
-    fs::remove_file(member_dir.join("lock")).ok();
-    // The lock is held until the cleanup is complete.
-    drop(lock);
-    restored
+/// Restores a store without a WAL into `dir`, to verify its source.
+pub(crate) fn store_alone(config: &Config, source: RestoreInput<'_>, dir: &Path) -> Result<RestoreSummary> {
+    make_store(config, source, &InitialRaftState::of_new_cluster(config), dir)
 }
 
 /// Applies --restore-from at a member's first start, with the directory locked. A member that has data keeps it, so that it

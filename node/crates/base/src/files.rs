@@ -13,7 +13,9 @@ pub mod removal;
 pub mod text;
 pub mod unsynced;
 
-use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::{fs, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -66,6 +68,16 @@ impl FileLimits {
         let [tables, peers, metrics, clients] =
             [tables, peers, metrics, clients].map(|files| usize::try_from(files).unwrap_or(usize::MAX));
         Self { tables, peers, metrics, clients }
+    }
+}
+
+/// The disk space of a file, or of the files below a directory. Those that can't be read count for nothing.
+pub fn tree_bytes(path: &Path) -> u64 {
+    match fs::symlink_metadata(path) {
+        Ok(metadata) if metadata.is_dir() => {
+            fs::read_dir(path).into_iter().flatten().flatten().map(|entry| tree_bytes(&entry.path())).sum()
+        }
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     }
 }
 

@@ -69,7 +69,7 @@ pub use gap::BackupGap;
 pub use id::BackupId;
 pub use inventory::{Inventory, InventoryItem};
 pub use plugin_target::PluginTarget;
-pub use restore::{RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
+pub use restore::{CopyForm, RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
 pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, TakenBackup};

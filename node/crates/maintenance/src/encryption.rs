@@ -9,7 +9,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::rc::Rc;
@@ -20,6 +20,8 @@ use age::{DecryptError, Decryptor, EncryptError, x25519};
 use age_core::format::{self, Stanza};
 use kuorum_base::files;
 use kuorum_config::age::Recipient;
+
+use crate::compression::{self, CompressedFile};
 
 const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
 /// Bounds on a header, enough for some hundred recipients. The crate `age` has none, and parses the header anew for each line.
@@ -84,6 +86,11 @@ impl DecryptionKeys {
             }
         }
         if keys.is_empty() { Err("there is no secret key in the file".to_owned()) } else { Ok(keys) }
+    }
+
+    /// The keys of single files.
+    pub(crate) fn of_files<'a>(keys: impl Iterator<Item = &'a FileKey>) -> Self {
+        Self { identities: Vec::new(), file_keys: keys.map(|file| (file.share.clone(), copy(&file.key))).collect() }
     }
 
     fn is_empty(&self) -> bool {
@@ -164,9 +171,10 @@ impl Write for SharedBuffer {
     }
 }
 
-/// The plaintext of a file that may be encrypted.
+/// The plaintext of a file that may be encrypted, or compressed.
 pub(crate) enum Plaintext {
     Unencrypted(File),
+    Compressed(CompressedFile),
     Decrypted { stream: Box<RefCell<StreamReader<BufReader<File>>>>, bytes: u64 },
 }
 
@@ -176,27 +184,16 @@ impl Plaintext {
     /// # Errors
     /// `InvalidData` with a message if no key opens the file, or if it is truncated or its header is corrupt.
     pub(crate) fn open(mut file: File, keys: &DecryptionKeys) -> io::Result<Self> {
-        let mut head = Vec::new();
         file.rewind()?;
-        (&file).take(HEADER_BYTES_MAX).read_to_end(&mut head)?;
+        let head = read_head(&mut file)?;
+        if head.starts_with(compression::MAGIC) {
+            return CompressedFile::open(file).map(Self::Compressed);
+        }
         if !head.starts_with(FIRST_LINE) {
             return Ok(Self::Unencrypted(file));
         }
-        let is_mac = |line: &[u8]| line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n");
-        if !head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX).any(is_mac) {
-            return Err(corrupt());
-        }
         file.rewind()?;
-        let decrypted = Decryptor::new_buffered(BufReader::new(file))
-            .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
-        let mut stream = decrypted.map_err(|error| match error {
-            DecryptError::NoMatchingKeys if keys.is_empty() => {
-                invalid("it is encrypted: name the file with the secret key by --identity")
-            }
-            DecryptError::NoMatchingKeys => invalid("it is encrypted, and none of the keys opens it"),
-            DecryptError::Io(error) => reworded(error),
-            _ => corrupt(),
-        })?;
+        let mut stream = decrypt(&head, file, keys)?;
         // Seeking to the end authenticates the last chunk, which detects truncation.
         let bytes = stream.seek(SeekFrom::End(0)).map_err(reworded)?;
         Ok(Self::Decrypted { stream: Box::new(RefCell::new(stream)), bytes })
@@ -206,7 +203,7 @@ impl Plaintext {
     pub(crate) fn bytes(&self) -> io::Result<u64> {
         match self {
             Self::Unencrypted(file) => Ok(file.metadata()?.len()),
-            Self::Decrypted { bytes, .. } => Ok(*bytes),
+            Self::Decrypted { bytes, .. } | Self::Compressed(CompressedFile { bytes, .. }) => Ok(*bytes),
         }
     }
 
@@ -214,6 +211,11 @@ impl Plaintext {
     pub(crate) fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         match self {
             Self::Unencrypted(file) => file.read_at(out, offset),
+            Self::Compressed(file) => {
+                let length =
+                    usize::try_from(file.bytes.saturating_sub(offset)).map_or(out.len(), |left| left.min(out.len()));
+                file.read_exact_at(&mut out[..length], offset).map(|()| length)
+            }
             Self::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
             Self::Decrypted { stream, .. } => {
                 let mut stream = stream.borrow_mut();
@@ -229,6 +231,7 @@ impl Plaintext {
     pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         match self {
             Self::Unencrypted(file) => file.read_exact_at(out, offset),
+            Self::Compressed(file) => file.read_exact_at(out, offset),
             Self::Decrypted { bytes, .. } if offset.saturating_add(out.len() as u64) > *bytes => {
                 Err(ErrorKind::UnexpectedEof.into())
             }
@@ -238,6 +241,37 @@ impl Plaintext {
             }
         }
     }
+}
+
+/// The plaintext of a stream that may be encrypted. Fails like [`Plaintext::open`].
+pub(crate) fn plaintext_of<'a>(mut source: impl Read + 'a, keys: &DecryptionKeys) -> io::Result<Box<dyn Read + 'a>> {
+    let head = read_head(&mut source)?;
+    let whole = io::Cursor::new(head.clone()).chain(source);
+    Ok(if head.starts_with(FIRST_LINE) { Box::new(decrypt(&head, whole, keys)?) } else { Box::new(whole) })
+}
+
+fn read_head(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    source.take(HEADER_BYTES_MAX).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Begins to decrypt `source`, whose first bytes are `head`.
+fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result<StreamReader<BufReader<R>>> {
+    let is_mac = |line: &[u8]| line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n");
+    if !head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX).any(is_mac) {
+        return Err(corrupt());
+    }
+    let decrypted = Decryptor::new_buffered(BufReader::new(source))
+        .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
+    decrypted.map_err(|error| match error {
+        DecryptError::NoMatchingKeys if keys.is_empty() => {
+            invalid("it is encrypted: name the file with the secret key by --identity")
+        }
+        DecryptError::NoMatchingKeys => invalid("it is encrypted, and none of the keys opens it"),
+        DecryptError::Io(error) => reworded(error),
+        _ => corrupt(),
+    })
 }
 
 fn copy(key: &format::FileKey) -> format::FileKey {

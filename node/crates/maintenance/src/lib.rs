@@ -7,6 +7,7 @@
 
 pub mod background;
 pub mod backup;
+mod compression;
 pub mod encryption;
 pub mod loaded_plugins;
 pub mod simulation;

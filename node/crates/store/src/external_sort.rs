@@ -3,6 +3,14 @@
 //! etcd keeps the history in revision order, and this store keeps it in key order. Snapshots and hashes need the other order.
 //! An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues.
 //! [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
+//!
+//! The file takes about as much space as a store with the same records. Runs are compressed in blocks. Records that resemble their
+//! neighbours compress only once they are in one run, so the runs are merged early when the disk gets full.
+//!
+//! ```text
+//! block    length u32, then LZ4 of whole records, with their size in front
+//! record   key length u32, value length u32, key, value
+//! ```
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,15 +26,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use kuorum_base::clock::throttle;
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{disk_reserve, removal};
+use rustix::fs::{FallocateFlags, fallocate};
 
-/// Bytes of records in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
-pub const RUN_BYTES_MAX: usize = 16 << 20;
-/// The read buffer of a run. It shrinks, down to the minimum, so that all buffers together fit [`TOTAL_READ_BYTES`].
-const READ_BYTES: usize = 64 << 10;
-const READ_BYTES_MIN: usize = 16 << 10;
-const TOTAL_READ_BYTES: usize = 16 << 20;
-/// The size of a record's header in a run. It has the lengths of key and value.
-const RECORD_HEADER_BYTES: usize = 8;
+/// Bytes of records in memory before they become a run.
+const RUN_BYTES_MAX: usize = 16 << 20;
+/// The most runs in a file. A merge holds one block of each in memory. 8 GiB, the largest store that etcd advises, make as many.
+const RUNS_MAX: usize = 512;
+/// The bytes of records at which a block ends.
+const BLOCK_BYTES: usize = 32 << 10;
+/// The bytes that are written between two checks of the free space.
+const CHECKED_BYTES: u64 = 1 << 20;
+/// An early merge waits until the other runs have the size of the first, divided by this. That bounds the repeated work.
+const MERGE_DIVISOR: u64 = 4;
+/// A run that is read for the last time is freed in this many steps.
+const FREE_STEPS: u64 = 16;
+const LENGTH_BYTES: usize = 4;
 /// The prefix of the temporary file's name, which exists only for a moment.
 pub const FILE_PREFIX: &str = "sorting.";
 
@@ -35,9 +49,23 @@ pub struct ExternalSorter {
     dir: PathBuf,
     buffered: SortBuffer,
     run_bytes_max: usize,
-    /// The file of the runs. Created for the first run.
-    file: Option<UnlinkedFile>,
+    /// Created for the first run.
+    file: Option<RunFile>,
+}
+
+struct RunFile {
+    file: UnlinkedFile,
     runs: Vec<Range<u64>>,
+}
+
+/// Appends one run to a file.
+struct RunWriter<'a> {
+    dir: &'a Path,
+    file: &'a mut RunFile,
+    written: Range<u64>,
+    /// The offset up to which the disk was found to have space.
+    checked: u64,
+    block: Vec<u8>,
     unsynced: UnsyncedBytes,
 }
 
@@ -60,7 +88,7 @@ pub struct SortedRecords(SortedRuns);
 
 enum SortedRuns {
     Memory(SortBuffer),
-    Disk { file: UnlinkedFile, runs: Vec<Range<u64>> },
+    Disk(RunFile),
 }
 
 /// A record's key and value.
@@ -73,20 +101,14 @@ impl ExternalSorter {
     }
 
     fn with_run_bytes(dir: &Path, run_bytes_max: usize) -> Self {
-        Self {
-            dir: dir.to_owned(),
-            buffered: SortBuffer::default(),
-            run_bytes_max,
-            file: None,
-            runs: Vec::new(),
-            unsynced: UnsyncedBytes::default(),
-        }
+        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), run_bytes_max, file: None }
     }
 
     /// Adds a record. Its value is the concatenation of the parts in `value`.
     pub fn push(&mut self, key: &[u8], value: &[&[u8]]) -> io::Result<()> {
         if self.buffered.memory_bytes() >= self.run_bytes_max {
             self.write_run()?;
+            self.merge_if_due()?;
         }
         let length = |bytes: usize| u32::try_from(bytes).map_err(|_| io::Error::other("a record exceeds 4 GiB"));
         let start = length(self.buffered.bytes.len())?;
@@ -98,44 +120,92 @@ impl ExternalSorter {
     }
 
     pub fn finish(mut self) -> io::Result<SortedRecords> {
-        if self.runs.is_empty() {
+        if self.file.is_none() {
             self.buffered.sort();
             return Ok(SortedRecords(SortedRuns::Memory(self.buffered)));
         }
         self.write_run()?;
-        let file = self.file.expect("a run was written to it");
-        Ok(SortedRecords(SortedRuns::Disk { file, runs: self.runs }))
+        Ok(SortedRecords(SortedRuns::Disk(self.file.expect("a run was written to it"))))
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        disk_reserve::check(&self.dir, self.buffered.memory_bytes() as u64)?;
         let file = match &mut self.file {
             Some(file) => file,
-            file @ None => file.insert(unlinked_file(&self.dir)?),
+            file @ None => file.insert(RunFile::new(&self.dir)?),
         };
         self.buffered.sort();
-        let begin = self.runs.last().map_or(0, |run| run.end);
-        let (mut end, mut out) = (begin, Vec::with_capacity(2 * READ_BYTES));
-        for span in &self.buffered.spans {
-            let (key, value) = self.buffered.record(*span);
-            out.extend_from_slice(&span.key_bytes.to_le_bytes());
-            out.extend_from_slice(&span.value_bytes.to_le_bytes());
-            out.extend_from_slice(key);
-            out.extend_from_slice(value);
-            if out.len() >= READ_BYTES {
-                file.write_all_at(&out, end)?;
-                self.unsynced.add(out.len(), file)?;
-                end += out.len() as u64;
-                out.clear();
-                throttle::pause_if_due();
-            }
-        }
-        file.write_all_at(&out, end)?;
-        self.runs.push(begin..end + out.len() as u64);
+        let mut run = RunWriter::new(&self.dir, file);
+        self.buffered.spans.iter().try_for_each(|span| run.push(self.buffered.record(*span)))?;
         self.buffered.bytes.clear();
         self.buffered.spans.clear();
+        run.finish()
+    }
+
+    /// Merges all runs into one, if they are too many, or if the later ones have taken half of the space that the first left.
+    fn merge_if_due(&mut self) -> io::Result<()> {
+        let is_due = |RunFile { runs, .. }: &mut RunFile| {
+            let (first_bytes, other_bytes) = (runs[0].end, runs[runs.len() - 1].end - runs[0].end);
+            runs.len() >= RUNS_MAX
+                || other_bytes > disk_reserve::available_bytes(&self.dir).max(first_bytes / MERGE_DIVISOR)
+        };
+        let Some(RunFile { file, runs }) = self.file.take_if(is_due) else { return Ok(()) };
+        let mut records = RunMerger::new(&file, &runs, Reading::Last)?;
+        let mut run = RunWriter::new(&self.dir, self.file.insert(RunFile::new(&self.dir)?));
+        while let Some(record) = records.next()? {
+            run.push(record)?;
+        }
+        run.finish()
+    }
+}
+
+impl RunFile {
+    fn new(dir: &Path) -> io::Result<Self> {
+        Ok(Self { file: unlinked_file(dir)?, runs: Vec::new() })
+    }
+}
+
+impl<'a> RunWriter<'a> {
+    fn new(dir: &'a Path, file: &'a mut RunFile) -> Self {
+        let end = file.runs.last().map_or(0, |run| run.end);
+        Self { dir, file, written: end..end, checked: end, block: Vec::new(), unsynced: UnsyncedBytes::default() }
+    }
+
+    fn push(&mut self, (key, value): RecordRef<'_>) -> io::Result<()> {
+        for part in [key, value] {
+            self.block.extend_from_slice(&length_of(part)?.to_le_bytes());
+        }
+        self.block.extend_from_slice(key);
+        self.block.extend_from_slice(value);
+        if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
+    }
+
+    fn write_block(&mut self) -> io::Result<()> {
+        let compressed = lz4_flex::block::compress_prepend_size(&self.block);
+        let stored = [&length_of(&compressed)?.to_le_bytes()[..], &compressed].concat();
+        let end = self.written.end + stored.len() as u64;
+        if end > self.checked {
+            self.checked = end + CHECKED_BYTES;
+            disk_reserve::check(self.dir, self.checked - self.written.end)?;
+        }
+        self.file.file.write_all_at(&stored, self.written.end)?;
+        self.unsynced.add(stored.len(), &self.file.file)?;
+        self.written.end = end;
+        self.block.clear();
+        throttle::pause_if_due();
         Ok(())
     }
+
+    fn finish(mut self) -> io::Result<()> {
+        if !self.block.is_empty() {
+            self.write_block()?;
+        }
+        self.file.runs.push(self.written);
+        Ok(())
+    }
+}
+
+fn length_of(bytes: &[u8]) -> io::Result<u32> {
+    u32::try_from(bytes.len()).map_err(|_| io::Error::other("a record exceeds 4 GiB"))
 }
 
 impl SortBuffer {
@@ -184,21 +254,26 @@ fn unlinked_file(dir: &Path) -> io::Result<UnlinkedFile> {
 impl SortedRecords {
     /// Returns a new cursor at the first record.
     pub fn records(&self) -> io::Result<SortedCursor<'_>> {
-        match &self.0 {
-            SortedRuns::Memory(buffered) => Ok(SortedCursor(CursorState::Memory(buffered, 0))),
-            SortedRuns::Disk { file, runs } => {
-                let read_bytes = (TOTAL_READ_BYTES / runs.len()).clamp(READ_BYTES_MIN, READ_BYTES);
-                let runs = runs.iter().map(|run| RunReader::new(file, run.clone(), read_bytes)).collect();
-                let mut merge = RunMerger { runs, heap: BinaryHeap::new(), is_top_returned: false };
-                for (number, run) in merge.runs.iter_mut().enumerate() {
-                    if run.advance()? {
-                        merge.heap.push(Reverse(HeapEntry { key: run.record().0.to_vec(), run: number }));
-                    }
-                }
-                Ok(SortedCursor(CursorState::Disk(merge)))
-            }
-        }
+        self.cursor(Reading::Repeatable)
     }
+
+    /// Returns the last cursor. It frees the disk space of the records that it has passed, so their copy can take that space.
+    pub fn drain(&mut self) -> io::Result<SortedCursor<'_>> {
+        self.cursor(Reading::Last)
+    }
+
+    fn cursor(&self, reading: Reading) -> io::Result<SortedCursor<'_>> {
+        Ok(SortedCursor(match &self.0 {
+            SortedRuns::Memory(buffered) => CursorState::Memory(buffered, 0),
+            SortedRuns::Disk(RunFile { file, runs }) => CursorState::Disk(RunMerger::new(file, runs, reading)?),
+        }))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    Repeatable,
+    Last,
 }
 
 pub struct SortedCursor<'a>(CursorState<'a>);
@@ -238,7 +313,18 @@ struct HeapEntry {
     run: usize,
 }
 
-impl RunMerger<'_> {
+impl<'a> RunMerger<'a> {
+    fn new(file: &'a File, runs: &[Range<u64>], reading: Reading) -> io::Result<Self> {
+        let runs = runs.iter().map(|run| RunReader::new(file, run.clone(), reading)).collect();
+        let mut merge = Self { runs, heap: BinaryHeap::new(), is_top_returned: false };
+        for (number, run) in merge.runs.iter_mut().enumerate() {
+            if run.advance()? {
+                merge.heap.push(Reverse(HeapEntry { key: run.record().0.to_vec(), run: number }));
+            }
+        }
+        Ok(merge)
+    }
+
     fn next(&mut self) -> io::Result<Option<RecordRef<'_>>> {
         if std::mem::replace(&mut self.is_top_returned, true)
             && let Some(mut head) = self.heap.peek_mut()
@@ -254,71 +340,68 @@ impl RunMerger<'_> {
     }
 }
 
-/// A buffered reader of one run.
+/// Reads one run, block by block.
 struct RunReader<'a> {
     file: &'a File,
-    /// The part of the file that is not read yet.
-    rest: Range<u64>,
-    buffer: Vec<u8>,
-    /// The length of the buffer, unless a record is longer.
-    read_bytes: usize,
-    /// The offset of the current record in the buffer, after its header.
-    at: usize,
-    key_bytes: usize,
-    value_bytes: usize,
+    run: Range<u64>,
+    /// The offset of the next block.
+    offset: u64,
+    /// The offset up to which the run is freed. `None` if it will be read again.
+    freed: Option<u64>,
+    block: Vec<u8>,
+    /// The current record's key and value, in the block.
+    key: Range<usize>,
+    value: Range<usize>,
 }
 
 impl<'a> RunReader<'a> {
-    fn new(file: &'a File, rest: Range<u64>, read_bytes: usize) -> Self {
-        RunReader { file, rest, buffer: Vec::new(), read_bytes, at: 0, key_bytes: 0, value_bytes: 0 }
+    fn new(file: &'a File, run: Range<u64>, reading: Reading) -> Self {
+        let freed = (reading == Reading::Last).then_some(run.start);
+        RunReader { file, offset: run.start, run, freed, block: Vec::new(), key: 0..0, value: 0..0 }
     }
 
     fn record(&self) -> RecordRef<'_> {
-        let (key, rest) = self.buffer[self.at..].split_at(self.key_bytes);
-        (key, &rest[..self.value_bytes])
+        (&self.block[self.key.clone()], &self.block[self.value.clone()])
     }
 
     /// Moves to the next record. Returns false at the end.
     fn advance(&mut self) -> io::Result<bool> {
-        self.at += self.key_bytes + self.value_bytes;
-        (self.key_bytes, self.value_bytes) = (0, 0);
-        if self.at == self.buffer.len() && self.rest.is_empty() {
-            return Ok(false);
+        let mut at = self.value.end;
+        if at == self.block.len() {
+            if self.offset >= self.run.end {
+                return Ok(false);
+            }
+            (self.block, at) = (self.read_block()?, 0);
         }
-        self.fill_buffer(RECORD_HEADER_BYTES)?;
         let length = |at: usize| {
-            let bytes = self.buffer[at..at + 4].try_into().expect("four bytes");
-            u32::from_le_bytes(bytes) as usize
+            let bytes = self.block.get(at..).and_then(<[u8]>::first_chunk::<LENGTH_BYTES>);
+            bytes.map(|bytes| u32::from_le_bytes(*bytes) as usize).ok_or_else(corrupt)
         };
-        let (key_bytes, value_bytes) = (length(self.at), length(self.at + 4));
-        self.at += RECORD_HEADER_BYTES;
-        self.fill_buffer(key_bytes + value_bytes)?;
-        (self.key_bytes, self.value_bytes) = (key_bytes, value_bytes);
-        Ok(true)
+        let (key_bytes, value_bytes, start) = (length(at)?, length(at + LENGTH_BYTES)?, at + 2 * LENGTH_BYTES);
+        self.key = start..start + key_bytes;
+        self.value = self.key.end..self.key.end + value_bytes;
+        if self.value.end <= self.block.len() { Ok(true) } else { Err(corrupt()) }
     }
 
-    /// Makes sure that the buffer has at least `bytes` bytes from `at` on.
-    fn fill_buffer(&mut self, bytes: usize) -> io::Result<()> {
-        let available = self.buffer.len() - self.at;
-        if available >= bytes {
-            return Ok(());
+    fn read_block(&mut self) -> io::Result<Vec<u8>> {
+        let mut length = [0; LENGTH_BYTES];
+        self.file.read_exact_at(&mut length, self.offset)?;
+        let mut compressed = vec![0; u32::from_le_bytes(length) as usize];
+        self.file.read_exact_at(&mut compressed, self.offset + LENGTH_BYTES as u64)?;
+        self.offset += (LENGTH_BYTES + compressed.len()) as u64;
+        let Range { start, end } = self.run;
+        if self.freed.is_some_and(|freed| self.offset >= end.min(freed + (end - start) / FREE_STEPS)) {
+            // Best effort: a file system without holes frees the file when it is closed.
+            fallocate(self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, self.offset - start)
+                .ok();
+            self.freed = Some(self.offset);
         }
-        self.buffer.drain(..self.at);
-        self.at = 0;
-        // Shrinks the buffer: there may be hundreds of runs, and each may have had one large record.
-        let wanted = self.read_bytes.max(bytes);
-        self.buffer.shrink_to(wanted);
-        let left = usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX);
-        let more = (wanted - available).min(left);
-        self.buffer.reserve_exact(more);
-        self.buffer.resize(available + more, 0);
-        self.file.read_exact_at(&mut self.buffer[available..], self.rest.start)?;
-        self.rest.start += more as u64;
-        if available + more < bytes {
-            return Err(io::Error::other("the temporary sort file is truncated"));
-        }
-        Ok(())
+        lz4_flex::block::decompress_size_prepended(&compressed).map_err(|_| corrupt())
     }
+}
+
+fn corrupt() -> io::Error {
+    io::Error::other("the temporary sort file is corrupt")
 }
 
 #[cfg(test)]
@@ -335,6 +418,31 @@ mod tests {
         read
     }
 
+    #[test]
+    fn merged_runs_are_compressed_and_a_drain_frees_them() {
+        use std::os::unix::fs::MetadataExt as _;
+
+        const RECORDS: u32 = 1_030;
+        let dir = tempfile::tempdir().unwrap();
+        let mut sorter = ExternalSorter::with_run_bytes(dir.path(), 1);
+        let value = crate::storage::tests::Noise(1).bytes(1_000);
+        (0..RECORDS).rev().for_each(|key| sorter.push(&key.to_be_bytes(), &[&value]).unwrap());
+        let mut sorted = sorter.finish().unwrap();
+        let SortedRuns::Disk(RunFile { file, runs }) = &sorted.0 else { panic!("no run was written") };
+        let file = file.try_clone().unwrap();
+        let blocks = file.metadata().unwrap().blocks();
+        assert!(
+            runs.len() <= RUNS_MAX && blocks * 512 < u64::from(RECORDS) * 100,
+            "{} runs, {blocks} blocks",
+            runs.len()
+        );
+        let mut records = sorted.drain().unwrap();
+        for key in 0..RECORDS {
+            assert_eq!(records.next().unwrap(), Some((&key.to_be_bytes()[..], &value[..])));
+        }
+        assert!(records.next().unwrap().is_none() && file.metadata().unwrap().blocks() < blocks);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
@@ -345,7 +453,7 @@ mod tests {
         ) {
             let dir = tempfile::tempdir().unwrap();
             let mut sorter = ExternalSorter::with_run_bytes(dir.path(), run_bytes_max);
-            // Some values are longer than one read.
+            // Some values are longer than one block.
             let expected: Vec<(Vec<u8>, Vec<u8>)> =
                 records.into_iter().map(|(key, size)| (key, vec![b'v'; size * size])).collect();
             for start in 0..step {

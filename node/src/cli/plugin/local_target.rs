@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_base::logging::Level;
-use kuorum_maintenance::backup::{self, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
+use kuorum_maintenance::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
@@ -66,8 +66,13 @@ impl LocalTarget {
     }
 
     /// Copies the backups that a restore point needs into a directory. Returns their ids.
-    pub(in crate::cli) fn fetch(&mut self, wanted: RestoreRequest, to: &Path) -> Result<Vec<String>> {
+    pub(in crate::cli) fn fetch(
+        &mut self,
+        wanted: RestoreRequest,
+        to: &Path,
+        form: CopyForm<'_>,
+    ) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
-        backup::fetch(&mut self.target, wanted, to).map_err(anyhow::Error::msg)
+        backup::fetch(&mut self.target, wanted, (to, form)).map_err(anyhow::Error::msg)
     }
 }

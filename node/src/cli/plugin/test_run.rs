@@ -15,6 +15,7 @@ use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_base::files::removal;
 use kuorum_base::logging::{self, Level};
+use kuorum_maintenance::backup::CopyForm;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,
@@ -93,7 +94,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
 
 /// Copies the newest backup that a plugin stores into a directory.
 pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<bool> {
-    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(NEWEST_BACKUP, to)?;
+    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(NEWEST_BACKUP, to, CopyForm::Exact)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),

@@ -25,7 +25,7 @@ use super::caller::Caller;
 use super::stream_slots::{StreamSlot, StreamSlots};
 use super::{Node, Result, users};
 
-/// Concurrent snapshots. Each may hold a copy of the store on disk.
+/// Concurrent snapshots. Each may hold a copy of the store on disk, or the store's old files.
 const SNAPSHOTS_MAX: usize = 4;
 /// Snapshots that read the store concurrently. The duration of that phase does not depend on the client.
 const READS_MAX: usize = 2;
@@ -97,7 +97,6 @@ fn send(
     read: OwnedSemaphorePermit,
 ) -> Result<()> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
-    PreparedSnapshot::check_free_space(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
     let snapshot = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
     if let Err(refused) = node.users.auth.view().check_root(&author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.

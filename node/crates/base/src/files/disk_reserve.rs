@@ -24,6 +24,12 @@ pub fn reserve(dir: &Path, bytes: u64) {
     }
 }
 
+/// Takes over the [`reserved_bytes`] of the member that has started this process.
+pub fn inherit(dir: &Path, reserved_bytes: u64) {
+    reserve(dir, 0);
+    RESERVED_BYTES.store(reserved_bytes, Ordering::Relaxed);
+}
+
 /// The bytes that only client writes may use on the store's disk.
 pub fn reserved_bytes() -> u64 {
     RESERVED_BYTES.load(Ordering::Relaxed)

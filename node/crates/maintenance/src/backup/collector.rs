@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 
 use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
-use crate::background::clock::DISK_RESERVE_BYTES;
 
 /// How often the thread polls the tap.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_PER_SYNC: u32 = 20;
 /// Syncs for which the spool keeps its entries on a nearly full disk: one minute, in which a backup can save them.
 const LOW_DISK_SYNCS_MAX: u32 = 60;
-/// Free space that the spool leaves to the WAL and the store, in bytes.
-const DISK_FREE_BYTES_MIN: u64 = 2 * DISK_RESERVE_BYTES;
+/// The least free space above the reserve that a large spool leaves to the WAL and the store, in bytes.
+const SPARE_BYTES_MIN: u64 = 192 << 20;
 /// The size at which a block of entries from the WAL ends.
 const BLOCK_BYTES: usize = 4 << 20;
 
@@ -60,7 +59,7 @@ impl Collector {
             if poll > 0 {
                 continue;
             }
-            low_disk_syncs = if self.has_free_space() { 0 } else { low_disk_syncs + 1 };
+            low_disk_syncs = if self.has_free_space(&self.spool.lock()) { 0 } else { low_disk_syncs + 1 };
             let outcome = match low_disk_syncs == LOW_DISK_SYNCS_MAX {
                 true => self.spool.lock().clear(),
                 false => self.sync(),
@@ -78,7 +77,7 @@ impl Collector {
         let mut spool = self.spool.lock();
         let batches = if spool.is_loaded { self.tap.take() } else { Vec::new() };
         let Some(last) = batches.last().map(|last| last.through) else { return };
-        let outcome = match self.has_free_space() {
+        let outcome = match self.has_free_space(&spool) {
             true => add(&mut spool, batches, (&self.tap, &self.wal)),
             false => Err(io::Error::other("the disk of the data directory is nearly full")),
         };
@@ -110,10 +109,12 @@ impl Collector {
         spool.clear()
     }
 
-    fn has_free_space(&self) -> bool {
-        let free_bytes = self.admitter.disk_free_bytes();
+    /// The spool may take half of the space above the reserve, and more if that leaves enough for a copy of the store.
+    fn has_free_space(&self, spool: &Spool) -> bool {
+        let (free_bytes, (store_bytes, _)) = (self.admitter.disk_free_bytes(), self.admitter.space());
+        let spare_bytes = spool.bytes_after(Index::new(0)).min(SPARE_BYTES_MIN.max(store_bytes + store_bytes / 8));
         // 0 until free space is first measured.
-        free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
+        free_bytes == 0 || free_bytes > disk_reserve::reserved_bytes() + spare_bytes
     }
 }
 

@@ -1,8 +1,7 @@
 //! Point-in-time restore: finds the backups in a target, checks them, and replays a chain up to a restore point.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::path::Path;
 
 use kuorum_base::progress::Progress;
@@ -23,7 +22,8 @@ use super::origin;
 use super::stream::{DownloadReader, UploadWriter};
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
 use super::writer::BackupError;
-use crate::encryption::{DecryptionKeys, Plaintext};
+use crate::compression;
+use crate::encryption::{self, DecryptionKeys, Plaintext};
 use crate::snapshot::{Replay, RestoreError, RestoreSource};
 
 /// The point in a store's history to restore.
@@ -107,36 +107,64 @@ pub(super) fn markers(objects: &[ListedObject]) -> impl Iterator<Item = (&str, &
     })
 }
 
+/// How downloaded backups are stored.
+#[derive(Clone, Copy)]
+pub enum CopyForm<'a> {
+    /// Byte for byte.
+    Exact,
+    /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a restore.
+    Compressed(&'a DecryptionKeys),
+}
+
 /// Copies these backups into a directory. Reads no more than the listed size, so that a faulty target can't fill the disk.
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
     backups: &[&ExistingBackup],
-    dir: &Path,
+    (dir, form): (&Path, CopyForm<'_>),
 ) -> Result<(), BackupError> {
     let mut copies = DirectoryTarget::new(dir);
-    let progress = &RefCell::new(Progress::new("downloading", total_bytes(backups.iter().copied())));
-    let mut copied_bytes = 0;
+    let mut progress = Progress::new("downloading", total_bytes(backups.iter().copied()));
     for backup in backups {
         let object = objects.iter().find(|object| object.meta.id == backup.id);
         let ListedObject { meta, bytes, .. } =
             object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
-        let mut source = DownloadReader::new(target.open(&backup.id)?);
-        let on_progress = move |bytes| {
-            progress.borrow_mut().set(copied_bytes + bytes);
-            true
+        let download = DownloadReader::new(target.open(&backup.id)?);
+        let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, progress: &mut progress };
+        let mut sink = UploadWriter::new(copies.begin(meta)?, &|_| true);
+        let copied = match form {
+            CopyForm::Exact => io::copy(&mut source, &mut sink).map(drop),
+            CopyForm::Compressed(keys) => encryption::plaintext_of(source, keys)
+                .and_then(|mut plaintext| compression::compress(&mut plaintext, &mut sink)),
         };
-        let mut sink = UploadWriter::new(copies.begin(meta)?, &on_progress);
-        let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
-        if copied != *bytes || source.read(&mut [0])? != 0 {
+        if let Err(error) = copied {
             sink.abort();
-            let text = format!("backup {} does not have its listed size of {bytes} bytes", backup.id);
-            return Err(BackupError::new(text));
+            return Err(BackupError::new(format!("backup {}: {error}", backup.id)));
         }
         sink.finish()?;
-        copied_bytes += copied;
     }
     Ok(())
+}
+
+/// A download that fails unless it has its listed size.
+struct ListedDownload<'a, 'b> {
+    download: DownloadReader<'a>,
+    listed_bytes: u64,
+    read_bytes: u64,
+    progress: &'b mut Progress,
+}
+
+impl Read for ListedDownload<'_, '_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.download.read(out)?;
+        self.read_bytes += length as u64;
+        self.progress.add(length as u64);
+        let has_ended = length == 0 && !out.is_empty();
+        if self.read_bytes > self.listed_bytes || (has_ended && self.read_bytes < self.listed_bytes) {
+            return Err(io::Error::other(format!("it does not have its listed size of {} bytes", self.listed_bytes)));
+        }
+        Ok(length)
+    }
 }
 
 pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
@@ -149,11 +177,15 @@ pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory
 }
 
 /// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the user.
-pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
+pub fn fetch(
+    target: &mut dyn Target,
+    request: RestoreRequest,
+    to: (&Path, CopyForm<'_>),
+) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_of(&objects, request.cluster);
     let chain = chain_to(&inventory, request)?;
-    copy(target, &objects, &chain, dir).map_err(|failure| failure.to_string())?;
+    copy(target, &objects, &chain, to).map_err(|failure| failure.to_string())?;
     Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
 
@@ -508,7 +540,8 @@ pub(super) mod tests {
         let complete_backups = complete_backups(&objects, None);
         for (bytes, is_fine) in [(&b""[..], false), (b"1", true), (b"12", false), (&[7; 1 << 20], false)] {
             let dir = tempfile::tempdir().unwrap();
-            let copied = copy(&mut LyingTarget(bytes), &objects, &[&complete_backups[0]], dir.path());
+            let copied =
+                copy(&mut LyingTarget(bytes), &objects, &[&complete_backups[0]], (dir.path(), CopyForm::Exact));
             assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
             assert_eq!(DirectoryTarget::new(dir.path()).list().unwrap().len(), usize::from(is_fine));
         }

@@ -16,7 +16,6 @@ use serde::Deserialize;
 
 use super::increment::MemberHash;
 use super::writer::BackupError;
-use crate::background::clock::DISK_RESERVE_BYTES;
 
 /// The path of the running binary. It works even after the file is replaced.
 const OWN_BINARY: &str = "/proc/self/exe";
@@ -39,13 +38,12 @@ pub(super) struct VerifyOutput {
     pub(super) verified_revision: i64,
 }
 
-/// Whether backups of these sizes fit on the disk three times: as a store, as a download, and as the MVCC history while it is
-/// sorted. The sizes come from a target and are untrusted.
-pub(super) fn has_free_space(sizes: impl Iterator<Item = u64>, free_bytes: u64) -> bool {
-    let bytes = sizes.fold(0, u64::saturating_add);
-    // 0 if free space is not measured yet, or the file system does not report it.
-    free_bytes == 0
-        || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
+/// Whether a verification has failed for lack of disk space, which says nothing about the backup. The child reports only text.
+pub(super) fn lacked_space(failure: &BackupError) -> bool {
+    let text = failure.to_string();
+    ["kept free for writes", "No space left", "Disk quota exceeded", "MiB are free"]
+        .iter()
+        .any(|words| text.contains(words))
 }
 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
@@ -54,6 +52,7 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     command.arg0("kuorum").args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
     command.arg("--work-dir").arg(work_dir).arg(dir);
     command.env_clear().env(MEMBER_PID, std::process::id().to_string());
+    command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     // If the child exits before reading the keys, its stderr says why.
@@ -68,12 +67,16 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     serde_json::from_slice(&output.stdout).map_err(|error| BackupError::new(error.to_string()))
 }
 
-/// Lowers the child process's priority and makes it die with the member. Call it on the thread that does the work.
-pub fn prepare_child() -> io::Result<()> {
+/// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of `work_dir`
+/// alone. Call it on the thread that does the work.
+pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     // The signal does not come if the member is dead already.
     if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != std::os::unix::process::parent_id().to_string()) {
         return Err(io::Error::other("the member has ended"));
+    }
+    if let Some(bytes) = std::env::var(RESERVED_BYTES).ok().and_then(|bytes| bytes.parse().ok()) {
+        disk_reserve::inherit(work_dir, bytes);
     }
     rustix::process::nice(NICE_INCREMENT)?;
     throttle::enable_sleeping();
@@ -99,6 +102,8 @@ pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<
 pub(super) const WORK_DIR: &str = "work";
 /// The variable that tells the child which process has started it.
 const MEMBER_PID: &str = "MEMBER_PID";
+/// The variable that tells the child how much of the disk only client writes may use.
+const RESERVED_BYTES: &str = "RESERVED_BYTES";
 
 pub(super) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
     super::ignore_not_found(removal::remove_dir_all(work_dir))
@@ -112,16 +117,5 @@ mod tests {
     fn failed_verifications_back_off() {
         let schedule = BuiltinBackupSchedule { full_interval_ms: 1_000, increment_interval_ms: 10, keep_ms: 0 };
         assert_eq!([1, 2, 3, 8, 99].map(|failures| verify_backoff_ms(&schedule, failures)), [10, 20, 40, 1_000, 1_000]);
-    }
-
-    #[test]
-    fn listed_sizes_cannot_overflow() {
-        let has_free_space = |sizes: &[u64], free_bytes| has_free_space(sizes.iter().copied(), free_bytes);
-        assert!(
-            has_free_space(&[100, 200], 901 + DISK_RESERVE_BYTES) && !has_free_space(&[100, 200], DISK_RESERVE_BYTES)
-        );
-        for sizes in [&[u64::MAX][..], &[1 << 63], &[u64::MAX, 2]] {
-            assert!(!has_free_space(sizes, 1 << 40), "{sizes:?}");
-        }
     }
 }

@@ -10,8 +10,9 @@
 
 mod report;
 
-use std::io;
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{PluginCommand, QuotaCommand};
@@ -63,34 +64,64 @@ impl RecordsHash {
 
 // ---- saving
 
-/// The records of the policy's bucket. Large components wait in a file in `dir`. `None` for an empty policy.
-pub(super) fn export(export: &StoreExport, dir: &Path) -> Result<Option<SortedRecords>, SnapshotError> {
-    let policy = SavedPolicy::of_export(export)?;
-    let records = policy.to_records();
-    if records.is_empty() {
-        return Ok(None);
+/// The records of the policy's bucket. Components may not fit into memory.
+pub(super) enum PolicyRecords {
+    Sorted(SortedRecords),
+    /// The disk has no space for a copy. A record without a value is a chunk, which is read from the store.
+    Stored(BTreeMap<Vec<u8>, Option<Vec<u8>>>, Arc<StoreExport>),
+}
+
+/// Receives the key and the value of a record.
+type RecordVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), SnapshotError>;
+
+impl PolicyRecords {
+    /// Reads a store's policy. Large components wait in a file in `dir`, if that fits. `None` for an empty policy.
+    pub(super) fn read(export: &Arc<StoreExport>, dir: &Path) -> Result<Option<Self>, SnapshotError> {
+        let policy = SavedPolicy::of_export(export)?;
+        let mut records: BTreeMap<_, _> =
+            policy.to_records().into_iter().map(|(key, value)| (key, Some(value))).collect();
+        if records.is_empty() {
+            return Ok(None);
+        }
+        records.extend(policy.chunk_keys().map(|key| (key, None)));
+        let (stored, mut sorter) = (Self::Stored(records, Arc::clone(export)), ExternalSorter::new(dir));
+        match stored.visit(&mut |key, value| Ok(sorter.push(key, &[value])?)).and_then(|()| Ok(sorter.finish()?)) {
+            Ok(sorted) => Ok(Some(Self::Sorted(sorted))),
+            Err(SnapshotError::Sorting(_)) => Ok(Some(stored)),
+            Err(error) => Err(error),
+        }
     }
-    let mut sorter = ExternalSorter::new(dir);
-    for (key, record) in &records {
-        sorter.push(key, &[record])?;
+
+    /// Visits the records in key order.
+    pub(super) fn visit(&self, visit: RecordVisitor<'_>) -> Result<(), SnapshotError> {
+        const NO_CHUNK: StorageError = StorageError::CorruptRecord { what: "a plugin's component" };
+        match self {
+            Self::Sorted(records) => {
+                let mut records = records.records()?;
+                while let Some((key, value)) = records.next()? {
+                    visit(key, value)?;
+                }
+                Ok(())
+            }
+            Self::Stored(records, export) => records.iter().try_for_each(|(key, value)| match value {
+                Some(value) => visit(key, value),
+                None => visit(key, &export.sys_get(key)?.ok_or(NO_CHUNK)?),
+            }),
+        }
     }
-    for key in policy.chunk_keys() {
-        let chunk = export.sys_get(&key)?.ok_or(StorageError::CorruptRecord { what: "a plugin's component" })?;
-        sorter.push(&key, &[&chunk])?;
-    }
-    Ok(Some(sorter.finish()?))
 }
 
 /// The seal of these records, in a file whose newest write has this revision.
-pub(super) fn seal(records: Option<&SortedRecords>, written: Revision) -> io::Result<Vec<u8>> {
+pub(super) fn seal(records: Option<&PolicyRecords>, written: Revision) -> Result<Vec<u8>, SnapshotError> {
     let mut hash = RecordsHash::default();
     if let Some(records) = records {
-        let mut cursor = records.records()?;
-        while let Some((key, value)) = cursor.next()? {
+        records.visit(&mut |key, value| {
             hash.add(key, value);
-        }
+            Ok(())
+        })?;
     }
-    Ok(serde_json::to_vec(&Seal { format: FORMAT, revision: written.0, sha256: hash.hex() })?)
+    let seal = Seal { format: FORMAT, revision: written.0, sha256: hash.hex() };
+    Ok(serde_json::to_vec(&seal).expect("numbers and strings always serialize"))
 }
 
 // ---- restoring

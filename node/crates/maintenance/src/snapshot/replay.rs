@@ -2,8 +2,13 @@
 //!
 //! Only the entries change the store. No lease expires by itself, since no time passes: the entry that revoked it in the source
 //! cluster revokes it here too.
+//!
+//! The entries may write many times what the store ever held. So compacted history is removed from the disk on the way.
+
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kuorum_base::files::disk_reserve;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, Applier, EntryOrigin};
@@ -21,8 +26,18 @@ use kuorum_wal::{EntryKind, Index, LogEntry};
 
 use super::policy::CarriedPolicy;
 
+/// Compacted history is removed once the store has grown by its size divided by this, and by [`GROWTH_BYTES_MIN`].
+const GROWTH_DIVISOR: u64 = 4;
+const GROWTH_BYTES_MIN: u64 = 4 << 20;
+
 pub struct Replay {
     store: Store,
+    /// A directory on the store's disk.
+    dir: PathBuf,
+    /// The store's size after the last removal of compacted history.
+    reclaimed_at_bytes: u64,
+    /// Whether an entry has compacted history since then.
+    has_garbage: bool,
     applier: Applier,
     epoch: PolicyEpoch,
     /// The plugins and the quota, kept apart from the applier so that they refuse nothing. `None` if they are not restored.
@@ -42,7 +57,7 @@ pub struct Replay {
 impl Replay {
     /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
     pub(super) fn new(
-        (store, writer): (&Store, StoreWriter),
+        (store, writer, dir): (&Store, StoreWriter, &Path),
         policy: Option<CarriedPolicy>,
         applied: LastApplied,
         ttl_seconds_min: i64,
@@ -55,6 +70,9 @@ impl Replay {
         let applier = Applier::new(writer, leases, alarms, Members::new(Vec::new()), registry);
         Ok(Self {
             store: store.clone(),
+            dir: dir.to_owned(),
+            reclaimed_at_bytes: store.sizes().allocated_bytes,
+            has_garbage: false,
             applier: applier.with_auth(&auth, None),
             epoch,
             policy,
@@ -107,8 +125,14 @@ impl Replay {
         let entry = LogEntry { term: self.applied.term, index, kind: EntryKind::Normal, data };
         let outcome = self.applier.apply(entry, EntryOrigin::Remote)?;
         self.last_non_kv_change.take_if(|_| self.applier.revision() > revision);
-        if self.applier.is_batch_full() {
+        let has_compacted = !self.applier.take_compactions().is_empty();
+        if self.applier.is_batch_full() || has_compacted {
             self.commit()?;
+        }
+        self.has_garbage |= has_compacted;
+        let growth_bytes = GROWTH_BYTES_MIN.max(self.reclaimed_at_bytes / GROWTH_DIVISOR);
+        if has_compacted && self.store.sizes().allocated_bytes >= self.reclaimed_at_bytes + growth_bytes {
+            self.reclaim()?;
         }
         Ok(outcome.is_ok())
     }
@@ -128,7 +152,22 @@ impl Replay {
     }
 
     fn commit(&mut self) -> Result<(), StorageError> {
-        self.applier.commit(self.applied).map(drop)
+        self.applier.commit(self.applied)?;
+        disk_reserve::check(&self.dir, 1).map_err(|source| StorageError::Io { path: self.dir.clone(), source })
+    }
+
+    /// Frees the disk space of compacted history, as far as the disk has space for that work.
+    fn reclaim(&mut self) -> Result<(), StorageError> {
+        let store = &self.store;
+        let unless_full = |done: Result<(), StorageError>| match done {
+            Err(StorageError::NoSpace { .. }) => Ok(()),
+            done => done,
+        };
+        // A compaction keeps the changes that no index checkpoint covers.
+        unless_full(store.checkpoint_index())?;
+        unless_full(store.compact_physically(store.compacted(), &mut || {}).and_then(|_| store.defragment()))?;
+        (self.reclaimed_at_bytes, self.has_garbage) = (store.sizes().allocated_bytes, false);
+        Ok(())
     }
 
     /// HashKV as of the last entry.
@@ -140,6 +179,10 @@ impl Replay {
     /// Commits, and gives back the writer and the policy.
     pub(super) fn finish(mut self) -> Result<(StoreWriter, Option<CarriedPolicy>), StorageError> {
         self.commit()?;
+        // The member must not begin above its quota.
+        if self.has_garbage && self.store.sizes().allocated_bytes > self.reclaimed_at_bytes {
+            self.reclaim()?;
+        }
         Ok((self.applier.into_writer(), self.policy))
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are then sorted
 //! back by revision. Finally the new store's whole history is compared with the file's.
+//!
+//! The sort files shrink while the store grows, so a restore needs little more disk space than the store.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +11,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_base::clock::{date, throttle};
-use kuorum_base::files;
+use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::progress::Progress;
 use kuorum_proto::leasepb::Lease;
 use kuorum_proto::mvccpb::KeyValue;
@@ -41,6 +43,8 @@ const SNAP_DIR: &str = "member/snap";
 const WAL_DIR: &str = "member/wal";
 /// The size of each cache of the new store. Hardly anything is read twice before the restore closes the store.
 const CACHE_BYTES: u64 = 4 << 20;
+/// The bytes of records between two checks of the free space. A member's verification must leave the reserve alone.
+const CHECKED_BYTES: u64 = 1 << 20;
 
 /// The source of a restore: an open snapshot, or the database of a stopped etcd.
 pub struct RestoreSource {
@@ -128,7 +132,7 @@ impl RestoreSource {
         let file = files::named::open(path).map_err(RestoreError::Open)?;
         let reader = match Plaintext::open(file, keys).map_err(RestoreError::Open)? {
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
-            decrypted @ Plaintext::Decrypted { .. } => BoltReader::of(decrypted)?,
+            content @ (Plaintext::Decrypted { .. } | Plaintext::Compressed(_)) => BoltReader::of(content)?,
         };
         if !skip_hash_check && !reader.check_hash()? {
             return Err(RestoreError::NoHash);
@@ -181,7 +185,7 @@ impl RestoreSource {
         (dir, store_dir): (&Path, &Path),
         options: MvccOptions,
     ) -> Result<RestoreSummary, RestoreError> {
-        let history = self.history(dir)?.finish()?;
+        let mut history = self.history(dir)?.finish()?;
         let Compactions { scheduled, finished } = self.buckets.compactions()?;
         let last = history.newest.max(scheduled).max(finished).max(Revision::INITIAL);
         if last > Revision::RESTORED_MAX {
@@ -190,13 +194,14 @@ impl RestoreSource {
         // Entries that follow the snapshot are replayed at their own revisions, so the bump comes after them.
         let revision = if self.replay_fn.is_some() { last } else { bumped(last, bump)? };
         let compacted = if revision > last { revision } else { scheduled.max(finished) };
-        let (changes, written_bytes) = changes(&history.versions, dir)?;
+        let (mut changes, written_bytes) = changes(&history.versions, finished, dir)?;
         let state = InitialState { applied: target.applied, revision, compacted, removed: finished, written_bytes };
         let sys_records = self.sys_records(target, state)?;
         let mut records = StoreRecords {
             dir,
-            versions: history.versions.records()?,
-            changes: changes.records()?,
+            versions: history.versions.drain()?,
+            changes: changes.drain()?,
+            unchecked_bytes: 0,
             sys_records: sys_records.into_iter(),
             progress: Progress::new("writing the store", written_bytes),
         };
@@ -207,12 +212,20 @@ impl RestoreSource {
             false => target.identity.cluster_id,
         };
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
+        let checkpoint = options.checkpoint_path.clone();
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
         let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut move || records.next())?;
+        drop((history.versions, changes));
         if digest_of(&store)? != history.digest {
             return Err(RestoreError::Mismatch);
         }
-        self.complete((&store, writer), target, ImportedFile { cluster_id, last, written: history.written, bump })
+        let imported = ImportedFile { cluster_id, last, written: history.written, bump };
+        let summary = self.complete((&store, writer), target, imported, dir)?;
+        // A replay may have written one, and a start takes that for a sign of other data.
+        if checkpoint.exists() {
+            std::fs::remove_file(checkpoint)?;
+        }
+        Ok(summary)
     }
 
     /// Adds the policy and the entries that follow the file to an imported store, and makes it durable.
@@ -221,6 +234,7 @@ impl RestoreSource {
         (store, mut writer): (&Store, StoreWriter),
         target: &RestoreTarget<'_>,
         ImportedFile { mut cluster_id, last, written, bump }: ImportedFile,
+        dir: &Path,
     ) -> Result<RestoreSummary, RestoreError> {
         let mut policy = match &self.buckets {
             Buckets::File(reader) if !self.skips_policy => CarriedPolicy::copy(reader, &mut writer, target.applied)?,
@@ -229,7 +243,7 @@ impl RestoreSource {
         writer.commit(target.applied)?;
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         if let Some(replay_fn) = self.replay_fn {
-            let mut replay = Replay::new((store, writer), policy, target.applied, target.ttl_seconds_min)?;
+            let mut replay = Replay::new((store, writer, dir), policy, target.applied, target.ttl_seconds_min)?;
             replay_fn(&mut replay)?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
@@ -378,8 +392,9 @@ fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {
     higher.filter(|higher| *higher <= Revision::RESTORED_MAX).ok_or(RestoreError::BumpTooLarge)
 }
 
-/// The records of the keyspace `rev`, and the total bytes of all versions.
-fn changes(versions: &SortedRecords, dir: &Path) -> Result<(SortedRecords, u64), RestoreError> {
+/// The records of the keyspace `rev`, and the total bytes of all versions. A store has no changes below its last physical
+/// compaction, which is at `removed`.
+fn changes(versions: &SortedRecords, removed: Revision, dir: &Path) -> Result<(SortedRecords, u64), RestoreError> {
     let mut changes = ExternalSorter::new(dir);
     let mut written_bytes = 0;
     let mut records = versions.records()?;
@@ -395,7 +410,7 @@ fn changes(versions: &SortedRecords, dir: &Path) -> Result<(SortedRecords, u64),
         push(&mut changes, newer.take(), if is_replaced { record_bytes } else { 0 })?;
         let key = record::unescape(prefix).into();
         let change = ChangeRecord { tombstone, record_bytes, superseded_bytes: 0, put: None, key };
-        newer = Some((id, prefix.to_vec(), change));
+        newer = (id.main >= removed).then(|| (id, prefix.to_vec(), change));
     }
     push(&mut changes, newer, 0)?;
     Ok((changes.finish()?, written_bytes))
@@ -412,21 +427,28 @@ fn push(
 
 /// The records of a store, keyspace by keyspace.
 struct StoreRecords<'a> {
-    /// The directory of the sort files, for error messages.
+    /// The directory of the sort files and the store.
     dir: &'a Path,
     versions: SortedCursor<'a>,
     changes: SortedCursor<'a>,
+    /// The bytes of records since the last check of the free space.
+    unchecked_bytes: u64,
     sys_records: std::vec::IntoIter<Record>,
     progress: Progress,
 }
 
 impl StoreRecords<'_> {
     fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
+        let failed = |source| StorageError::Io { path: self.dir.to_owned(), source };
+        if self.unchecked_bytes >= CHECKED_BYTES {
+            disk_reserve::check(self.dir, std::mem::take(&mut self.unchecked_bytes)).map_err(failed)?;
+        }
         for (keyspace, records) in [(Keyspace::Kv, &mut self.versions), (Keyspace::Rev, &mut self.changes)] {
-            let record = records.next().map_err(|source| StorageError::Io { path: self.dir.to_owned(), source })?;
-            if let Some((key, value)) = record {
+            if let Some((key, value)) = records.next().map_err(failed)? {
                 throttle::pause_if_due();
-                self.progress.add((key.len() + value.len()) as u64);
+                let bytes = (key.len() + value.len()) as u64;
+                self.progress.add(bytes);
+                self.unchecked_bytes += bytes;
                 return Ok(Some((keyspace, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))));
             }
         }

@@ -1,21 +1,26 @@
 //! Makes a snapshot of the store.
 //!
-//! The store is read once, as of one commit. Its history is sorted by revision on disk. Old tables and value files are
-//! kept only until then. After that a client may take the snapshot as slowly as it likes.
+//! The store is read as of one commit. If the disk has space for a copy, the history is sorted by revision there. Old tables and
+//! value files are kept only until then, and a client may take the snapshot as slowly as it likes. Otherwise the history is read
+//! from the store while the file is written. That needs no disk space, but it is slower, and keeps the store's old files to the end.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
+use kuorum_base::warn;
 use kuorum_proto::etcdserverpb::AlarmMember;
 use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
 use kuorum_state::lease::{Leases, StoredLease};
-use kuorum_store::external_sort::{ExternalSorter, RUN_BYTES_MAX, SortedRecords};
+use kuorum_store::external_sort::{ExternalSorter, SortedRecords};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::mvcc::{ExportedVersion, LastApplied, Store, StoreExport};
 use kuorum_store::storage::StorageError;
@@ -23,12 +28,12 @@ use prost::Message as _;
 
 use super::bolt::{BoltWriteError, BoltWriter, FileLayout, RecordSize};
 use super::etcd::{self, EncodedKeyValue};
-use super::policy;
+use super::policy::{self, PolicyRecords};
 
 /// How many versions are read between two checks for cancellation.
 const VERSIONS_PER_CHECK: u64 = 1_024;
-/// The sort file is larger than the history by one part in this many, for its record headers.
-const OVERHEAD_DIVISOR: u64 = 8;
+/// The largest store whose history is sorted on a full disk too, in bytes. It is likely to fit into the sorter's memory.
+const SMALL_STORE_BYTES: u64 = 16 << 20;
 
 /// A snapshot that is ready to be written.
 pub struct PreparedSnapshot {
@@ -36,12 +41,29 @@ pub struct PreparedSnapshot {
     pub revision: Revision,
     /// The last Raft entry in this snapshot.
     pub(crate) applied: LastApplied,
-    /// The buckets that may not fit into memory: the history, and the policy if there is one.
-    large_buckets: Vec<(&'static str, SortedRecords)>,
+    history: History,
+    /// The bucket of the policy, if there is one.
+    policy: Option<PolicyRecords>,
     /// All other buckets.
     buckets: Vec<SmallBucket>,
     layout: FileLayout,
 }
+
+/// The source of the bucket `key`: the MVCC history in revision order.
+enum History {
+    Sorted(SortedRecords),
+    Unsorted(Versions),
+}
+
+/// The versions of a store that belong into its snapshot.
+struct Versions {
+    export: Arc<StoreExport>,
+    /// A put whose value begins with these bytes becomes a deletion.
+    placeholder: Option<Bytes>,
+}
+
+/// Receives the key of a record, and the parts of its value.
+type RecordSink<'a> = &'a mut dyn FnMut(&[u8], &[&[u8]]) -> Result<(), SnapshotError>;
 
 struct SmallBucket {
     name: &'static str,
@@ -54,10 +76,6 @@ pub enum SnapshotError {
     /// An I/O error while sorting the history.
     Sorting(io::Error),
     Writing(BoltWriteError),
-    NoSpace {
-        needed_bytes: u64,
-        free_bytes: u64,
-    },
     /// The caller cancelled the snapshot.
     Cancelled,
 }
@@ -83,15 +101,13 @@ impl From<BoltWriteError> for SnapshotError {
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Storage(error) if error.is_corruption() || error.is_unreadable() => write!(
+                f,
+                "{error}; use another member, or stop this one and save what is intact with `kuorum snapshot salvage`"
+            ),
             Self::Storage(error) => error.fmt(f),
             Self::Sorting(error) => write!(f, "sorting the history on disk: {error}"),
             Self::Writing(error) => error.fmt(f),
-            Self::NoSpace { needed_bytes, free_bytes } => write!(
-                f,
-                "a snapshot needs {} MiB of free disk on this member, which has {}; free some space, or use another member",
-                needed_bytes >> 20,
-                free_bytes >> 20
-            ),
             Self::Cancelled => write!(f, "the snapshot was cancelled"),
         }
     }
@@ -100,46 +116,62 @@ impl fmt::Display for SnapshotError {
 impl std::error::Error for SnapshotError {}
 
 impl PreparedSnapshot {
-    /// The largest store that is sorted in memory alone, in bytes.
-    const MEMORY_BYTES: u64 = RUN_BYTES_MAX as u64;
-
-    /// Checks that a copy of the history fits into `dir` and leaves enough free space for writes.
-    pub fn check_free_space(store: &Store, dir: &Path) -> Result<(), SnapshotError> {
-        let stored_bytes = store.in_use_bytes();
-        let needed_bytes = stored_bytes + stored_bytes / OVERHEAD_DIVISOR;
-        let free_bytes = disk_reserve::available_bytes(dir);
-        if needed_bytes <= Self::MEMORY_BYTES || needed_bytes <= free_bytes {
-            return Ok(());
-        }
-        Err(SnapshotError::NoSpace { needed_bytes, free_bytes })
-    }
-
-    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_wanted`
+    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`, if that fits. Stops early when `is_wanted`
     /// returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
-        let export = store.export()?;
+        Self::read_without(store, None, dir, is_wanted)
+    }
+
+    /// Like [`PreparedSnapshot::read`], and turns each put whose value begins with `placeholder` into a deletion.
+    pub fn read_without(
+        store: &Store,
+        placeholder: Option<Bytes>,
+        dir: &Path,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Self, SnapshotError> {
+        let export = Arc::new(store.export()?);
         let (revision, applied, mut buckets) = (export.revision, export.applied, buckets(&export)?);
-        let policy = policy::export(&export, dir)?;
-        let (history, written) = history(export, dir, is_wanted)?;
+        let policy = PolicyRecords::read(&export, dir)?;
+        let versions = Versions { export, placeholder };
+        let is_small = store.in_use_bytes() <= SMALL_STORE_BYTES;
+        let sorted = match is_small || store.in_use_disk_bytes() <= disk_reserve::available_bytes(dir) {
+            true => versions.sort(dir, is_wanted),
+            false => Err(SnapshotError::Sorting(io::ErrorKind::StorageFull.into())),
+        };
+        let history = match sorted {
+            Ok(sorted) => History::Sorted(sorted),
+            Err(SnapshotError::Sorting(error)) => {
+                warn!("a snapshot takes longer, since its history can't be sorted on disk", error = error.to_string());
+                History::Unsorted(versions)
+            }
+            Err(error) => return Err(error),
+        };
+        let (mut layout, mut written) = (FileLayout::default(), Revision(0));
+        layout.bucket(etcd::KEY);
+        history.visit(is_wanted, &mut |key, value| {
+            let value = value.iter().map(|part| part.len()).sum();
+            if value > 0 {
+                written = etcd::parse_change_key(key).map_or(written, |(id, _)| id.main);
+            }
+            layout.record(RecordSize { key: key.len(), value });
+            throttle::pause_if_due();
+            Ok(())
+        })?;
+        if let Some(policy) = &policy {
+            layout.bucket(etcd::POLICY);
+            policy.visit(&mut |key, value| {
+                layout.record(RecordSize::of(key, value));
+                Ok(())
+            })?;
+        }
         let meta = buckets.iter_mut().find(|bucket| bucket.name == etcd::META).expect("every snapshot has it");
         meta.records.push((etcd::POLICY_SEAL.to_vec(), policy::seal(policy.as_ref(), written)?));
-        let mut large_buckets = vec![(etcd::KEY, history)];
-        large_buckets.extend(policy.map(|records| (etcd::POLICY, records)));
-        let mut layout = FileLayout::default();
-        for (name, records) in &large_buckets {
-            layout.bucket(name);
-            let mut records = records.records()?;
-            while let Some((key, value)) = records.next()? {
-                layout.record(RecordSize::of(key, value));
-                throttle::pause_if_due();
-            }
-        }
         for bucket in &mut buckets {
             bucket.records.sort_unstable();
             layout.bucket(bucket.name);
             bucket.records.iter().for_each(|(key, value)| layout.record(RecordSize::of(key, value)));
         }
-        Ok(Self { revision, applied, large_buckets, buckets, layout })
+        Ok(Self { revision, applied, history, policy, buckets, layout })
     }
 
     /// The size of the file, without the trailing hash.
@@ -150,12 +182,14 @@ impl PreparedSnapshot {
     /// Writes the file. The caller appends the SHA-256.
     pub fn write<W: Write>(self, out: W) -> Result<W, SnapshotError> {
         let mut writer = BoltWriter::new(self.layout, out)?;
-        for (name, records) in &self.large_buckets {
-            writer.bucket(name)?;
-            let mut records = records.records()?;
-            while let Some((key, value)) = records.next()? {
-                writer.record(RecordSize::of(key, value), key, value)?;
-            }
+        writer.bucket(etcd::KEY)?;
+        self.history.visit(&|| true, &mut |key, parts| {
+            let value = if let [whole] = parts { Cow::Borrowed(*whole) } else { Cow::Owned(parts.concat()) };
+            Ok(writer.record(RecordSize::of(key, &value), key, &value)?)
+        })?;
+        if let Some(policy) = &self.policy {
+            writer.bucket(etcd::POLICY)?;
+            policy.visit(&mut |key, value| Ok(writer.record(RecordSize::of(key, value), key, value)?))?;
         }
         for bucket in &self.buckets {
             writer.bucket(bucket.name)?;
@@ -167,32 +201,63 @@ impl PreparedSnapshot {
     }
 }
 
-/// Makes the records of the bucket `key`: the MVCC history in revision order. Also returns the revision of the newest write.
-fn history(
-    export: StoreExport,
-    dir: &Path,
-    is_wanted: &dyn Fn() -> bool,
-) -> Result<(SortedRecords, Revision), SnapshotError> {
-    let mut sorter = ExternalSorter::new(dir);
-    let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
-    let (revision, compacted) = (export.revision, export.compacted);
-    export.visit_versions::<SnapshotError>(compacted, &mut |version: ExportedVersion<'_>| {
-        count += 1;
-        if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() {
-            return Err(SnapshotError::Cancelled);
+impl History {
+    fn visit(&self, is_wanted: &dyn Fn() -> bool, sink: RecordSink<'_>) -> Result<(), SnapshotError> {
+        match self {
+            Self::Unsorted(versions) => {
+                versions.encode(|visit| versions.export.visit_by_revision(visit), is_wanted, sink)
+            }
+            Self::Sorted(records) => {
+                let mut records = records.records()?;
+                while let Some((key, value)) = records.next()? {
+                    sink(key, &[value])?;
+                }
+                Ok(())
+            }
         }
-        newest = newest.max(version.id.main);
-        encoded.set(&version);
-        let value = version.value.map_or(&[][..], |record| record.value);
-        sorter.push(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail])?;
-        Ok(())
-    })?;
-    if newest < revision && revision > Revision::INITIAL {
-        // A restore bumped the revision above the last change. etcd then writes a record without a value, which tells
-        // its tools the revision.
-        sorter.push(&etcd::change_key(ChangeId { main: revision, sub: 0 }, false), &[])?;
     }
-    Ok((sorter.finish()?, newest))
+}
+
+impl Versions {
+    fn sort(&self, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<SortedRecords, SnapshotError> {
+        let (mut sorter, export) = (ExternalSorter::new(dir), &self.export);
+        let sink: RecordSink<'_> = &mut |key, value| Ok(sorter.push(key, value)?);
+        self.encode(|visit| export.visit_versions(export.compacted, visit), is_wanted, sink)?;
+        Ok(sorter.finish()?)
+    }
+
+    /// Makes the records of the bucket `key`, in the order in which `scan` visits the versions.
+    fn encode(
+        &self,
+        scan: impl FnOnce(&mut dyn FnMut(ExportedVersion<'_>) -> Result<(), SnapshotError>) -> Result<(), SnapshotError>,
+        is_wanted: &dyn Fn() -> bool,
+        sink: RecordSink<'_>,
+    ) -> Result<(), SnapshotError> {
+        let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
+        let StoreExport { revision, compacted, .. } = *self.export;
+        scan(&mut |mut version| {
+            count += 1;
+            if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() {
+                return Err(SnapshotError::Cancelled);
+            }
+            if let Some(placeholder) = &self.placeholder
+                && version.value.take_if(|record| record.value.starts_with(placeholder)).is_some()
+                && version.id.main < compacted
+            {
+                return Ok(());
+            }
+            newest = newest.max(version.id.main);
+            encoded.set(&version);
+            let value = version.value.map_or(&[][..], |record| record.value);
+            sink(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail])
+        })?;
+        if newest < revision && revision > Revision::INITIAL {
+            // A restore bumped the revision above the last change. etcd then writes a record without a value, which tells
+            // its tools the revision.
+            sink(&etcd::change_key(ChangeId { main: revision, sub: 0 }, false), &[])?;
+        }
+        Ok(())
+    }
 }
 
 /// Makes etcd's buckets except `key`.
@@ -205,7 +270,7 @@ fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
     if !alarms.recover(&export.sys_get(alarm::RECORD_KEY)?.unwrap_or_default()) {
         return Err(corrupt("the alarms' record"));
     }
-    let lease = |(name, value): &(bytes::Bytes, bytes::Bytes)| {
+    let lease = |(name, value): &(Bytes, Bytes)| {
         let granted = StoredLease::from_record(name, value).ok_or_else(|| corrupt("a lease's record"))?;
         let StoredLease { id, ttl_seconds, remaining_ttl_seconds } = granted;
         let lease = Lease { id: id.0, ttl: ttl_seconds, remaining_ttl: remaining_ttl_seconds };

@@ -69,7 +69,7 @@ pub(super) fn encode_record((key, value): &Record, out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes the approximate size of the store, under the key of the identity record. No member imports that record, so a
+/// Encodes the approximate size of the store on disk, under the key of the identity record. No member imports that record, so a
 /// receiver that does not know about the size skips it.
 pub(super) fn encode_size(bytes: u64, out: &mut Vec<u8>) {
     encode_keyspace(Keyspace::Sys, out);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::files::disk_reserve;
+use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
 use kuorum_state::cluster::{self, Feature, Fence, MemberId, MemberIdentity};
@@ -26,6 +26,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Earlier received snapshots that are kept while another one arrives.
 const SNAPSHOTS_KEPT: usize = 1;
+/// The smallest store whose removal is worth advising. An empty one is smaller.
+const REBUILT_BYTES_MIN: u64 = 1 << 20;
 
 /// A received Raft snapshot: a durable, open store that waits for Raft to accept it.
 pub struct ReceivedSnapshot {
@@ -147,18 +149,21 @@ impl SnapshotReceiver {
         let options = MvccOptions { has_value_files, ..options };
         let identity = self.0.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
+        let (dir, waiting) = (self.0.dir.as_path(), VecDeque::new());
         let mut records =
-            RecordStream { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, checksum: 0 };
+            RecordStream { dir, connection, waiting, count: 0, checksum: 0, store_bytes: 0, is_refused: false };
         let imported = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
         let imported = imported.and_then(|imported| match imported.2 {
             applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(imported),
             applied => Err(io::Error::other(format!("rows as of entry {}, not {}", applied.index, mark.index))),
         });
-        let (store, writer, applied) = imported.inspect_err(|_| {
+        let synced = imported.and_then(|imported| fs::File::open(dir)?.sync_all().map(|()| imported));
+        let (store, writer, applied) = synced.map_err(|error| {
+            let is_full = records.is_refused || disk_reserve::check(dir, 1).is_err();
             // Best effort: the next start removes what is left.
             self.clear(&name).ok();
+            if is_full { no_space(dir, records.store_bytes) } else { error }
         })?;
-        fs::File::open(&self.0.dir)?.sync_all()?;
         let (peer, index) = (from.to_string(), mark.index.get());
         info!("received and saved database snapshot", "remote-peer-id" = peer, "snapshot-index" = index);
         let snapshot = ReceivedSnapshot { mark: mark.clone(), name, store, writer, applied };
@@ -205,17 +210,23 @@ pub fn checkpoint_name(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
-/// Refuses a snapshot that does not fit on the disk next to the store in use.
-fn check_free_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
-    disk_reserve::check(dir, needed_bytes).map_err(|error| {
-        let (needed_mib, left_mib) = (needed_bytes.div_ceil(1 << 20), disk_reserve::available_bytes(dir) >> 20);
-        let text = format!(
-            "{}: the member needs {needed_mib} MiB for it beside its own store, and has {left_mib} MiB; make room on its disk, \
-             or stop it and run `kuorum member rebuild`, which removes its own store first",
-            payload::NO_SPACE
-        );
-        io::Error::new(error.kind(), text)
-    })
+/// The error for a store of about `store_bytes` that does not fit on the disk, with the advice that applies.
+fn no_space(dir: &Path, store_bytes: u64) -> io::Error {
+    let left_bytes = disk_reserve::available_bytes(dir);
+    let (needed_mib, left_mib) = (store_bytes.div_ceil(1 << 20), left_bytes >> 20);
+    let is_store = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("store");
+    let stores = fs::read_dir(dir).into_iter().flatten().flatten().filter(is_store);
+    let own_bytes: u64 = stores.map(|store| files::tree_bytes(&store.path())).sum();
+    let rebuild = match own_bytes >= REBUILT_BYTES_MIN && left_bytes.saturating_add(own_bytes) >= store_bytes {
+        true => ", or stop it and run `kuorum member rebuild`, which removes its own store first",
+        false => "",
+    };
+    let text = format!(
+        "{}: it takes about {needed_mib} MiB, and the member has {left_mib} MiB beside the reserve for writes; free space on its \
+         disk or enlarge it{rebuild}",
+        payload::NO_SPACE
+    );
+    io::Error::new(io::ErrorKind::StorageFull, text)
 }
 
 /// Reads the records of a snapshot from a connection, one by one.
@@ -226,6 +237,10 @@ struct RecordStream<'a> {
     waiting: VecDeque<(Keyspace, Record)>,
     count: u64,
     checksum: u32,
+    /// The disk space that the sender has announced for the store.
+    store_bytes: u64,
+    /// Whether records were refused for lack of disk space.
+    is_refused: bool,
 }
 
 impl RecordStream<'_> {
@@ -242,8 +257,11 @@ impl RecordStream<'_> {
                     self.checksum = crc32c::crc32c_append(self.checksum, payload);
                     let (keyspace, records) =
                         payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
-                    let needed_bytes = payload::decode_size(keyspace, &records).unwrap_or(payload.len() as u64);
-                    check_free_space(self.dir, needed_bytes).map_err(failed)?;
+                    let announced = payload::decode_size(keyspace, &records);
+                    self.store_bytes = announced.unwrap_or(self.store_bytes);
+                    let fits = disk_reserve::check(self.dir, announced.unwrap_or(payload.len() as u64));
+                    self.is_refused = fits.is_err();
+                    fits.map_err(failed)?;
                     let is_identity = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
                     let before = records.len();
                     let imported = records.into_iter().filter(|record| !is_identity(record));

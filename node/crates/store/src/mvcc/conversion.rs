@@ -1,14 +1,22 @@
 //! Converts to and from etcd's snapshot: exports the history, and encodes the initial state of a restored store.
 
+use std::collections::BinaryHeap;
+
+use bytes::Bytes;
 use kuorum_base::clock::throttle;
 
 use crate::mvcc::LastApplied;
-use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
+use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::export::StoreExport;
 use crate::mvcc::record::{self, BAD_VERSION, ValueRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
-use crate::storage::StorageError;
+use crate::storage::{Keyspace, StorageError};
+
+/// The memory for the keys that one scan of [`StoreExport::visit_by_revision`] collects. Small in tests, so that they scan often.
+const WINDOW_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
+/// The memory overhead of one of those keys.
+const WINDOW_KEY_BYTES: usize = 48;
 
 #[derive(Clone, Copy, Debug)]
 pub struct ExportedVersion<'a> {
@@ -23,40 +31,91 @@ impl StoreExport {
     /// below that revision, it keeps each key's newest version, but a tombstone only exactly at the revision. The keys come in
     /// order, each with its newest version first.
     pub fn visit_versions<E: From<StorageError>>(
-        self,
+        &self,
         compacted: Revision,
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        // The current key, escaped and plain. `is_decided` is true once its version at the compacted revision was seen.
-        let (mut last_prefix, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
-        let revision = self.revision;
-        let (versions, values) = self.into_versions();
-        for found in versions {
+        let mut key = Vec::new();
+        self.visit_records(compacted, &mut |record_key, _, record| self.decode((record_key, record), &mut key, visit))
+    }
+
+    /// Visits the versions that the export's own compaction keeps, in revision order and without a temporary file. Each scan
+    /// of the store finds the next versions whose keys fit into memory, so a store with many keys takes many scans.
+    pub fn visit_by_revision<E: From<StorageError>>(
+        &self,
+        visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut next, mut key) = (Some(ChangeId::default()), Vec::new());
+        while let Some(first) = next.take() {
+            let (mut window, mut bytes) = (BinaryHeap::<(ChangeId, Box<[u8]>)>::new(), 0);
+            self.visit_records::<StorageError>(self.compacted, &mut |record_key, id, _| {
+                if id >= first && next.is_none_or(|next| id < next) {
+                    window.push((id, record_key.into()));
+                    bytes += WINDOW_KEY_BYTES + record_key.len();
+                }
+                while bytes > WINDOW_BYTES_MAX && window.len() > 1 {
+                    let (last, record_key) = window.pop().expect("the window has keys");
+                    (next, bytes) = (Some(last), bytes - WINDOW_KEY_BYTES - record_key.len());
+                }
+                Ok(())
+            })?;
+            for (_, record_key) in window.into_sorted_vec() {
+                throttle::pause_if_due();
+                let record = self.view.get(Keyspace::Kv, &record_key)?.ok_or(BAD_VERSION)?;
+                self.decode((&record_key, record), &mut key, visit)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the records of the versions of [`StoreExport::visit_versions`], without reading value files.
+    fn visit_records<E: From<StorageError>>(
+        &self,
+        compacted: Revision,
+        visit: &mut RecordVisitor<'_, E>,
+    ) -> Result<(), E> {
+        // The current key, escaped. `is_decided` is true once its version at the compacted revision was seen.
+        let (mut last_prefix, mut is_decided) = (Vec::new(), false);
+        for found in self.view.all(Keyspace::Kv) {
             throttle::pause_if_due();
             let (record_key, record) = found?;
             let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_VERSION)?;
-            if id.main > revision {
+            if id.main > self.revision {
                 continue;
             }
             if last_prefix != prefix {
                 prefix.clone_into(&mut last_prefix);
-                record::unescape_into(prefix, &mut key);
                 is_decided = false;
             }
-            let is_deletion = record::is_tombstone(&record);
             if id.main <= compacted {
                 let was_decided = std::mem::replace(&mut is_decided, true);
-                if was_decided || (is_deletion && id.main < compacted) {
+                if was_decided || (record::is_tombstone(&record) && id.main < compacted) {
                     continue;
                 }
             }
-            let record = values.inline(id.of(&key), record)?;
-            let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
-            visit(ExportedVersion { key: &key, id, value })?;
+            visit(&record_key, id, record)?;
         }
         Ok(())
     }
+
+    /// Passes the version in a record to `visit`. `key` is scratch space.
+    fn decode<E: From<StorageError>>(
+        &self,
+        (record_key, record): (&[u8], Bytes),
+        key: &mut Vec<u8>,
+        visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_VERSION)?;
+        record::unescape_into(prefix, key);
+        let record = self.view.inline(id.of(key), record)?;
+        let is_deletion = record::is_tombstone(&record);
+        let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
+        visit(ExportedVersion { key, id, value })
+    }
 }
+
+/// Receives the key, the change id and the value of a record of `kv`.
+type RecordVisitor<'a, E> = dyn FnMut(&[u8], ChangeId, Bytes) -> Result<(), E> + 'a;
 
 /// The initial state of a store that is built from etcd's data.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +124,7 @@ pub struct InitialState {
     pub revision: Revision,
     /// -1 before the first compaction.
     pub compacted: Revision,
-    /// The revision of the last physical compaction.
+    /// The revision of the last physical compaction. The store has no changes below it.
     pub removed: Revision,
     /// The size of all version records, in bytes.
     pub written_bytes: u64,
@@ -81,6 +140,7 @@ impl InitialState {
         }
         if removed.0 > 0 {
             records.push((COMPACTION_RECORD, CompactionState { revision: removed, freed_bytes: 0 }.encode()));
+            records.push((RETAINED_RECORD, removed.0.to_be_bytes().to_vec()));
         }
         records
     }
@@ -103,6 +163,22 @@ mod tests {
         });
         visited.unwrap();
         versions
+    }
+
+    #[test]
+    fn scans_find_every_version_in_revision_order() {
+        let (_dir, store, mut writer) = filled(100);
+        writer.compact(Revision(150)).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
+        let (export, mut expected, mut found) = (store.export().unwrap(), Vec::new(), Vec::new());
+        let add = |versions: &mut Vec<_>, version: ExportedVersion<'_>| {
+            versions.push((version.id, format!("{version:?}")));
+            Ok::<_, StorageError>(())
+        };
+        export.visit_versions(export.compacted, &mut |version| add(&mut expected, version)).unwrap();
+        export.visit_by_revision(&mut |version| add(&mut found, version)).unwrap();
+        expected.sort();
+        assert_eq!((found.len(), &found), (151, &expected));
     }
 
     #[test]

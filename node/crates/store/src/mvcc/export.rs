@@ -10,8 +10,8 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, record, startup};
-use crate::storage::values::{ValueReader, has_pointer};
-use crate::storage::{BulkLoad, Keyspace, Record, RecordScan, Storage, StorageError, StorageView};
+use crate::storage::values::has_pointer;
+use crate::storage::{BulkLoad, Keyspace, Record, Storage, StorageError, StorageView};
 
 /// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
 /// Drop or consume it soon: its view keeps all tables that are replaced meanwhile.
@@ -54,7 +54,7 @@ impl StoreExport {
             .map(|keyspace| self.view.all(keyspace).map(move |record| Ok((keyspace, record?))));
         let floor = CompactionFloor::new();
         floor.raise(self.removed.0);
-        let (mut obsolete, (versions, values)) = (floor.filters()(), self.into_versions());
+        let (mut obsolete, versions, values) = (floor.filters()(), self.view.all(Keyspace::Kv), self.view.values());
         let versions = versions.filter(move |found| !matches!(found, Ok((key, _)) if obsolete.should_drop(key)));
         let inline = move |(key, mut record): Record| {
             if has_pointer(&record) {
@@ -64,11 +64,6 @@ impl StoreExport {
             Ok((Keyspace::Kv, (key, record)))
         };
         versions.map(move |found| found.and_then(&inline)).chain(rev).chain(sys)
-    }
-
-    /// The records of `kv` as they are stored, and the reader of their values.
-    pub(super) fn into_versions(self) -> (RecordScan, ValueReader) {
-        (self.view.all(Keyspace::Kv), self.view.values())
     }
 }
 

@@ -78,7 +78,6 @@ impl BackupRunner {
             self.end_at_gap(target, &before)?;
         }
         let store = self.deps.store.get();
-        PreparedSnapshot::check_free_space(&store, &self.dir)?;
         let taken_ms = unix_ms();
         let stop = self.deps.stop.clone();
         let snapshot = PreparedSnapshot::read(&store, &self.dir, &|| !is_closed(&stop))?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, warn};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
 use kuorum_store::mvcc::revision::Revision;
@@ -15,7 +16,8 @@ use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};
 use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
 use crate::backup::writer::BackupError;
-use crate::backup::{encrypted, restore};
+use crate::backup::{CopyForm, encrypted, restore};
+use crate::encryption::DecryptionKeys;
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
 const VERIFY_TIME_DIVISOR: u64 = 10;
@@ -84,9 +86,15 @@ impl BackupRunner {
             return Ok(());
         }
         self.unverified = None;
-        let free_bytes = self.collector.admitter.disk_free_bytes();
-        if !verification::has_free_space(chain.iter().map(|backup| backup.bytes), free_bytes) {
-            warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
+        // A download is compressed, and takes about as much as the restored store.
+        let store_bytes = self.deps.store.get().in_use_disk_bytes().min(download.bytes);
+        let needed_bytes = if chosen.dir.is_some() { store_bytes } else { 2 * store_bytes };
+        if needed_bytes > disk_reserve::available_bytes(&self.dir) {
+            warn!(
+                "a backup is not verified: there is not enough free disk space",
+                id = id.as_str(),
+                "needed-bytes" = needed_bytes
+            );
             return Ok(());
         }
         if !self.has_keys_of(&chain) {
@@ -109,6 +117,14 @@ impl BackupRunner {
                 self.write_marker(&mut *chosen.target, &restored)?;
                 let (id, revision) = (restored.id.as_str(), restored.revision);
                 info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
+                Ok(())
+            }
+            Err(failure) if verification::lacked_space(&failure) => {
+                warn!(
+                    "a backup is not verified: there is not enough free disk space",
+                    id = id.as_str(),
+                    error = failure.to_string()
+                );
                 Ok(())
             }
             Err(failure) => {
@@ -154,8 +170,10 @@ impl BackupRunner {
             None => {
                 let copies = work_dir.join("copies");
                 std::fs::create_dir_all(&copies)?;
-                restore::copy(&mut *chosen.target, &self.objects, &chain.iter().collect::<Vec<_>>(), &copies)?;
-                verification::restore(&copies, &newest.id, work_dir, &keys)
+                let keys = DecryptionKeys::of_files(self.file_keys.values());
+                let to = (copies.as_path(), CopyForm::Compressed(&keys));
+                restore::copy(&mut *chosen.target, &self.objects, &chain.iter().collect::<Vec<_>>(), to)?;
+                verification::restore(&copies, &newest.id, work_dir, "")
             }
         }
     }

@@ -7,6 +7,7 @@
 //! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
 //! - `initial_policies` gives a new cluster its plugins before it serves clients.
+//! - `inherited_quota` raises the quota if data from etcd takes more space here.
 //! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
@@ -25,6 +26,7 @@ mod follow;
 mod founding;
 mod handles;
 mod hashes;
+mod inherited_quota;
 mod initial_policies;
 mod join;
 mod logins;

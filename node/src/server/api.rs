@@ -18,6 +18,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
+use super::inherited_quota::InheritedQuota;
 use super::initial_policies::PendingPolicies;
 use super::{founding, signals, store, url_texts};
 
@@ -94,11 +95,12 @@ pub(super) fn start(
     (data_dir_id, policies): (u64, Option<PendingPolicies>),
 ) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, audit);
+    let quota = InheritedQuota::find(&handles.member_dir, node);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
     if let Some(founder) = handles.links.lone_founder.clone() {
         founder.watch(config, node)?;
     }
-    publish_attributes(config, data_dir_id, node, opener, policies);
+    publish_attributes(config, data_dir_id, node, opener, (policies, quota));
     Ok(server)
 }
 
@@ -110,7 +112,7 @@ fn publish_attributes(
     data_dir_id: u64,
     node: &Arc<Node>,
     opener: ClientOpener,
-    policies: Option<PendingPolicies>,
+    (policies, quota): (Option<PendingPolicies>, Option<InheritedQuota>),
 ) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {
@@ -129,9 +131,11 @@ fn publish_attributes(
                     error = format!("{error:#}")
                 ),
             }
-            while let Err(refusal) =
-                node.consensus.propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)
-            {
+            let publish = || {
+                node.consensus.propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)?;
+                quota.as_ref().map_or(Ok(()), |quota| quota.set(&node, START_LOG_INTERVAL))
+            };
+            while let Err(refusal) = publish() {
                 // A removed member learns of its removal from its peers.
                 if refusal == Refusal::Stopped || node.members.was_removed(node.header_fields.member_id) {
                     return;

@@ -28,7 +28,7 @@ use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
 use kuorum_config::{Config, FollowMode, MetricsDetail};
-use kuorum_maintenance::snapshot::{EtcdDataDir, RestoreError};
+use kuorum_maintenance::snapshot::{self, EtcdDataDir, RestoreError};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::cluster::Member;
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -43,7 +43,7 @@ use super::move_in::{self, DirMove};
 use super::restore::{self, InitialRaftState, RestoreInput};
 use super::signals::{Signals, notify_systemd};
 use super::takeover::{self, DataLocation};
-use super::{corruption, current, url_texts, write_synced};
+use super::{corruption, current, inherited_quota, url_texts, write_synced};
 
 /// How often etcd's locks are checked. This delay is part of the pause in writes.
 const LOCK_POLL: Duration = Duration::from_millis(5);
@@ -281,7 +281,10 @@ impl Follower<'_> {
     /// Puts the copy in the place of etcd's files.
     fn take_over(&self, replica: Replica, stopped: Stopwatch) -> Result<DataDir> {
         let lock = data_dir::lock(&self.member_dir.join("lock"), data_dir::LOCK_TIMEOUT)?;
-        takeover::record_fingerprint(&self.staged.member.data_dir.join("member"), &self.etcd.database.0)?;
+        let database = &self.etcd.database.0;
+        takeover::record_fingerprint(&self.staged.member.data_dir.join("member"), database)?;
+        let bytes = snapshot::database_bytes(database).with_context(|| database.display().to_string())?;
+        inherited_quota::record(&self.member_dir, bytes).with_context(|| self.member_dir.display().to_string())?;
         self.status.remove();
         let moving = DirMove::new(&self.staged, self.config);
         moving.begin()?;

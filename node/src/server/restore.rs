@@ -30,7 +30,7 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogO
 
 use super::corruption::CorruptionError;
 use super::data_dir::{self, STORE_TEMPORARY};
-use super::{backups, current, founding, join, takeover, ttl_seconds_min, write_synced};
+use super::{backups, current, founding, inherited_quota, join, takeover, ttl_seconds_min, write_synced};
 
 pub(super) const MARKER: &str = "restoring";
 const ENTRIES_PER_APPEND: usize = 64;
@@ -257,6 +257,9 @@ pub(super) fn make(
     }
     let restored = make_store(config, source, &initial, member_dir)?;
     join::check_same_cluster_id(initial.running_cluster, restored.cluster_id)?;
+    if let Some(bytes) = restored.etcd_bytes {
+        inherited_quota::record(member_dir, bytes).with_context(context)?;
+    }
     fs::rename(member_dir.join(STORE_TEMPORARY), member_dir.join(current::FIRST)).with_context(context)?;
     let metadata =
         Metadata { node_id: initial.identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
@@ -320,7 +323,8 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
         let entry = entry?;
         let is_match = |name: &str| {
             let is_temporary = name == STORE_TEMPORARY || name.starts_with(external_sort::FILE_PREFIX);
-            current::is_known(name) || is_temporary || name == backups::DIR || others.contains(&name)
+            let is_related = [backups::DIR, inherited_quota::MARKER].contains(&name);
+            current::is_known(name) || is_temporary || is_related || others.contains(&name)
         };
         if entry.file_name().to_str().is_some_and(is_match) {
             match entry.file_type()?.is_dir() {

@@ -32,7 +32,7 @@ use kuorum_wal::{HardState, Recovered, Term};
 use super::corruption::CorruptionError;
 use super::move_in::{self, DirMove};
 use super::restore::{self, InitialRaftState, RestoreInput};
-use super::{current, data_dir, rebuild, write_synced};
+use super::{current, data_dir, inherited_quota, rebuild, write_synced};
 
 /// The name of the legacy data directory next to `member`.
 pub(super) const LEGACY_DIR: &str = "kuorum";
@@ -62,7 +62,7 @@ impl DataLocation {
 
 /// Whether a directory entry belongs to a takeover.
 pub(super) fn is_known(name: &str) -> bool {
-    name == FINGERPRINT_FILE
+    [FINGERPRINT_FILE, inherited_quota::MARKER].contains(&name)
 }
 
 /// Brings the member's data into `member`. Takes over etcd's data if the directory holds that.

@@ -22,6 +22,7 @@ mod policy;
 mod replay;
 mod restore;
 mod save;
+mod size;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,7 @@ pub use policy::{PolicyReport, PolicyState, RevisionReport};
 pub use replay::Replay;
 pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
 pub use save::{PreparedSnapshot, SnapshotError};
+pub use size::etcd_bytes;
 pub use status::SnapshotStatus;
 
 use std::path::Path;
@@ -49,6 +51,11 @@ pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
     let reader = bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
     let sum = checksum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
     Ok(format!("{}{sum}", reader.transaction()))
+}
+
+/// The size of an etcd database, as etcd reports it. The file may be longer.
+pub fn database_bytes(path: &Path) -> Result<u64, RestoreError> {
+    Ok(bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?.database_bytes())
 }
 
 /// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.

@@ -307,7 +307,7 @@ impl Admitter {
 
     /// The size of the store past which writes are refused. `None` when the quota is off.
     pub fn quota_bytes(&self) -> Option<u64> {
-        self.quota.size_bytes().or(self.limits.quota_bytes)
+        self.quota.effective_bytes(self.limits.quota_bytes)
     }
 
     /// The last known free space of the store's disk, in bytes.

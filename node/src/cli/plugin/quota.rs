@@ -94,7 +94,14 @@ fn quota_text(bytes: u64, is_set: bool) -> String {
 fn show(shown: &QuotaShowResponse) {
     let QuotaShowResponse { quota_bytes, is_set, members, prefixes, decision, .. } = shown;
     output::line(&quota_text(*quota_bytes, *is_set));
+    if shown.is_inherited {
+        output::line("it was raised for data from etcd, which takes more space here; `kuorum quota reset` undoes that");
+    }
     output::headed_table(&["MEMBER", "DATABASE", "IN USE", "DISK FREE"], members.iter().map(row_of_member));
+    // Members of an earlier release make no estimate.
+    if shown.etcd_bytes > 0 {
+        output::line(&format!("in etcd the data would take about {}", size_text(shown.etcd_bytes)));
+    }
     if !prefixes.is_empty() {
         let limits = decision.as_ref().map_or(&[][..], |decision| &decision.limits);
         let rows = prefixes.iter().map(|usage| row_of_prefix(usage, limits));
@@ -198,6 +205,8 @@ fn as_json(shown: &QuotaShowResponse) -> Value {
     json!({
         "quota_bytes": shown.quota_bytes,
         "is_set": shown.is_set,
+        "is_inherited": shown.is_inherited,
+        "etcd_bytes": Some(shown.etcd_bytes).filter(|bytes| *bytes > 0),
         "members": shown.members.iter().map(member).collect::<Vec<_>>(),
         "prefixes": shown.prefixes.iter().map(usage).collect::<Vec<_>>(),
         "decision": shown.decision.as_ref().map(decision_json),

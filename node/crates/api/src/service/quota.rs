@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kuorum_base::{info, metrics};
 use kuorum_maintenance::loaded_plugins::Readiness;
+use kuorum_maintenance::snapshot;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{
@@ -45,7 +46,7 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
     let spaces: BTreeMap<_, _> = spaces.into_iter().collect();
     let fullest = spaces.values().map(|space| space.db_bytes).max().unwrap_or(0);
     let (quota, quota_bytes) = (node.plugins.quota(), node.admitter.quota_bytes());
-    let decision = quota.decision();
+    let (decision, set_bytes) = (quota.decision(), quota.size_bytes().filter(|bytes| Some(*bytes) == quota_bytes));
     let mut prefixes: BTreeSet<Bytes> = request.prefixes.into_iter().collect();
     prefixes.extend(decision.iter().flat_map(|decision| &decision.limits).map(|limit| limit.prefix.clone()));
     prefixes.extend(monitored_prefixes(&node));
@@ -57,7 +58,9 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
     let growth_bytes_per_s = metrics::get().recent.growth_bytes_per_s();
     Ok(QuotaShowResponse {
         quota_bytes: quota_bytes.unwrap_or(0),
-        is_set: quota.size_bytes().is_some(),
+        is_set: set_bytes.is_some(),
+        is_inherited: set_bytes.is_some_and(quota::is_inherited),
+        etcd_bytes: etcd_bytes(&node),
         prefixes: prefixes.into_iter().map(usage).collect(),
         decision,
         full_members: node.alarms.list(AlarmType::Nospace.into()).iter().map(|alarm| alarm.member_id).collect(),
@@ -65,6 +68,11 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
         full_in_s: quota_bytes.and_then(|quota| quota::full_in_s(quota, fullest, growth_bytes_per_s)),
         members: members.into_iter().map(|member| quota_member(spaces.get(&member.id), member)).collect(),
     })
+}
+
+/// Estimates the size of the database of an etcd that is restored from this member's snapshot.
+pub(crate) fn etcd_bytes(node: &Node) -> u64 {
+    snapshot::etcd_bytes(&node.store.get()) + node.plugins.chunk_bytes()
 }
 
 /// The prefixes that the active quota plugins monitor.

@@ -46,7 +46,7 @@ mod writer;
 pub(crate) use chunk::Direction;
 pub(crate) use error::{BoltReadError, BoltWriteError};
 pub use hash::HashingWriter;
-pub(crate) use plan::{FileLayout, RecordSize};
+pub(crate) use plan::{FileLayout, PAGE_BYTES, RecordSize};
 pub(crate) use reader::{BoltBucket, BoltReader};
 pub(crate) use records::BoltRecord;
 pub(crate) use writer::BoltWriter;

@@ -127,6 +127,13 @@ impl Buckets {
         Ok(self.record(etcd::META, etcd::POLICY_SEAL)?.is_some_and(|seal| !super::policy::is_empty(&seal)))
     }
 
+    /// The size of a file that etcd has written. `written` is the revision of its newest write.
+    pub(super) fn etcd_bytes(&self, written: Revision) -> Result<Option<u64>, RestoreError> {
+        let Self::File(reader) = self else { return Ok(None) };
+        let seal = self.record(etcd::META, etcd::POLICY_SEAL)?;
+        Ok(seal.is_none_or(|seal| !super::policy::is_current(&seal, written)).then(|| reader.database_bytes()))
+    }
+
     pub(super) fn records(&self, name: &str) -> Result<Records, RestoreError> {
         match self {
             Self::File(reader) => records(reader, name),

@@ -131,6 +131,11 @@ pub(super) fn is_empty(seal: &[u8]) -> bool {
     serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.sha256 == RecordsHash::default().hex())
 }
 
+/// Whether Kuorum has made the newest write of a file with this seal. etcd may have run on the data since.
+pub(super) fn is_current(seal: &[u8], written: Revision) -> bool {
+    serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.revision == written.0)
+}
+
 /// The policy of a file. Its chunks are in the file, or in the new store once they are copied.
 pub(super) struct CarriedPolicy {
     saved: SavedPolicy,

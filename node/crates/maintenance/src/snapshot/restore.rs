@@ -102,6 +102,8 @@ pub struct RestoreSummary {
     pub is_partial: bool,
     pub is_auth_enabled: bool,
     pub policy: PolicyReport,
+    /// The size of the source, if it is a file that etcd has written.
+    pub etcd_bytes: Option<u64>,
 }
 
 impl RestoreSummary {
@@ -283,6 +285,7 @@ impl RestoreSource {
             is_partial,
             is_auth_enabled: is_auth_enabled(store)?,
             policy,
+            etcd_bytes: self.buckets.etcd_bytes(written)?,
         })
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, QuotaSize, QuotaState};
-use kuorum_store::mvcc::{self, PrefixLimits};
+use kuorum_store::mvcc::{self, PrefixLimits, Store};
 use parking_lot::RwLock;
 use prost::Message as _;
 
@@ -17,8 +17,11 @@ pub(crate) const RECORD_KEY: &[u8] = b"quota";
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. The API reports it as a signed number.
 const SIZE_BYTES_MAX: u64 = i64::MAX.cast_unsigned();
+/// The low 16 bits of a size that a member has set for data from etcd. The mark is part of the number, since a cluster is at
+/// feature level 0 after a takeover. Builds that do not know it enforce the size like any other.
+const INHERITED_MARK: u64 = 0xe7cd;
 
-/// The state as of the last applied entry. Cheap to clone. Only apply changes it.
+/// The state as of the last applied entry. Cheap to clone. Only apply changes it, but see [`Quota::anticipate`].
 #[derive(Clone, Default)]
 pub struct Quota(Arc<QuotaInner>);
 
@@ -37,6 +40,23 @@ impl Quota {
     #[inline]
     pub fn size_bytes(&self) -> Option<u64> {
         Some(self.0.size_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
+    }
+
+    /// The quota in effect on a member with this flag. An inherited quota only ever raises the flag's.
+    #[inline]
+    pub fn effective_bytes(&self, flag_bytes: Option<u64>) -> Option<u64> {
+        match self.size_bytes() {
+            Some(bytes) if is_inherited(bytes) => flag_bytes.map(|flag_bytes| flag_bytes.max(bytes)),
+            set => set.or(flag_bytes),
+        }
+    }
+
+    /// Enforces a size on this member before its entry is applied. Any change of the state ends that.
+    pub fn anticipate(&self, bytes: u64) {
+        let state = self.0.state.read();
+        if *state == QuotaState::default() {
+            self.0.size_bytes.store(bytes, Ordering::Release);
+        }
     }
 
     #[inline]
@@ -86,6 +106,22 @@ impl Quota {
 fn limit_of(limit: &PrefixLimit) -> mvcc::PrefixLimit {
     let PrefixLimit { prefix, max_keys, max_bytes } = limit.clone();
     mvcc::PrefixLimit { prefix, keys_max: max_keys, bytes_max: max_bytes }
+}
+
+/// The size that marks a quota of about this many bytes as raised for data from etcd. `None` if no quota can have it.
+pub fn inherited_size(bytes: u64) -> Option<u64> {
+    Some((bytes & !0xffff) | INHERITED_MARK).filter(|bytes| check_size(QuotaSize { bytes: Some(*bytes) }).is_ok())
+}
+
+/// Whether a size is an [`inherited_size`].
+#[inline]
+pub fn is_inherited(bytes: u64) -> bool {
+    bytes & 0xffff == INHERITED_MARK
+}
+
+/// Whether the store's cluster has never set or reset its quota. False if that can't be read.
+pub fn was_never_set(store: &Store) -> bool {
+    matches!(store.sys_get(RECORD_KEY), Ok(None))
 }
 
 /// Whether a decision says that the store is full.

@@ -3,11 +3,13 @@
 //! `start` has input that keeps a member from starting. `requests` has bad requests, and `connections` has bytes on
 //! the client port that are not gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
 //! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
+//! `copies` saves, copies and restores stores on small volumes.
 //! `slow_lists` has clients that stall beside a compaction.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod connections;
+mod copies;
 mod full_disk;
 mod greedy;
 mod requests;

@@ -8,6 +8,7 @@
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
 //! - `initial_policies` gives a new cluster its plugins before it serves clients.
 //! - `inherited_quota` raises the quota if data from etcd takes more space here.
+//! - `salvage` saves what is intact in a damaged data directory.
 //! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
@@ -36,6 +37,7 @@ mod raft;
 mod rebuild;
 pub(crate) mod recovery;
 mod restore;
+pub(crate) mod salvage;
 mod second_cluster;
 mod signals;
 mod store;

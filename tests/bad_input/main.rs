@@ -3,7 +3,7 @@
 //! `start` has input that keeps a member from starting. `requests` has bad requests, and `connections` has bytes on
 //! the client port that are not gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
 //! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
-//! `copies` saves, copies and restores stores on small volumes.
+//! `copies` saves, copies and restores stores on small volumes, and `salvage` saves damaged ones.
 //! `slow_lists` has clients that stall beside a compaction.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -13,6 +13,7 @@ mod copies;
 mod full_disk;
 mod greedy;
 mod requests;
+mod salvage;
 mod secured;
 mod slow_lists;
 mod start;

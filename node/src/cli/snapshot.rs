@@ -3,6 +3,7 @@
 //! It takes the flags of `etcdctl snapshot` and `etcdutl snapshot`, and prints what they print. Only `save` calls a member.
 
 mod output;
+mod salvage;
 mod save;
 
 use std::ffi::OsString;
@@ -56,6 +57,8 @@ pub(super) enum SnapshotCommand {
     },
     /// Create the data directory of a new cluster's member. Restore the same file on every member.
     Restore(Box<RestoreArgs>),
+    /// Save what is intact in the data directory of a stopped member, and list what is left out.
+    Salvage(salvage::SalvageArgs),
 }
 
 #[derive(Args, Debug)]
@@ -202,6 +205,7 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
             output::contents(&contents, common.write_out)
         }
         SnapshotCommand::Restore(arguments) => output::restored(&restore(&arguments)?, arguments.common.write_out),
+        SnapshotCommand::Salvage(arguments) => salvage::execute(arguments)?,
         SnapshotCommand::Verify { file, skip_hash_check, verify, common } => {
             let (moment, cluster, identity) = (RestoreMoment::Newest, None, verify.identity.clone());
             let from = RestoreConfig {

@@ -78,6 +78,13 @@ pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io:
 
 /// Finds the store in use, and removes the others.
 pub(super) fn find(member_dir: &Path) -> Result<StoreInUse> {
+    let current = read(member_dir)?;
+    remove_others(member_dir, &current.store).with_context(|| member_dir.display().to_string())?;
+    Ok(current)
+}
+
+/// Finds the store in use, and changes nothing.
+pub(super) fn read(member_dir: &Path) -> Result<StoreInUse> {
     let path = member_dir.join(FILE);
     let corrupt = |problem: &str| anyhow::Error::new(CorruptionError(format!("{}: {problem}", path.display())));
     let current = match fs::read(&path) {
@@ -102,7 +109,6 @@ pub(super) fn find(member_dir: &Path) -> Result<StoreInUse> {
         }
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
-    remove_others(member_dir, &current.store).with_context(|| member_dir.display().to_string())?;
     Ok(current)
 }
 

@@ -8,7 +8,12 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use kuorum_raft::consensus::driver::{DriverOptions, RaftDriver};
 use kuorum_raft::consensus::tail::LogTail;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::{self, Applier};
+use kuorum_state::auth::Auth;
 use kuorum_state::cluster::{self, BOOTSTRAP_TERM, Level, Member, MemberIdentity, Members, bootstrap_entries};
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
@@ -64,6 +69,15 @@ pub(crate) fn members(store: &Store) -> Result<Members> {
     members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
     members.set_level(level);
     Ok(members)
+}
+
+/// Makes an applier with the store's state, for a process that applies entries without serving. Also returns its members.
+pub(super) fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Result<(Applier, Members)> {
+    let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
+    let (auth, members) = (Auth::default(), members(store)?);
+    apply::recover(store, &leases, &alarms, &registry)?;
+    apply::auth::recover(store, &auth)?;
+    Ok((Applier::new(writer, leases, alarms, members.clone(), registry).with_auth(&auth, None), members))
 }
 
 /// Builds the Raft driver from a recovered WAL.

@@ -39,6 +39,7 @@ pub mod record;
 mod repair;
 mod replay;
 pub mod revision;
+pub mod salvage;
 mod selection;
 pub mod sink;
 pub(crate) mod startup;

@@ -15,8 +15,14 @@ use crate::cli::access::ClientTls;
 
 const HASH_BYTES: usize = 32;
 
-/// Saves a snapshot. Returns etcdctl's message. The file appears only when it is complete.
+/// Saves a snapshot. Returns etcdctl's message.
 pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> Result<String> {
+    let version = write_file(file, |out| crate::cli::block_on(receive(endpoint, access, out)))?;
+    Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
+}
+
+/// Has `write` fill and sync a file, which appears only when it is complete.
+pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) -> Result<T> {
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
@@ -30,14 +36,14 @@ pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> Result<St
     // Holds the lock until the file is renamed.
     let _locked = out.try_clone().with_context(unwritable)?;
     out.set_len(0).with_context(unwritable)?;
-    let version = crate::cli::block_on(receive(endpoint, access, out)).and_then(|version| {
+    let written = write(out).and_then(|written| {
         fs::rename(&part, file).with_context(|| format!("{} can't be written", file.display()))?;
-        Ok(version)
+        Ok(written)
     });
-    if version.is_err() {
+    if written.is_err() {
         fs::remove_file(&part).ok();
     }
-    Ok(format!("Snapshot saved at {}\nServer version {}\n", file.display(), version?))
+    written
 }
 
 /// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.

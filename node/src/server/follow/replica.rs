@@ -13,12 +13,8 @@ use anyhow::{Context as _, Result};
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
 use kuorum_maintenance::snapshot::{LiveDatabase, LiveState, is_unsupported};
-use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::{self, Applier, EntryOrigin};
-use kuorum_state::auth::Auth;
+use kuorum_state::apply::{Applier, EntryOrigin};
 use kuorum_state::cluster::{Level, MemberIdentity, Members};
-use kuorum_state::lease::Leases;
-use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_wal::{
     EntryKind, FileDisk, HardState, Index, LiveWal, Log, LogEntry, LogOptions, Metadata, Recovered, Term, WalItem,
@@ -88,14 +84,10 @@ impl Replica {
         let metadata = data_dir::new_wal_metadata(initial.identity);
         let options = LogOptions { unsafe_no_fsync: !staged.member.fsync, ..LogOptions::default() };
         let log = restore::make_wal(&staged.member.wal_dir(), metadata, options, &initial)?;
-        let (leases, alarms, registry) =
-            (Leases::new(ttl_seconds_min(staged)), Alarms::default(), PluginRegistry::default());
-        let (auth, members) = (Auth::default(), recovery::members(&store)?);
-        apply::recover(&store, &leases, &alarms, &registry)?;
-        apply::auth::recover(&store, &auth)?;
+        let (applier, members) = recovery::applier(&store, writer, ttl_seconds_min(staged))?;
         let InitialRaftState { identity, before, entries, hard_state, .. } = initial;
         Ok(Self {
-            applier: Applier::new(writer, leases, alarms, members.clone(), registry).with_auth(&auth, None),
+            applier,
             tail: Tail { before, bytes: entries.iter().map(bytes_of).sum(), entries: entries.into(), hard_state },
             etcd_index: Index::new(0),
             agreed: applied.index,

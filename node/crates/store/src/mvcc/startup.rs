@@ -54,8 +54,8 @@ impl IndexCheckpoint {
 
 /// The key index as loaded from a checkpoint.
 pub struct LoadedCheckpoint {
-    revision: Revision,
-    index: KeyIndex,
+    pub(super) revision: Revision,
+    pub(super) index: KeyIndex,
 }
 
 impl LoadedCheckpoint {
@@ -169,7 +169,11 @@ pub(super) fn read_state(view: &StorageView) -> Result<(StoreState, Revision), S
     Ok((state, read_revision(view, COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1))))
 }
 
-fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<Option<Revision>, StorageError> {
+pub(super) fn read_revision(
+    view: &StorageView,
+    name: &[u8],
+    what: &'static str,
+) -> Result<Option<Revision>, StorageError> {
     let Some(record) = view.get(Keyspace::Sys, name)? else { return Ok(None) };
     let bytes = record.as_ref().try_into().map_err(|_| CorruptRecord { what })?;
     Ok(Some(Revision(i64::from_be_bytes(bytes))))

@@ -30,6 +30,8 @@ use crate::consensus::pending::{ResultBatch, Waiter};
 /// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that the first
 /// response of a long backlog does not wait for the last.
 const BATCH_ENTRIES_MAX: usize = 1_024;
+/// The store is measured after a batch of this size. Its values may be compressed, and the quota counts bytes on disk.
+const MEASURED_BYTES_MIN: u64 = 16 << 10;
 /// How long the thread sleeps when idle. Work wakes it, so this is only a bound.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 
@@ -283,6 +285,9 @@ impl ApplyLoop {
         self.parts.sizes.add_allocated_bytes(bytes);
         let committed = self.parts.applier.commit(self.parts.applied);
         let committed = committed.unwrap_or_else(|error| self.exit_on(&error));
+        if bytes >= MEASURED_BYTES_MIN {
+            self.parts.sizes.set_allocated_bytes(self.parts.applier.store().sizes().allocated_bytes);
+        }
         self.finish_unreadable();
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();

@@ -174,6 +174,10 @@ impl Applier {
         }
     }
 
+    pub fn store(&self) -> &Store {
+        self.writer.store()
+    }
+
     /// Gives the writer back. The open batch must have been committed.
     pub fn into_writer(self) -> StoreWriter {
         self.writer

@@ -134,6 +134,10 @@ impl StoreWriter {
         }
     }
 
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// The revision including this batch's changes so far.
     pub fn revision(&self) -> Revision {
         self.revision

@@ -2,9 +2,10 @@
 //!
 //! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of descriptors.
 //! [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files without stalling other
-//! disk I/O. [`disk_reserve`] reserves free space for client writes. [`memory`] reads the memory limit from /proc and cgroups.
-//! [`text`] decodes text files, and [`json`] parses hand-written JSON.
+//! disk I/O. [`disk_reserve`] reserves free space for client writes, and [`ballast`] holds some for the work that frees space.
+//! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses hand-written JSON.
 
+pub mod ballast;
 pub mod disk_reserve;
 pub mod json;
 pub mod memory;
@@ -35,6 +36,11 @@ const METRICS_FILES: FileShare = FileShare { divisor: 16, min: 8, max: 32 };
 /// Whether the error means that a disk, or a checksumming file system, cannot read back what was written.
 pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
+}
+
+/// Whether the error means that the disk is full, or the user's disk quota is used up.
+pub fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// The open-file limit divided by `divisor`, clamped to `min..=max`.

@@ -44,7 +44,7 @@ impl LogError {
     /// True when the disk or the quota is full. The caller may then free space and try again.
     pub fn is_no_space(&self) -> bool {
         let Self::Io { source, op, .. } = self else { return false };
-        *op != "sync" && matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        *op != "sync" && files::is_no_space(source)
     }
 }
 

@@ -28,7 +28,7 @@ pub use disk::{Disk, DiskFile, FileDisk};
 pub use error::LogError;
 pub use kuorum_base::position::{Index, Term};
 pub use live::{LiveWal, WalItem};
-pub use log::{AppendStats, Log, LogOptions, ZERO_FILL_BYTES};
+pub use log::{AppendStats, Log, LogOptions, SHRUNK_BYTES_MAX, ZERO_FILL_BYTES};
 pub use mem_disk::MemDisk;
 pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};
 pub use reader::{Position, Reader};

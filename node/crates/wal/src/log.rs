@@ -14,6 +14,12 @@ use super::{
 
 /// The default segment size. etcd's segments have 64 MB too.
 const SEGMENT_BYTES: u64 = 64 << 20;
+/// A disk with spare space for fewer segments than this is short of space. Its segments are smaller by the divisor. So little
+/// is preallocated there, and the WAL can be released in small steps.
+const SPARE_SEGMENTS_MIN: u64 = 4;
+const SMALL_SEGMENT_DIVISOR: u64 = 8;
+/// The most bytes of a WAL with the default options that [`Log::shrink`] leaves, unless much is written meanwhile.
+pub const SHRUNK_BYTES_MAX: u64 = 2 * SEGMENT_BYTES / SMALL_SEGMENT_DIVISOR;
 /// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
 /// so long to write that their sync gains little.
 pub const ZERO_FILL_BYTES: u64 = 192 << 10;
@@ -27,7 +33,7 @@ const BUFFER_BYTES_KEPT: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// The WAL starts a new segment when the last one has reached this size.
+    /// The WAL starts a new segment when the last one has reached this size, or a part of it on a disk that is short of space.
     pub segment_bytes: u64,
     /// etcd's `--unsafe-no-fsync`. A power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
@@ -36,6 +42,21 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         Self { segment_bytes: SEGMENT_BYTES, unsafe_no_fsync: false }
+    }
+}
+
+impl LogOptions {
+    fn small_segment_bytes(&self) -> u64 {
+        self.segment_bytes / SMALL_SEGMENT_DIVISOR
+    }
+
+    fn is_short_of_space(&self, disk: &dyn Disk) -> bool {
+        disk.left_bytes() / SPARE_SEGMENTS_MIN < self.segment_bytes
+    }
+
+    /// The size of a segment that begins on this disk now.
+    fn segment_bytes_on(&self, disk: &dyn Disk) -> u64 {
+        if self.is_short_of_space(disk) { self.small_segment_bytes() } else { self.segment_bytes }
     }
 }
 
@@ -68,6 +89,8 @@ pub struct Log {
     file: Arc<dyn DiskFile>,
     /// The offset of the next record in the last segment.
     pub(super) end: u64,
+    /// The offset from which the last segment is full.
+    full_at: u64,
     /// The file is zero-filled up to this offset.
     filled: u64,
     /// The crc that the next record continues.
@@ -102,9 +125,11 @@ impl Log {
         encoder.metadata(&metadata);
         encoder.snapshot(&SnapshotMark::default());
         let name = SegmentName { sequence: 0, first_index: Index::new(0) };
-        let file = create_segment(&*disk, &options, &name, &encoder.buffer)?;
+        let full_at = options.segment_bytes_on(&*disk);
+        let file = create_segment(&*disk, &options, (&name, full_at), &encoder.buffer)?;
         Ok(Self {
             end: encoder.buffer.len() as u64,
+            full_at,
             filled: 0,
             chain: encoder.chain,
             reader: Reader::new(BTreeMap::from([(0, (name.first_index, Arc::clone(&file)))])),
@@ -152,7 +177,9 @@ impl Log {
         let file = Arc::clone(file);
         let torn = resume.recovered.torn_tail.as_ref();
         recovery::clean_tail(&*file, &name.to_string(), resume.synced, resume.end, torn)?;
-        let is_reserved = preallocate_rest(&*file, &options, resume.end)?;
+        let size = file.size().map_err(|source| LogError::io("size", &name.to_string(), 0, source))?;
+        let full_at = size.clamp(options.segment_bytes_on(&*disk), options.segment_bytes);
+        let is_reserved = resume.end >= full_at || preallocate_rest(&*file, size, full_at)?;
         let mut names = BTreeMap::new();
         let mut files = BTreeMap::new();
         for (sequence, (name, file)) in resume.segments {
@@ -167,6 +194,7 @@ impl Log {
             reader: Reader::new(files),
             file,
             end: resume.end,
+            full_at,
             // On a full disk, the remaining space is for records and not for zero-filling.
             filled: if is_reserved { 0 } else { u64::MAX },
             chain: resume.chain,
@@ -213,6 +241,10 @@ impl Log {
 
     /// Makes all appended records durable. Returns the seconds that it took.
     pub fn sync(&mut self) -> Result<f64, LogError> {
+        // The OS reports a failure once. It may have dropped the pages, and a second sync would succeed.
+        if self.tail == TailState::Unknown {
+            return Err(LogError::Stopped);
+        }
         if self.options.unsafe_no_fsync || self.tail == TailState::Synced {
             return Ok(0.0);
         }
@@ -298,10 +330,24 @@ impl Log {
         Ok(released.len())
     }
 
+    /// Releases all entries up to the newest mark, like [`Log::release_to`]. Writes nothing, so it works on a full disk.
+    pub fn release_marked(&mut self) -> Result<usize, LogError> {
+        self.release_to(self.mark_index)
+    }
+
+    /// Ends a large last segment early, if the disk is short of space. Returns whether it is. The next write frees the preallocated
+    /// rest of that segment and begins a small one, so that the large one can be released.
+    pub fn shrink(&mut self) -> bool {
+        let is_short = self.options.is_short_of_space(&*self.disk);
+        if is_short && self.full_at > self.options.small_segment_bytes() {
+            self.full_at = 0;
+        }
+        is_short
+    }
+
     /// Whether the WAL is larger than [`RETAINED_BYTES_MAX`], or than the spare space on its disk.
     pub fn is_too_long(&self) -> bool {
-        let bytes = self.names.len() as u64 * self.options.segment_bytes;
-        bytes > RETAINED_BYTES_MAX.min(self.disk.left_bytes())
+        self.reader.wal_bytes() > RETAINED_BYTES_MAX.min(self.disk.left_bytes())
     }
 
     /// Continues on another disk, to which all segments have been renamed.
@@ -324,7 +370,7 @@ impl Log {
             TailState::Dirty => self.truncate_failed_write()?,
             TailState::Synced | TailState::Unsynced => {}
         }
-        if self.end >= self.options.segment_bytes { self.rotate() } else { Ok(()) }
+        if self.end >= self.full_at { self.rotate() } else { Ok(()) }
     }
 
     fn start_batch(&mut self) {
@@ -357,7 +403,7 @@ impl Log {
     /// Zero-fills the file ahead of the next records, unless that range is already filled.
     fn zero_fill_ahead(&mut self) {
         let end = self.end + self.encoder.buffer.len() as u64;
-        let filled = (end + ZERO_FILL_BYTES).min(self.options.segment_bytes);
+        let filled = (end + ZERO_FILL_BYTES).min(self.full_at);
         if self.encoder.buffer.len() > ZERO_FILL_BATCH_BYTES_MAX || end <= self.filled || filled <= end {
             return;
         }
@@ -391,12 +437,18 @@ impl Log {
             self.encoder.state(&self.hard_state);
         }
         let next = SegmentName { sequence: self.sequence() + 1, first_index: self.last_index.next() };
-        let file = create_segment(&*self.disk, &self.options, &next, &self.encoder.buffer)?;
+        let full_at = self.options.segment_bytes_on(&*self.disk);
+        let create = |bytes| create_segment(&*self.disk, &self.options, (&next, bytes), &self.encoder.buffer);
+        let (file, filled) = match create(full_at) {
+            // The remaining space is for records and not for zero-filling.
+            Err(error) if error.is_no_space() => (create(self.encoder.buffer.len() as u64)?, u64::MAX),
+            created => (created?, 0),
+        };
         self.reader.segments.write().insert(next.sequence, (next.first_index, Arc::clone(&file)));
         self.names.insert(next.sequence, next);
         self.file = file;
         self.end = self.encoder.buffer.len() as u64;
-        self.filled = 0;
+        (self.full_at, self.filled) = (full_at, filled);
         self.chain = self.encoder.chain;
         self.tail = TailState::Synced;
         Ok(())
@@ -418,15 +470,15 @@ impl Log {
     }
 }
 
-/// Writes the header of a segment under a temporary name. Renames the file once the header is durable.
+/// Preallocates a segment and writes its header under a temporary name. Renames the file once the header is durable.
 fn create_segment(
     disk: &dyn Disk,
     options: &LogOptions,
-    name: &SegmentName,
+    (name, preallocated_bytes): (&SegmentName, u64),
     header: &[u8],
 ) -> Result<Arc<dyn DiskFile>, LogError> {
     let file = disk.create(TMP_NAME).map_err(|source| LogError::io("create", TMP_NAME, 0, source))?;
-    let reserved = file.preallocate(options.segment_bytes).map_err(|source| ("preallocate", source));
+    let reserved = file.preallocate(preallocated_bytes).map_err(|source| ("preallocate", source));
     let written = reserved.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));
     if let Err((op, source)) = written {
         // Frees the space. If that fails too, the next segment overwrites the file.
@@ -434,7 +486,8 @@ fn create_segment(
         return Err(LogError::io(op, TMP_NAME, 0, source));
     }
     if !options.unsafe_no_fsync {
-        file.sync().map_err(|source| LogError::io("sync", TMP_NAME, 0, source))?;
+        // Unlike the sync of records, this one may be retried: the file is then written anew.
+        file.sync().map_err(|source| LogError::io("first sync", TMP_NAME, 0, source))?;
     }
     let name = name.to_string();
     disk.rename(TMP_NAME, &name).map_err(|source| LogError::io("rename", &name, 0, source))?;
@@ -444,14 +497,14 @@ fn create_segment(
     Ok(file)
 }
 
-/// Preallocates the rest of a segment that recovery has truncated. Returns false on a full disk, which the next append reports.
-fn preallocate_rest(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Result<bool, LogError> {
-    if end >= options.segment_bytes {
-        return Ok(true);
-    }
-    let reserved = file.preallocate(options.segment_bytes);
-    match reserved.map_err(|source| LogError::io("preallocate", "the last segment", end, source)) {
-        Err(error) if !error.is_no_space() => Err(error),
-        outcome => Ok(outcome.is_ok()),
+/// Preallocates the rest of a segment that has `size` bytes. Returns false on a full disk, which the next append reports.
+fn preallocate_rest(file: &dyn DiskFile, size: u64, full_at: u64) -> Result<bool, LogError> {
+    let failed = |op, source| LogError::io(op, "the last segment", size, source);
+    match file.preallocate(full_at).map_err(|source| failed("preallocate", source)) {
+        // A failed call may keep the last free bytes, which the store needs too.
+        Err(error) if error.is_no_space() => {
+            file.truncate(size).map(|()| false).map_err(|source| failed("truncate", source))
+        }
+        outcome => outcome.map(|()| true),
     }
 }

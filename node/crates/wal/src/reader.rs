@@ -55,6 +55,13 @@ impl Reader {
         *self.retained.lock() = index;
     }
 
+    /// The size of all segments, with their preallocated space.
+    pub fn wal_bytes(&self) -> u64 {
+        let files: Vec<_> = self.segments.read().values().map(|(_, file)| Arc::clone(file)).collect();
+        // The next read or write of such a file reports the error.
+        files.iter().map(|file| file.size().unwrap_or(0)).sum()
+    }
+
     pub(super) fn retained(&self) -> Option<Index> {
         *self.retained.lock()
     }

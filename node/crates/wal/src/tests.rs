@@ -501,12 +501,41 @@ fn a_rotation_that_meets_a_full_disk_can_be_repeated() {
     let disk = MemDisk::new();
     let mut log = create(&disk, LogOptions { segment_bytes: 512, ..SMALL });
     log.append(&[entry(1, 1, vec![1; 600])], None, true).unwrap();
-    disk.set_capacity(Some(800));
+    disk.set_capacity(Some(disk.used_bytes()));
     assert!(log.append(&[entry(1, 2, "two")], None, true).unwrap_err().is_no_space());
     disk.set_capacity(None);
     log.append(&[entry(1, 2, "two")], None, true).unwrap();
     assert_eq!(segments(&disk).len(), 2);
     assert_eq!(open(&disk, SMALL).unwrap().1.entries.len(), 2);
+}
+
+#[test]
+fn a_segment_that_cannot_be_preallocated_takes_what_fits() {
+    let (disk, options) = (MemDisk::new(), LogOptions { segment_bytes: 8_192, ..SMALL });
+    let mut log = create(&disk, options);
+    log.append(&[entry(1, 1, vec![1; 8_192])], None, true).unwrap();
+    disk.set_capacity(Some(disk.used_bytes() + 300));
+    log.append(&[entry(1, 2, "two")], None, true).unwrap();
+    let (mut log, _) = open(&disk, options).unwrap();
+    log.append(&[entry(1, 3, "three")], None, true).unwrap();
+    assert_eq!((segments(&disk).len(), open(&disk, options).unwrap().1.entries.len()), (2, 3));
+}
+
+#[test]
+fn a_wal_on_a_full_disk_shrinks_to_one_small_segment() {
+    let (disk, options) = (MemDisk::new(), LogOptions { segment_bytes: 8_192, ..SMALL });
+    let mut log = create(&disk, options);
+    for index in 1..=3 {
+        log.append(&[entry(1, index, vec![1; 5_000])], Some(&state(1, index)), true).unwrap();
+    }
+    assert!(!log.shrink(), "the disk has ample space");
+    disk.set_capacity(Some(disk.used_bytes()));
+    assert!(log.shrink());
+    log.mark_snapshot(&SnapshotMark { index: Index::new(3), term: Term::new(1), ..SnapshotMark::default() }).unwrap();
+    assert_eq!((log.release_marked().unwrap(), log.reader().wal_bytes()), (2, 1_024));
+    log.append(&[entry(1, 4, "four")], None, true).unwrap();
+    let (log, recovered) = open(&disk, options).unwrap();
+    assert_eq!((recovered.entries.len(), log.reader().wal_bytes()), (1, 1_024));
 }
 
 #[test]
@@ -517,6 +546,7 @@ fn a_failed_sync_stops_the_log() {
     let error = log.append(&[entry(1, 1, "one")], None, true).unwrap_err();
     assert!(matches!(error, LogError::Io { op: "sync", .. }) && !error.is_no_space());
     assert!(matches!(log.append(&[entry(1, 1, "one")], None, true), Err(LogError::Stopped)));
+    assert!(matches!(log.sync(), Err(LogError::Stopped)));
 }
 
 #[test]

@@ -13,6 +13,8 @@ use rustix::fs::{Stat, StatVfs, fstat, fstatvfs, stat, statvfs};
 /// The bytes to keep free, and the device to keep them on. 0 in a process that is not a server.
 static RESERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 static DEVICE: AtomicU64 = AtomicU64::new(0);
+/// The part of the reserve that the ballast holds. It need not be free.
+static BALLAST_BYTES: AtomicU64 = AtomicU64::new(0);
 /// The reserve exceeds what writes need by one part in this many, because free space is only polled.
 const MARGIN_DIVISOR: u64 = 8;
 
@@ -30,9 +32,14 @@ pub fn inherit(dir: &Path, reserved_bytes: u64) {
     RESERVED_BYTES.store(reserved_bytes, Ordering::Relaxed);
 }
 
-/// The bytes that only client writes may use on the store's disk.
+/// Records the size of the ballast on the store's disk.
+pub fn set_ballast_bytes(bytes: u64) {
+    BALLAST_BYTES.store(bytes, Ordering::Relaxed);
+}
+
+/// The free bytes that only client writes may use on the store's disk.
 pub fn reserved_bytes() -> u64 {
-    RESERVED_BYTES.load(Ordering::Relaxed)
+    RESERVED_BYTES.load(Ordering::Relaxed).saturating_sub(BALLAST_BYTES.load(Ordering::Relaxed))
 }
 
 /// The free bytes on the disk of `dir`, including the reserve. `u64::MAX` if the OS does not report them.

@@ -57,6 +57,7 @@ use crossbeam_channel::Sender;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
+use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics};
 use kuorum_config::{self as config, Config, MetricsDetail, Url};
@@ -91,6 +92,9 @@ pub fn run(config: Config) -> Result<()> {
     log_startup(config);
     let policies = initial_policies::read(config, &plugins)?;
     progress::show(Some(LineOutput::Log));
+    [config.member.data_dir.join("member"), config.member.wal_dir()]
+        .iter()
+        .for_each(|dir| ballast::release_for_start(dir));
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
             let opened = corruption::open(config)?;
@@ -209,7 +213,7 @@ impl RunningMember {
             recovered: data.recovered,
             applied: data.applied,
             apply: store.apply_queue.clone(),
-            durability,
+            durability: durability.clone(),
         };
         let raft = raft::start(config, handles, parts)?;
         let node = Arc::new(api::node(
@@ -219,7 +223,7 @@ impl RunningMember {
             plugin_settings.trusted_keys.clone(),
             plugin_changes.listen(),
         )?);
-        let background = background::start(config, handles, &node, &stopped)?;
+        let background = background::start(config, handles, &node, (durability, &stopped))?;
         let backups = backups::start(config, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
         Ok(Self { node, store, raft, backups, background, removed, stop, _lock: data.lock })
@@ -273,9 +277,11 @@ fn url_texts(urls: &[Url]) -> Vec<String> {
 }
 
 fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(content)?;
-    file.sync_all()
+    ballast::retry_if_full(files::is_no_space, || {
+        let mut file = File::create(path)?;
+        file.write_all(content)?;
+        file.sync_all()
+    })
 }
 
 /// Replaces a file in `dir` atomically and durably, by renaming `temporary`.

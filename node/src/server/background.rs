@@ -1,15 +1,15 @@
-//! Starts the time-driven background jobs: the clock thread, and the scheduler with its jobs.
+//! Starts the time-driven background jobs: the clock and space threads, and the scheduler with its jobs.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, Sender};
 use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_config::{AutoCompaction, Config};
 use kuorum_maintenance::background::corruption::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, JobContext, Scheduler};
-use kuorum_maintenance::background::{clock, compaction_plan, quota};
+use kuorum_maintenance::background::{clock, compaction_plan, quota, space};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
@@ -21,14 +21,24 @@ pub(super) struct BackgroundThreads {
     scheduler: Scheduler,
 }
 
-/// Starts both threads. The clock thread ends once `stop` is closed.
+/// Starts the threads. The clock and space threads end once `stop` is closed. `durability` requests that the store be made durable.
 pub(super) fn start(
     config: &Config,
     handles: &SharedHandles,
     node: &Arc<Node>,
-    stop: &Receiver<()>,
+    (durability, stop): (Sender<()>, &Receiver<()>),
 ) -> std::io::Result<BackgroundThreads> {
     let (state, space) = (&handles.state, &handles.space);
+    space::start(space::SpaceParts {
+        store: state.store.clone(),
+        consensus: handles.links.handle.clone(),
+        wal: handles.wal.clone(),
+        durability,
+        dirs: [handles.member_dir.clone(), config.member.wal_dir()],
+        sizes: space.sizes.clone(),
+        free_space: space.free_space.clone(),
+        stop: stop.clone(),
+    })?;
     let clock = clock::start(clock::ClockParts {
         store: state.store.clone(),
         consensus: handles.links.handle.clone(),
@@ -41,8 +51,7 @@ pub(super) fn start(
         loaded_plugins: handles.loaded_plugins.clone(),
         registry: state.plugins.clone(),
         members: state.members.clone(),
-        dirs: [handles.member_dir.clone(), config.member.wal_dir()],
-        free_space: space.free_space.clone(),
+        member_dir: handles.member_dir.clone(),
         started: handles.started,
         stop: stop.clone(),
     })?;

@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::files::ballast;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
 use kuorum_raft::snapshot_transfer;
@@ -205,6 +206,7 @@ fn is_known(name: &str) -> bool {
         || discovery::is_known(name)
         || takeover::is_known(name)
         || move_in::is_known(name)
+        || name == ballast::FILE
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
@@ -444,7 +446,9 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
             damage = torn.damage
         );
     }
-    for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ETCD_FILES_DIR)) {
+    for name in
+        recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ETCD_FILES_DIR) && *name != ballast::FILE)
+    {
         warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
     }
     Ok((log, recovered))

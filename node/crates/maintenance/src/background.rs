@@ -1,7 +1,8 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
-//! - Threads: [`clock`] (lease expiry, scheduled compactions, free disk space, stuck commits), [`disk`] (physical compaction and
-//!   defragmentation), `checkpoint` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
+//! - Threads: [`clock`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
+//!   [`disk`] (physical compaction and defragmentation),
+//!   `checkpoint` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
 //!   plugins) and [`scrub`] (verifies this member's tables).
 //! - Jobs on the [`scheduler`]: [`compaction_plan`] (executes the plans of compaction plugins), [`quota`] (proposes the decisions of
 //!   quota plugins) and [`corruption`] (compares the members' hashes).
@@ -18,6 +19,7 @@ pub mod preparation;
 pub mod quota;
 pub mod scheduler;
 pub mod scrub;
+pub mod space;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

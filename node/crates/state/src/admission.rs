@@ -32,9 +32,6 @@ use crate::policy::plugins::PluginRegistry;
 use crate::policy::quota::Quota;
 use crate::refusal::Refusal;
 
-/// The largest ordinary write: etcd's default request limit.
-const ORDINARY_WRITE_BYTES_MAX: usize = 3 << 19;
-
 /// A command that passed every check, with its admission stamp.
 pub struct Admitted(Command, AdmissionStamp);
 
@@ -322,7 +319,12 @@ impl Admitter {
 
     /// Whether this member's disk lacks space for the largest ordinary write.
     pub fn is_disk_full(&self) -> bool {
-        !self.free_space.fits(self.limits.request_bytes_max.min(ORDINARY_WRITE_BYTES_MAX) as u64)
+        !self.free_space.has_space_for(space::ORDINARY_WRITE_BYTES_MAX.min(self.limits.request_bytes_max as u64))
+    }
+
+    /// Whether this member's disk is full, or would soon be again. The alarm for low disks lasts while it is.
+    pub fn is_disk_low(&self) -> bool {
+        self.free_space.is_low()
     }
 
     /// Whether this member's store has reached the quota.
@@ -339,11 +341,10 @@ impl Admitter {
         if cost_bytes == 0 {
             return Ok(());
         }
-        if !self.free_space.fits(cost_bytes) {
-            return Err(Refusal::DiskFull);
-        }
+        // The quota comes first. Its alarm must outlast that of a low disk.
         match self.quota_bytes() {
             Some(quota) if self.disk_usage.allocated_bytes() + cost_bytes >= quota => Err(Refusal::NoSpace),
+            _ if !self.free_space.fits(cost_bytes) => Err(Refusal::DiskFull),
             _ => Ok(()),
         }
     }
@@ -402,6 +403,21 @@ mod tests {
         assert!(admitter.admit_without_plugins(put.clone()).is_ok());
         // Three times the cost of two puts is more than the free space.
         assert_eq!(admitter.check(put).err(), Some(Refusal::DiskFull));
+    }
+
+    #[test]
+    fn a_disk_stays_low_for_a_while_after_it_takes_writes_again() {
+        const RESERVE_BYTES: u64 = 192 << 20;
+        let limits = RequestLimits { request_bytes_max: 3 << 19, txn_operations_max: 128, quota_bytes: None };
+        let free_space = FreeSpace::default();
+        let admitter = Admitter::new(limits, DiskUsage::default(), free_space.clone(), &PluginRegistry::default());
+        let state = |spare_mib: u64| {
+            free_space.update(RESERVE_BYTES + (spare_mib << 20), RESERVE_BYTES);
+            // A burst of writes is slowed down, and raises no alarm.
+            free_space.reserve(1 << 30);
+            (admitter.is_disk_full(), admitter.is_disk_low())
+        };
+        assert_eq!([4, 5, 23, 24].map(state), [(true, true), (false, true), (false, true), (false, false)]);
     }
 
     #[test]

@@ -16,6 +16,9 @@ pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
 
 /// The member id of a NOSPACE alarm that a quota plugin raised.
 pub const NO_MEMBER: u64 = 0;
+/// The member id of the NOSPACE alarm for low disks. It is the only alarm that members clear by themselves. An id of its own
+/// keeps it apart from those of quotas and operators, and tells every member its cause. Apply treats it like any other id.
+pub const LOW_DISKS: u64 = 0xd15c;
 
 impl Alarms {
     /// Raises an alarm for a member. Returns the alarm, even if it was raised before.
@@ -40,6 +43,16 @@ impl Alarms {
     /// Returns true when writes that need space are refused.
     pub fn no_space(&self) -> bool {
         self.is_raised(AlarmType::Nospace)
+    }
+
+    /// Whether the alarm for low disks is raised.
+    pub fn has_low_disks(&self) -> bool {
+        self.0.read().contains(&(AlarmType::Nospace.into(), LOW_DISKS))
+    }
+
+    /// Whether a NOSPACE alarm is raised that free disk space does not clear.
+    pub fn has_lasting_no_space(&self) -> bool {
+        self.list(AlarmType::Nospace.into()).iter().any(|alarm| alarm.member_id != LOW_DISKS)
     }
 
     /// Whether CORRUPT is raised. Apply then refuses every command that concerns keys.

@@ -111,6 +111,12 @@ fn show(shown: &QuotaShowResponse) {
         output::line(&decision_text(decision));
     }
     for member in &shown.full_members {
+        if *member == kuorum_state::alarm::LOW_DISKS {
+            output::line(
+                "the alarm NOSPACE is raised for low disks: all writes are refused until they have free space",
+            );
+            continue;
+        }
         let label = members.iter().find(|known| known.id == *member);
         let label = label.map_or_else(|| "the cluster".to_owned(), |known| member_label(known.id, &known.name, false));
         output::line(&format!("the alarm NOSPACE is raised for {label}: all writes are refused"));

@@ -1,12 +1,17 @@
 //! Handles a full disk or an exceeded quota. A member with a full disk refuses the writes that it receives. The others continue
 //! while they are a quorum. Otherwise the NOSPACE alarm stops writes on all members.
+//!
+//! That alarm has the id [`LOW_DISKS`], and any member clears it once a quorum has free space again. The alarm for a quota has the
+//! id of its member, and stays until it is disarmed, as in etcd.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
-use kuorum_base::metrics;
-use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
+use kuorum_base::{info, metrics, warn};
+use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
+use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use kuorum_state::alarm::LOW_DISKS;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
@@ -16,6 +21,8 @@ use super::{Node, Result, member_space};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks after which unresponsive members count as full. A restart takes less time.
 const SILENT_CHECKS_MAX: u32 = 30;
+/// Consecutive checks with free space after which the alarm for low disks is cleared. A merge frees and takes space in turns.
+const RECOVERED_CHECKS_MIN: u32 = 3;
 /// Pause between leadership transfers for lack of disk space. Equal disks fill together, and leadership should not flap.
 const TRANSFER_PAUSE: Duration = Duration::from_mins(10);
 /// Pause after a failed leadership transfer. Each attempt stalls writes.
@@ -25,12 +32,13 @@ const RETRY_PAUSE: Duration = Duration::from_mins(1);
 /// refused client finds it raised.
 pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Result<T> {
     match checked {
-        Err(Refusal::NoSpace) => Box::pin(raise_alarm(node)).await?,
+        Err(Refusal::NoSpace) => Box::pin(raise_quota_alarm(node)).await?,
         Err(Refusal::DiskFull)
-            if node.admitter.may_query_peers()
-                && Box::pin(VoterDisks::collect(node, true)).await.lacks_quorum(false) =>
+            if !node.alarms.no_space()
+                && node.admitter.may_query_peers()
+                && Box::pin(VoterDisks::collect(node)).await.lacks_quorum(false) =>
         {
-            Box::pin(raise_alarm(node)).await?;
+            Box::pin(raise_disk_alarm(node)).await?;
         }
         _ => {}
     }
@@ -40,13 +48,19 @@ pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Re
 /// Monitors this member's disk and quota until the node stops.
 pub(crate) async fn monitor(node: Arc<Node>) {
     let (mut silent, mut last_transfer) = (0, None::<(Stopwatch, Duration)>);
-    let mut puts = 0;
+    let (mut puts, mut recovered) = (0, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let before = std::mem::replace(&mut puts, metrics::get().recent.puts());
         if puts != before && node.admitter.is_over_quota() {
             // Clients may write through members that are below the quota, and this store would keep growing.
-            raise_alarm(&node).await.ok();
+            raise_quota_alarm(&node).await.ok();
+        }
+        let has_recovered = node.alarms.has_low_disks() && VoterDisks::collect(&node).await.has_recovered();
+        recovered = if has_recovered { recovered + 1 } else { 0 };
+        if recovered >= RECOVERED_CHECKS_MIN && propose_alarm(&node, AlarmAction::Deactivate, LOW_DISKS).await.is_ok() {
+            recovered = 0;
+            info!("cleared the NOSPACE alarm for low disks, since a quorum has free disk space again");
         }
         let status = node.consensus.status();
         // A lone member raises the alarm when it refuses a write.
@@ -58,11 +72,11 @@ pub(crate) async fn monitor(node: Arc<Node>) {
             silent = 0;
             continue;
         }
-        let disks = VoterDisks::collect(&node, false).await;
+        let disks = VoterDisks::collect(&node).await;
         silent = if disks.lacks_quorum(true) { silent + 1 } else { 0 };
         if disks.lacks_quorum(false) || silent > SILENT_CHECKS_MAX {
             // The next check retries after a failure.
-            raise_alarm(&node).await.ok();
+            raise_disk_alarm(&node).await.ok();
         } else if status.is_leader && last_transfer.as_ref().is_none_or(|(at, pause)| at.elapsed() > *pause) {
             let is_done = transfer_leadership(&node, &disks.others).await;
             last_transfer = Some((Stopwatch::start(), if is_done { TRANSFER_PAUSE } else { RETRY_PAUSE }));
@@ -80,15 +94,24 @@ async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
     false
 }
 
-async fn raise_alarm(node: &Node) -> Result<()> {
+async fn raise_quota_alarm(node: &Node) -> Result<()> {
+    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() {
+        return Ok(());
+    }
+    propose_alarm(node, AlarmAction::Activate, node.header_fields.member_id.0).await
+}
+
+async fn raise_disk_alarm(node: &Node) -> Result<()> {
     if node.alarms.no_space() || !node.admitter.can_raise_alarms() {
         return Ok(());
     }
-    let request = AlarmRequest {
-        action: alarm_request::AlarmAction::Activate.into(),
-        member_id: node.header_fields.member_id.0,
-        alarm: AlarmType::Nospace.into(),
-    };
+    propose_alarm(node, AlarmAction::Activate, LOW_DISKS).await?;
+    warn!("raised the NOSPACE alarm for low disks; it clears itself once a quorum has free disk space");
+    Ok(())
+}
+
+async fn propose_alarm(node: &Node, action: AlarmAction, member_id: u64) -> Result<()> {
+    let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
     node.consensus.propose(node.admitter.alarm(request)?).await.map(drop)
 }
 
@@ -97,23 +120,30 @@ struct VoterDisks {
     voters: usize,
     full: usize,
     silent: usize,
+    /// The voters with enough free space to take writes for a while.
+    recovered: usize,
     /// The other voters that have free space.
     others: Vec<MemberId>,
 }
 
 impl VoterDisks {
-    /// Asks all voters. `has_refused` means that this member has just refused a write for lack of disk space.
-    async fn collect(node: &Arc<Node>, has_refused: bool) -> Self {
+    /// Asks all voters.
+    async fn collect(node: &Arc<Node>) -> Self {
         let local_id = node.header_fields.member_id;
         let members = node.members.list();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
         let count = voters.len();
         let spaces = member_space::spaces(node, voters).await;
-        let (full, others): (Vec<_>, Vec<_>) =
-            spaces.iter().partition(|(member, space)| space.lacks_room || (has_refused && *member == local_id));
+        let (full, others): (Vec<_>, Vec<_>) = spaces.iter().partition(|(_, space)| space.lacks_room);
+        let recovered = others.iter().filter(|(_, space)| !space.is_disk_low).count();
         let others = others.into_iter().map(|(member, _)| member).filter(|member| *member != local_id).collect();
-        Self { voters: count, full: full.len(), silent: count - spaces.len(), others }
+        Self { voters: count, full: full.len(), silent: count - spaces.len(), recovered, others }
+    }
+
+    /// Whether the voters with enough free space are a quorum.
+    fn has_recovered(&self) -> bool {
+        2 * self.recovered > self.voters
     }
 
     /// Whether the voters with free space are no quorum. With `counts_silent`, unresponsive voters count as full.

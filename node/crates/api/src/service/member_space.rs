@@ -71,6 +71,7 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
         slowest_watcher: node.watch.slowest_watcher().map_or(0, |revision| revision.0),
         p99_write_us: metrics::get().recent.writes.p99_us(),
         lacks_room: node.admitter.is_disk_full(),
+        is_disk_low: node.admitter.is_disk_low(),
     })
 }
 

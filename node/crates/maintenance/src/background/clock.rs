@@ -1,4 +1,5 @@
-//! The clock thread. Ten times a second it expires leases, proposes what is due, and checks free space and stuck commits.
+//! The clock thread. Ten times a second it expires leases, proposes what is due, and checks for stuck commits. It never
+//! waits for a disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,13 +9,12 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::files::disk_reserve;
 use kuorum_base::{error, fatal, info, metrics, warn};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
-use kuorum_state::admission::space::{DiskUsage, FreeSpace};
+use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::auth::Author;
 use kuorum_state::auth::token::SimpleTokens;
 use kuorum_state::cluster::{Members, VersionChange};
@@ -34,15 +34,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A longer gap between two ticks means that the process or the machine was suspended. Load alone does not delay a tick that
 /// much.
 const SUSPENDED_MS: u64 = 1_000;
-/// The free disk space below which writes are refused. Requests that are already admitted need it for the next WAL segment and
-/// for a flush of the write buffer.
-pub(crate) const DISK_RESERVE_BYTES: u64 = 192 << 20;
-/// The engine needs free space to merge tables, and fails permanently without it. So the reserve grows by 1/N of the store's
-/// size, up to a limit.
-const MERGE_DIVISOR: u64 = 8;
-const MERGE_BYTES_MAX: u64 = 768 << 20;
-/// On a small disk the reserve is at most 1/N of its size.
-const DISK_RESERVE_DIVISOR: u64 = 3;
 /// A store commit that takes longer is logged (see fjall#257 for a commit that hangs forever).
 const STUCK_COMMIT_MS: u64 = 10_000;
 /// A commit that takes longer ends the process. When an engine worker fails, writers wait forever, and only a restart helps.
@@ -76,10 +67,8 @@ pub struct ClockParts {
     pub fallback: ScheduleFallback,
     pub registry: PluginRegistry,
     pub members: Members,
-    /// The directories of the store and of the WAL, which may be on different disks.
-    pub dirs: [PathBuf; 2],
-    /// Receives the free disk space.
-    pub free_space: FreeSpace,
+    /// The directory `member`, on the store's disk.
+    pub member_dir: PathBuf,
     /// The origin of monotonic time in this process.
     pub started: Instant,
     /// Closed when the node stops.
@@ -88,8 +77,6 @@ pub struct ClockParts {
 
 /// Starts the thread. It ends when the stop channel closes.
 pub fn start(parts: ClockParts) -> std::io::Result<JoinHandle<()>> {
-    // Before the first request: the disk may be full already.
-    parts.check_free_space();
     std::thread::Builder::new().name("clock".into()).spawn(move || {
         let (commit, marker, rates) = (CommitWatchdog::default(), MarkScheduler::default(), RateSampler::new());
         let (disk_responds, last_tick_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
@@ -166,8 +153,8 @@ impl ClockThread {
             let timeline = self.parts.registry.timeline();
             mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, (now_ms, unix_ms));
             self.rates.sample(now_ms, &self.parts.store.get());
-            self.parts.check_free_space();
             self.parts.store.get().release_views(now_ms);
+            self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
             self.check_commit(now_ms);
         }
     }
@@ -240,14 +227,20 @@ impl ClockThread {
     }
 
     fn check_commit(&mut self, now_ms: u64) {
-        let disk_responds = self.disk_responds.load(Ordering::Acquire);
+        // A commit may wait for free disk space for any time. A restart would not help it.
+        let is_disk_low = self.parts.admitter.is_disk_low();
+        let disk_responds = self.disk_responds.load(Ordering::Acquire) && !is_disk_low;
         let progress = self.commit.check(self.parts.store.get().running_commit(), disk_responds, now_ms);
         let (sequence, waited_ms) = (self.commit.sequence, now_ms - self.commit.since_ms);
         match progress {
             CommitProgress::Normal => {}
+            CommitProgress::Stuck if is_disk_low => error!(
+                "a commit of the store waits and the disk is nearly full; this member falls behind until it has free space",
+                "waited-ms" = waited_ms
+            ),
             CommitProgress::Stuck => {
                 error!("a commit of the store is stuck", sequence = sequence, "waited-ms" = waited_ms);
-                self.disk_responds = probe_disk(&self.parts.dirs[0]);
+                self.disk_responds = probe_disk(&self.parts.member_dir);
             }
             CommitProgress::Hung => fatal!(
                 "a commit of the store hangs and the member stops: look for errors of the disk, then start it again; \
@@ -255,31 +248,6 @@ impl ClockThread {
                 sequence = sequence,
                 "waited-ms" = waited_ms
             ),
-        }
-    }
-}
-
-impl ClockParts {
-    fn check_free_space(&self) {
-        let allocated_bytes = self.store.get().sizes().allocated_bytes;
-        self.sizes.set_allocated_bytes(allocated_bytes);
-        let merge_bytes = (allocated_bytes / MERGE_DIVISOR).min(MERGE_BYTES_MAX);
-        let disks = self.dirs.iter().enumerate().filter_map(|(position, dir)| {
-            // Some file systems report no sizes.
-            let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-            let (free, total) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-            let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(total / DISK_RESERVE_DIVISOR);
-            // The store's directory is the first.
-            if position == 0 {
-                // 0 means "not measured yet".
-                self.sizes.set_disk_free_bytes(free.max(1));
-                disk_reserve::reserve(dir, reserve);
-            }
-            Some((free, reserve))
-        });
-        // The fuller disk decides.
-        if let Some((free, reserve)) = disks.min_by_key(|(free, reserve)| free.saturating_sub(*reserve)) {
-            self.free_space.update(free, reserve);
         }
     }
 }
@@ -423,6 +391,7 @@ mod tests {
     use kuorum_raft::consensus::driver::DriverStatus;
     use kuorum_raft::consensus::handle::SharedStatus;
     use kuorum_state::admission::RequestLimits;
+    use kuorum_state::admission::space::FreeSpace;
     use kuorum_state::cluster::MemberId;
     use kuorum_state::lease::LeaseId;
     use kuorum_wal::{Index, Term};

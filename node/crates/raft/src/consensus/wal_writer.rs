@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::files::ballast;
 use kuorum_base::{error, metrics, warn};
 use kuorum_state::admission::space::FreeSpace;
 use kuorum_wal::{AppendStats, Log, LogError};
@@ -70,7 +71,7 @@ impl WalWriter {
     pub fn write(&self, append: &WalAppend) -> Result<bool, LogError> {
         throttle::record_wal_write();
         let begun = Stopwatch::start();
-        match self.append(append) {
+        match ballast::retry_if_full(LogError::is_no_space, || self.append(append)) {
             Ok(appended) => {
                 self.free_space.set_wal_blocked(false);
                 let metrics = metrics::get();
@@ -83,9 +84,16 @@ impl WalWriter {
             }
             Err(error) if error.is_no_space() => {
                 if !self.free_space.set_wal_blocked(true) {
-                    error!("the disk is full: writes wait until there is free space", error = error.to_string());
+                    error!(
+                        "the disk is full: the WAL takes no entries until there is free space on it",
+                        error = error.to_string()
+                    );
                 }
-                Ok(false)
+                // Compactions wait behind this append, so the entries for lagging members go now.
+                self.wal()
+                    .release_marked()
+                    .map(|_| false)
+                    .or_else(|error| if error.is_no_space() { Ok(false) } else { Err(error) })
             }
             Err(error) => Err(error),
         }
@@ -104,15 +112,23 @@ impl WalWriter {
     }
 
     /// Truncates the head of the WAL. On a full disk this waits for the next compaction, and nothing is lost. If the WAL is too
-    /// long, it also drops the entries retained for lagging members, which then get a Raft snapshot.
+    /// long, it also drops the entries retained for lagging members, which then get a Raft snapshot. On a low disk it drops all
+    /// that the store has.
     ///
     /// # Errors
     /// The same as for [`WalWriter::write`].
     pub fn compact(&self, compaction: &LogCompaction) -> Result<(), LogError> {
         let mut wal = self.wal();
         let LogCompaction { mark, through, evicted } = compaction;
-        let through = if evicted > through && wal.is_too_long() { *evicted } else { *through };
-        match wal.mark_snapshot(mark).and_then(|()| wal.release_to(through)) {
+        let through = if self.free_space.is_low() && wal.shrink() {
+            mark.index
+        } else if evicted > through && wal.is_too_long() {
+            *evicted
+        } else {
+            *through
+        };
+        let marked = ballast::retry_if_full(LogError::is_no_space, || wal.mark_snapshot(mark));
+        match marked.and_then(|()| wal.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
                 let error = error.to_string();

@@ -62,10 +62,12 @@ pub struct FreeSpace(Arc<FreeSpaceState>);
 struct FreeSpaceState {
     /// Free bytes above the reserve, as last measured.
     spare_bytes: AtomicU64,
+    /// Whether they were fewer than [`FreeSpace::margin_bytes`].
+    lacks_margin: AtomicBool,
     /// Bytes admitted since that measurement.
     admitted_bytes: AtomicU64,
     is_wal_blocked: AtomicBool,
-    /// True after a refusal was logged, until there is ample free space again.
+    /// True after a refusal was logged, until the disk is no longer low.
     is_logged: AtomicBool,
     /// Whether the other members' free space was queried since the last measurement.
     has_queried_peers: AtomicBool,
@@ -80,30 +82,54 @@ impl Default for FreeSpace {
 
 /// Worst-case write amplification: an admitted byte goes to the WAL, to a table, and to another one in a merge.
 const WRITE_AMPLIFICATION: u64 = 3;
+/// The largest ordinary write: etcd's default request limit.
+pub(crate) const ORDINARY_WRITE_BYTES_MAX: u64 = 3 << 19;
+/// The free bytes above the reserve from which the alarm for low disks is cleared. They exceed by far what the largest ordinary
+/// write needs, so that the alarm does not flap. On a small disk they are 1/N of the reserve, and at least the minimum.
+const MARGIN_BYTES_MAX: u64 = 24 << 20;
+const MARGIN_BYTES_MIN: u64 = 2 * WRITE_AMPLIFICATION * ORDINARY_WRITE_BYTES_MAX;
+const MARGIN_DIVISOR: u64 = 8;
 
 impl FreeSpace {
+    /// The free bytes above the reserve from which a disk no longer counts as low.
+    pub fn margin_bytes(reserve_bytes: u64) -> u64 {
+        (reserve_bytes / MARGIN_DIVISOR).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX)
+    }
+
     /// Records a new measurement of the disk.
     pub fn update(&self, free_bytes: u64, reserve_bytes: u64) {
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
+        let lacks_margin = spare_bytes < Self::margin_bytes(reserve_bytes);
         self.0.admitted_bytes.store(0, Ordering::Release);
         self.0.has_queried_peers.store(false, Ordering::Release);
         self.0.spare_bytes.store(spare_bytes, Ordering::Release);
-        if spare_bytes > reserve_bytes && self.0.is_logged.swap(false, Ordering::AcqRel) {
+        self.0.lacks_margin.store(lacks_margin, Ordering::Release);
+        if !self.is_low() && self.0.is_logged.swap(false, Ordering::AcqRel) {
             info!("the disk has free space again", free_bytes = free_bytes);
         }
     }
 
-    /// Returns true when a request of this cost still fits.
+    /// Whether the disk is full, or has too little above its reserve to take writes for long.
+    pub fn is_low(&self) -> bool {
+        self.0.lacks_margin.load(Ordering::Acquire) || self.is_wal_blocked()
+    }
+
+    /// Whether a request of this cost fits, after those that were admitted since the last measurement.
     pub(crate) fn fits(&self, cost_bytes: u64) -> bool {
+        self.has_space_for(self.0.admitted_bytes.load(Ordering::Acquire).saturating_add(cost_bytes))
+    }
+
+    /// Whether requests of this cost fit into the space that was last measured.
+    pub(crate) fn has_space_for(&self, cost_bytes: u64) -> bool {
         if self.is_wal_blocked() {
             return false;
         }
-        let admitted = self.0.admitted_bytes.load(Ordering::Acquire).saturating_add(cost_bytes);
         let spare_bytes = self.0.spare_bytes.load(Ordering::Acquire);
-        let fits = admitted.saturating_mul(WRITE_AMPLIFICATION) < spare_bytes;
+        let fits = cost_bytes.saturating_mul(WRITE_AMPLIFICATION) < spare_bytes;
         if !fits && !self.0.is_logged.swap(true, Ordering::AcqRel) {
             error!(
-                "writes are refused: the disk is nearly full; free up space, then disarm the alarm if there is one",
+                "writes are refused: the disk is nearly full; free space on it, or delete keys and compact; writes then \
+                 resume by themselves",
                 spare_bytes = spare_bytes
             );
         }

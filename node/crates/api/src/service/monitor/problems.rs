@@ -73,6 +73,11 @@ fn of_alarm(status: &ClusterStatusResponse, alarm: &ClusterAlarm) -> Problem {
         "NOSPACE" if alarm.member_id == 0 => {
             ("alarm-nospace", "a quota plugin has stopped puts", format!("see `kuorum quota show`, and {FREE_SPACE}"))
         }
+        "NOSPACE" if alarm.member_id == kuorum_state::alarm::LOW_DISKS => {
+            let advice = "free space on the disks that are nearly full, or follow \"Recover from a full disk\" in the manual; \
+                the alarm then clears itself";
+            ("alarm-nospace", "puts are refused, since disks are nearly full", advice.to_owned())
+        }
         "NOSPACE" => ("alarm-nospace", "puts are refused", format!("{FREE_SPACE}; then run `etcdctl alarm disarm`")),
         "CORRUPT" => {
             let advice = "stop the member, run `kuorum member rebuild` with its flags, and start it; if the alarm names no \

@@ -21,8 +21,8 @@ const FSYNC_WARNING_US: u32 = 500_000;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
-const FREE_SPACE: &str = "delete keys, run `etcdctl compact` and `etcdctl defrag --cluster`, or raise the quota with \
-    `kuorum quota set`; `kuorum top` shows what is large";
+const FREE_SPACE: &str = "delete keys, run `etcdctl compact --physical REVISION` with the current revision and \
+    `etcdctl defrag --cluster`, or raise the quota with `kuorum quota set`; `kuorum top` shows what is large";
 
 /// The problems, the worst first.
 pub(super) fn find(status: &ClusterStatusResponse) -> Vec<Problem> {

@@ -6,7 +6,7 @@ use kuorum_net::channel::AuthChannel;
 use kuorum_proto::kuorum::v1::upgrade_client::UpgradeClient;
 use kuorum_proto::kuorum::v1::{
     MemberBuild, UpgradeFinalizeRequest, UpgradeFinalizeResponse, UpgradeMember, UpgradeStatusRequest,
-    UpgradeStatusResponse,
+    UpgradeStatusResponse, ValueConversion,
 };
 use serde_json::{Value, json};
 use tonic::{Response, Status};
@@ -73,7 +73,21 @@ fn show(status: &UpgradeStatusResponse) {
     };
     output::headed_table(&["MEMBER", "BUILD", "LEVEL", "MARKED", "HIGHEST"], status.members.iter().map(row));
     output::line(&format!("feature level: {}", status.level));
+    for member in &status.members {
+        if let Some(state) = conversion_text(member) {
+            let name = output::member_label(member.id, &member.name, member.is_learner);
+            output::line(&format!("conversion to value files on {name}: {state}"));
+        }
+    }
     output::line(&format!("next: {}", status.next));
+}
+
+fn conversion_text(member: &UpgradeMember) -> Option<&'static str> {
+    match member.build.as_ref()?.conversion() {
+        ValueConversion::None => None,
+        ValueConversion::Running => Some("running"),
+        ValueConversion::WaitsForSpace => Some("waiting for space"),
+    }
 }
 
 fn as_json(status: &UpgradeStatusResponse) -> Value {
@@ -95,6 +109,7 @@ fn as_json(status: &UpgradeStatusResponse) -> Value {
             "level": level(|build| build.level),
             "marked_level": level(|build| build.marked_level),
             "level_max": level(|build| build.level_max),
+            "conversion": conversion_text(member),
         })
     };
     json!({

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use kuorum_base::info;
 use kuorum_proto::kuorum::v1::{
     MemberBuild, MemberBuildRequest, UpgradeFinalizeRequest, UpgradeFinalizeResponse, UpgradeMember,
-    UpgradeStatusRequest, UpgradeStatusResponse,
+    UpgradeStatusRequest, UpgradeStatusResponse, ValueConversion,
 };
 use kuorum_state::admission::{Admitted, Admitter};
 use kuorum_state::auth::AuthState;
@@ -168,7 +168,16 @@ pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Re
         failure: failure.map(|error| error.to_string()).unwrap_or_default(),
         has_reports: true,
         has_repair: true,
+        conversion: conversion(node).into(),
     })
+}
+
+fn conversion(node: &Node) -> ValueConversion {
+    let store = node.store.get();
+    if node.members.level().require(Feature::ValueFiles).is_err() || store.is_converted() {
+        return ValueConversion::None;
+    }
+    if store.conversion_waits_for_space() { ValueConversion::WaitsForSpace } else { ValueConversion::Running }
 }
 
 fn builds(members: &[UpgradeMember]) -> impl Iterator<Item = &MemberBuild> {
@@ -203,6 +212,12 @@ fn label(member: &UpgradeMember) -> String {
     if member.name.is_empty() { format!("member {id}") } else { format!("member {} ({id})", member.name) }
 }
 
+/// Names the members whose builds match.
+fn labels_of(members: &[UpgradeMember], matches: impl Fn(&MemberBuild) -> bool) -> String {
+    let matching = members.iter().filter(|member| member.build.as_ref().is_some_and(&matches));
+    matching.map(label).collect::<Vec<_>>().join(", ")
+}
+
 fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
     let (level, target) = (builds(&members).map(|build| build.level).max().unwrap_or(0), target(&members));
     let known =
@@ -212,13 +227,18 @@ fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
     let (is_final, ready) = (level >= target.0, check_ready(&members, target));
     let can_finalize = !is_final && ready.is_ok();
     let is_begun = builds(&members).any(|build| build.marked_level > level);
-    let lags = |member: &&UpgradeMember| member.build.as_ref().is_some_and(|build| build.level < level);
-    let lagging = members.iter().filter(lags).map(label).collect::<Vec<_>>().join(", ");
+    let lagging = labels_of(&members, |build| build.level < level);
+    let waiting = labels_of(&members, |build| build.conversion() == ValueConversion::WaitsForSpace);
     let next = match ready {
         Err(obstacles) if is_final => obstacles.to_string(),
         Err(obstacles) => format!("{obstacles}; then run `kuorum upgrade finalize`"),
         Ok(()) if !lagging.is_empty() => {
             format!("wait until {lagging} has applied level {level}; if that lasts, replace it")
+        }
+        Ok(()) if !waiting.is_empty() => {
+            format!(
+                "free disk space on {waiting}: the conversion to value files waits for it, and the log says how much"
+            )
         }
         Ok(()) if is_final => "nothing: the cluster is at the highest feature level".to_owned(),
         Ok(()) if is_begun => "finalizing was interrupted: run `kuorum upgrade finalize` again".to_owned(),

@@ -25,6 +25,8 @@ pub(super) struct ConversionCursor {
     last: Option<Bytes>,
     /// Whether the disk was found to have space for all of it.
     has_space: bool,
+    /// Whether the last step did not fit.
+    waits_for_space: bool,
 }
 
 /// The state of the conversion after a step.
@@ -84,6 +86,23 @@ impl Store {
         }
         // A physical compaction must not remove a record between its read and its commit, which would bring it back.
         let cursor = &mut *self.0.rewriting.lock();
+        let step = self.convert_next(cursor);
+        cursor.waits_for_space = matches!(step, Err(StorageError::NoSpace { .. }));
+        step
+    }
+
+    /// Whether the store has all large values in value files.
+    pub fn is_converted(&self) -> bool {
+        self.0.storage.layout() == Layout::Converted
+    }
+
+    /// Whether the conversion waits for free disk space. Never blocks, and is false while the store is being rewritten.
+    pub fn conversion_waits_for_space(&self) -> bool {
+        self.0.rewriting.try_lock().is_some_and(|cursor| cursor.waits_for_space)
+    }
+
+    fn convert_next(&self, cursor: &mut ConversionCursor) -> Result<Conversion, StorageError> {
+        let storage = &self.0.storage;
         let after = cursor.last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let (mut batch, mut moved_bytes, mut read_bytes, mut last) = (storage.batch(), 0, 0, None);
         let mut obsolete = self.0.floor.filters()();

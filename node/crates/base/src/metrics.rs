@@ -25,8 +25,8 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use ::metrics::Counter;
 pub use backup::BackupMetrics;
 pub use group::{
-    ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, ServerMetrics,
-    WatchMetrics,
+    ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, RepairMetrics,
+    ServerMetrics, WatchMetrics,
 };
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
@@ -55,6 +55,7 @@ pub struct Metrics {
     /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
+    repairs: OnceLock<RepairMetrics>,
     audit_lines_lost: OnceLock<Counter>,
     policies: OnceLock<PolicyMetrics>,
     backups: OnceLock<BackupMetrics>,
@@ -167,6 +168,7 @@ impl Metrics {
             latencies: Latencies::default(),
             alarms: Mutex::default(),
             client_buffer: OnceLock::new(),
+            repairs: OnceLock::new(),
             audit_lines_lost: OnceLock::new(),
             policies: OnceLock::new(),
             backups: OnceLock::new(),
@@ -263,6 +265,10 @@ impl Metrics {
     /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
     pub fn client_buffer(&self) -> &ClientBufferMetrics {
         self.client_buffer.get_or_init(|| ClientBufferMetrics::register(&self.registrar))
+    }
+
+    pub fn repairs(&self) -> &RepairMetrics {
+        self.repairs.get_or_init(|| RepairMetrics::register(&self.registrar))
     }
 
     /// The series that cover all plugins. They appear with the first call, so a cluster without plugins has none.

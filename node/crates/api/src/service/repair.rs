@@ -132,7 +132,7 @@ impl Repair {
             clippy::cast_precision_loss,
             reason = "a gauge is a float; the store lists far fewer than 2^53 values"
         )]
-        metrics::get().disk.damaged_values.set(findings.values.len() as f64);
+        metrics::get().repairs().damaged_values.set(findings.values.len() as f64);
     }
 
     /// The known corruption, with the names of keys. Empty if there is none.

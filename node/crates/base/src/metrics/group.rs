@@ -175,8 +175,6 @@ pub struct DiskMetrics {
     pub defrag_seconds: Histogram,
     pub snapshot_seconds: Histogram,
     pub defrag_inflight: Gauge,
-    pub damaged_values: Gauge,
-    pub repaired_values: Counter,
 }
 
 impl DiskMetrics {
@@ -192,6 +190,18 @@ impl DiskMetrics {
             snapshot_seconds: r
                 .histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to send a snapshot to a client."),
             defrag_inflight: r.gauge("etcd_disk_defrag_inflight", "1 while the store is being defragmented, else 0."),
+        }
+    }
+}
+
+pub struct RepairMetrics {
+    pub damaged_values: Gauge,
+    pub repaired_values: Counter,
+}
+
+impl RepairMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
             damaged_values: r.gauge(
                 "kuorum_disk_damaged_values",
                 "Large values that this member can't read, and has not repaired yet.",

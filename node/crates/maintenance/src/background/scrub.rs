@@ -47,6 +47,8 @@ pub fn start(store: CurrentStore, report: impl FnMut(&Findings) + Send + 'static
 
 fn run(current: &CurrentStore, mut report: impl FnMut(&Findings)) -> ! {
     throttle::lower_priority(throttle::NICENESS);
+    // Exports the zeros.
+    metrics::get().repairs();
     loop {
         let mut scrubber = Scrubber::new(current.get());
         // A Raft snapshot replaces the store, and its corruption with it.
@@ -143,7 +145,7 @@ impl Scrubber {
     fn repair(&mut self) {
         let repaired = self.store.repair_values();
         for value in repaired.iter().flatten() {
-            metrics::get().disk.repaired_values.increment(1);
+            metrics::get().repairs().repaired_values.increment(1);
             warn!("repaired a damaged value", key = key_text(value), revision = value.revision, error = value.cause);
         }
         let asked = self.logged.clone();

@@ -44,7 +44,7 @@ fn full_scrape() -> String {
             metrics.transfers(TransferDirection::Outgoing, "b"),
             metrics.transfers(TransferDirection::Incoming, "b"),
         ),
-        (metrics.policies(), metrics.plugin("a"), metrics.plans("a")),
+        (metrics.policies(), metrics.plugin("a"), metrics.plans("a"), metrics.repairs()),
     );
     metrics.count_learner_refused("a");
     metrics.set_build("a", "a");

@@ -76,6 +76,12 @@ fn a_damaged_value_becomes_a_deletion_and_the_wal_is_replayed() {
             put_all(&member.client(), [(key.into(), value.clone())]).await;
         }
         restart(&mut member).await;
+        let store = member.data_dir().join("member/store");
+        flip(&store, &outdated[100..132]);
+        let file = member.home().join("saved.db");
+        let refused = run_with(&[], &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
+        assert!(refused.refusal().contains("kuorum snapshot salvage"), "{refused:?}");
+
         put_all(&member.client(), [("overwritten".into(), "new".into())]).await;
         let compare = pb::Compare {
             key: "lost".into(),
@@ -86,14 +92,9 @@ fn a_damaged_value_becomes_a_deletion_and_the_wal_is_replayed() {
         let put = pb::PutRequest { key: "else".into(), ..pb::PutRequest::default() };
         let failure = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
         member.client().kv.txn(pb::TxnRequest { compare: vec![compare], success: Vec::new(), failure }).await.unwrap();
-        let store = member.data_dir().join("member/store");
-        [&lost, &outdated].into_iter().for_each(|value| flip(&store, &value[100..132]));
-        let file = member.home().join("saved.db");
-        let refused = run_with(&[], &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
-        assert!(refused.refusal().contains("kuorum snapshot salvage"), "{refused:?}");
-        assert!(salvage(&member).refusal().contains("stop it first"));
 
         member.kill();
+        flip(&store, &lost[100..132]);
         fs::write(member.data_dir().join("member/damaged"), "found earlier").unwrap();
         let before = files(member.data_dir());
         let printed = salvage(&member);
@@ -139,5 +140,18 @@ fn a_corrupt_block_costs_only_its_own_versions() {
         assert!((900..=997).contains(&expected.len()), "{printed:?}");
         expected.insert("in the WAL".into(), "yes".into());
         assert!(restored(&member).await == expected);
+    });
+}
+
+#[test]
+fn a_running_member_and_a_missing_wal_are_refused() {
+    block_on(async {
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        member.flags.push(format!("--wal-dir={}", member.home().join("wal").display()));
+        member.start();
+        member.ready().await;
+        assert!(salvage(&member).refusal().contains("stop it first"));
+        member.kill();
+        assert!(salvage(&member).refusal().contains("--wal-dir"));
     });
 }

@@ -3,7 +3,7 @@
 //! Opening a store changes its files, so all work is done on a copy. The intact versions go into a new store, with placeholders for
 //! lost values. The entries that only the WAL has are applied there. In the snapshot, each placeholder becomes a deletion.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -28,7 +28,7 @@ use kuorum_store::storage::{DamagedValue, StorageError};
 use kuorum_wal::{FileDisk, Index, Log, LogEntry, LogError, Recovered};
 
 use super::current::{self, StoreInUse};
-use super::{recovery, takeover, ttl_seconds_min};
+use super::{recovery, ttl_seconds_min};
 
 /// The unit in which an unreadable file is copied.
 const SECTOR_BYTES: usize = 4_096;
@@ -77,8 +77,11 @@ pub(crate) fn salvage(config: &Config, work_dir: &Path) -> Result<Salvage> {
     if !current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
         bail!("{}: no store of Kuorum is here: name the member's --data-dir", config.member.data_dir.display());
     }
-    let lock = member_dir.join("lock");
-    let _lock = lock.exists().then(|| takeover::lock_path(&lock, File::try_lock, "a member runs on")).transpose()?;
+    // A restored directory has no lock yet.
+    let lock = File::open(member_dir.join("lock")).ok();
+    if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
+        bail!("{}: a member runs on this data directory: stop it first", config.member.data_dir.display());
+    }
     let wal_dir = config.member.wal_dir();
     if !wal_dir.is_dir() {
         bail!(

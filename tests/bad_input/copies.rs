@@ -101,12 +101,21 @@ async fn db_bytes(member: &Member) -> u64 {
     member.client().maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().db_size.unsigned_abs()
 }
 
-/// Writes more than the volume holds, in values that compress a hundredfold.
-async fn fill_compressible(client: &Client) {
-    let mut random = Random::new(1);
+/// Starts a member, and writes more than its volume holds, in values that compress a hundredfold.
+async fn start_with_compressible_values(member: &mut Member) -> Option<SmallDisk> {
+    // Until the volume shrinks, no burst of writes is refused.
+    let disk = on_small_disk(member, 1_000)?;
+    member.start();
+    let (client, mut random) = (member.ready().await, Random::new(1));
     for key in 0..80_u8 {
-        put_all(client, [(vec![key], noise(&mut random, 5_000).repeat(200))]).await;
+        put_all(&client, [(vec![key], noise(&mut random, 5_000).repeat(200))]).await;
     }
+    let deadline = Deadline::after(DONE_WITHIN);
+    disk.resize(VOLUME_MIB);
+    while quota(member, &["show"]).json()["members"][0]["disk_free_bytes"].as_u64() > Some(VOLUME_MIB << 20) {
+        assert!(!deadline.has_passed(), "the member does not measure its disk");
+    }
+    Some(disk)
 }
 
 /// Keys of two hashes each, with small values.
@@ -121,10 +130,11 @@ fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
         let backups = tempfile::tempdir().unwrap();
         let flags = [QUOTA, SHORT_LOG[0], SHORT_LOG[1], &format!("--backup-dir={}", backups.path().display())];
         let mut first = Member::new(&Subject::kuorum(), &flags);
-        let Some(_disk) = on_small_disk(&mut first, VOLUME_MIB) else { return };
-        first.start();
-        fill_compressible(&first.ready().await).await;
+        let Some(disk) = start_with_compressible_values(&mut first).await else { return };
         let file = saved(&first);
+        let beside = disk.path().join("saved.db").display().to_string();
+        let refused = run_with(&[], &["snapshot", "save", &beside, "--endpoints", &first.endpoint()]);
+        assert!(refused.refusal().contains("another disk") && std::fs::read_dir(disk.path()).unwrap().count() == 1);
         assert!(!first.log().contains("a snapshot takes longer"));
 
         let mut learner = learner_of(&first, &[QUOTA]).await;
@@ -151,11 +161,8 @@ fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
     let server = WebDav::started();
     block_on(async {
         let credentials = format!("--plugin-credentials={}", server.credentials().display());
-        let recipient = "--backup-recipients=age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
-        let mut member = Member::new(&Subject::kuorum(), &[QUOTA, &credentials, recipient]);
-        let Some(_disk) = on_small_disk(&mut member, VOLUME_MIB) else { return };
-        member.start();
-        fill_compressible(&member.ready().await).await;
+        let mut member = Member::new(&Subject::kuorum(), &[QUOTA, &credentials]);
+        let Some(_disk) = start_with_compressible_values(&mut member).await else { return };
         let grant = format!("store={}/backups", server.url());
         let setup = ["--config-json", r#"{"folder": "a"}"#, "--http", &grant, "--credentials", "store=dav"];
         ask(&member, &[&["load", "builtin:backup-webdav"], &setup[..]].concat()).json();
@@ -222,6 +229,18 @@ fn a_restore_from_backups_frees_compacted_history_on_the_way() {
         let Some(_disk) = on_small_disk(&mut restored, VOLUME_MIB) else { return };
         let client = restore(&mut restored, backups.path()).await;
         assert_eq!(put_all(&client, [(b"k".to_vec(), value)]).await, 92);
+    });
+}
+
+#[test]
+fn a_backup_that_does_not_fit_is_not_begun() {
+    block_on(async {
+        let home = tempfile::tempdir().unwrap();
+        let Some(disk) = SmallDisk::mount(home.path().join("backups"), 1) else { return };
+        let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", disk.path().display())]).await;
+        put_all(&member.client(), [(b"k".to_vec(), vec![0; 1_200_000])]).await;
+        let refused = run_with(&[], &["backup", "now", "--full", "--endpoints", &member.endpoint()]);
+        assert!(refused.refusal().contains("No space left for a backup of 2 MiB"), "{refused:?}");
     });
 }
 

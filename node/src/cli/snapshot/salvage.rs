@@ -45,6 +45,7 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
     save::write_file(&file, |out| {
         let scratch = ScratchDir::within(&work_dir)?;
         let salvaged = salvage::salvage(&config, &scratch.0)?;
+        save::check_fits(&out, salvaged.snapshot.file_bytes())?;
         let report = report(&salvaged);
         let (revision, lost) = (salvaged.snapshot.revision, salvaged.left_out.len());
         let (mut out, hash) = salvaged.snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();

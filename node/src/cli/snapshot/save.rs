@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_base::files::disk_reserve;
 use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -58,9 +59,12 @@ async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> Result<St
     let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
     let mut progress = None;
     while let Some(message) = messages.message().await.map_err(refused)? {
-        out.write_all(&message.blob).context("the file can't be written")?;
         let bytes = message.blob.len() as u64;
         let total = message.remaining_bytes.saturating_add(bytes);
+        if progress.is_none() {
+            check_fits(&out, total)?;
+        }
+        out.write_all(&message.blob).context("the file can't be written")?;
         progress.get_or_insert_with(|| Progress::new("saving", total)).add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
@@ -74,4 +78,16 @@ async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> Result<St
     }
     out.sync_all().context("the file can't be written")?;
     Ok(version)
+}
+
+/// Refuses to begin a file that would fill its disk, which may be the member's.
+pub(super) fn check_fits(out: &File, bytes: u64) -> Result<()> {
+    let free_bytes = disk_reserve::available_for_file(out, 0);
+    if bytes > free_bytes {
+        let (needed_mib, free_mib) = (bytes.div_ceil(1 << 20), free_bytes >> 20);
+        bail!(
+            "the file takes {needed_mib} MiB, since it is not compressed, and {free_mib} are free: save it on another disk"
+        );
+    }
+    Ok(())
 }

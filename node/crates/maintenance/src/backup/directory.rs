@@ -148,6 +148,12 @@ impl Target for DirectoryTarget {
         if final_path.exists() {
             return Err(TargetError::Permanent(format!("{} exists already", final_path.display())));
         }
+        let free_bytes = disk_reserve::available_bytes(&self.path);
+        if meta.size_hint_bytes > free_bytes {
+            let (needed_mib, free_mib) = (meta.size_hint_bytes.div_ceil(1 << 20), free_bytes >> 20);
+            let text = format!("No space left for a backup of {needed_mib} MiB: {free_mib} MiB can be used");
+            return Err(io_error(&self.path)(io::Error::new(io::ErrorKind::StorageFull, text)));
+        }
         let part = part_path(&final_path);
         // Other users must not read the files, since they hold all keys and values.
         DirBuilder::new().mode(0o700).create(&part).map_err(io_error(&part))?;
@@ -228,7 +234,8 @@ impl Upload for DirectoryUpload<'_> {
             File::open(&part)?.sync_all()?;
             fs::rename(&part, &final_path)
         };
-        write_all().map_err(io_error(&part))?;
+        // Best effort, as in `abort`.
+        write_all().inspect_err(|_| drop(remove_all(&part))).map_err(io_error(&part))?;
         directory.sync()?;
         Ok(UploadReceipt { bytes, location: final_path.display().to_string() })
     }

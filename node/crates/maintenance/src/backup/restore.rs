@@ -131,7 +131,9 @@ pub(super) fn copy(
             object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
         let download = DownloadReader::new(target.open(&backup.id)?);
         let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, progress: &mut progress };
-        let mut sink = UploadWriter::new(copies.begin(meta)?, &|_| true);
+        // The size of a compressed copy is not known yet.
+        let size_hint_bytes = if matches!(form, CopyForm::Exact) { *bytes } else { 0 };
+        let mut sink = UploadWriter::new(copies.begin(&ObjectMeta { size_hint_bytes, ..meta.clone() })?, &|_| true);
         let copied = match form {
             CopyForm::Exact => io::copy(&mut source, &mut sink).map(drop),
             CopyForm::Compressed(keys) => encryption::plaintext_of(source, keys)

@@ -36,6 +36,20 @@ fn read(file: &[u8], keys: &DecryptionKeys) -> io::Result<Vec<u8>> {
     Ok(all)
 }
 
+#[test]
+fn a_download_is_decrypted_into_a_compressed_copy() {
+    let plaintext = vec![7; 3 * CHUNK_BYTES];
+    let (file, key) = encrypt(&plaintext);
+    for download in [&file, &plaintext] {
+        let mut copy = Vec::new();
+        let mut source = plaintext_of(&download[..], &DecryptionKeys::of_files([&key].into_iter())).unwrap();
+        compression::compress(&mut source, &mut copy).unwrap();
+        assert!(copy.len() < CHUNK_BYTES && read(&copy, &DecryptionKeys::default()).unwrap() == plaintext);
+    }
+    let mut truncated = plaintext_of(&file[..file.len() - 1], &keys()).unwrap();
+    assert!(compression::compress(&mut truncated, &mut Vec::new()).is_err());
+}
+
 /// The fixture is a full backup and an increment, written by a release with its own implementation of age. Never regenerate it.
 #[test]
 fn released_backups_open_with_a_key_file_from_any_editor() {

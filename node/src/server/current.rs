@@ -9,6 +9,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use kuorum_base::files::{self, ballast};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Index, SnapshotMark, Term};
 use serde::de::IgnoredAny;
@@ -73,7 +74,8 @@ pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io:
     let mut content =
         CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None, unknown: BTreeMap::new() };
     content.crc32c = Some(content.checksum());
-    replace_file(member_dir, FILE, TEMPORARY, &serde_json::to_vec(&content)?)
+    let content = serde_json::to_vec(&content)?;
+    ballast::retry_if_full(files::is_no_space, || replace_file(member_dir, FILE, TEMPORARY, &content))
 }
 
 /// Finds the store in use, and removes the others.

@@ -142,9 +142,8 @@ pub fn upload_slots() -> StreamSlots {
 }
 
 impl Node {
-    /// The sizes of the store, including plugin components.
     pub(crate) fn sizes(&self) -> StoreSizes {
-        self.store.get().sizes().plus_in_use(self.plugins.chunk_bytes())
+        self.store.get().sizes()
     }
 
     /// Waits until the budget has capacity for a response, at most for the request timeout.

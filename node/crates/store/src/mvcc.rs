@@ -42,6 +42,7 @@ pub mod revision;
 pub mod salvage;
 mod selection;
 pub mod sink;
+mod size;
 pub(crate) mod startup;
 pub mod store;
 pub mod tree;
@@ -66,8 +67,9 @@ pub use large_values::Conversion;
 pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
 pub use pin::{PinLoss, RevisionPin};
 pub use read_budget::ReadBudget;
+pub use size::StoreSizes;
 pub use startup::{LoadedCheckpoint, open, open_with};
-pub use store::{KvHash, Store, StoreSizes};
+pub use store::{KvHash, Store};
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
 pub use versions::KeyVersions;

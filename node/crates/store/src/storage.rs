@@ -16,10 +16,12 @@ mod filters;
 mod fjall_engine;
 mod flusher;
 mod foreign;
+mod garbage;
 mod journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod merging;
+mod rewriting;
 mod space;
 mod tables;
 #[cfg(test)]
@@ -41,6 +43,7 @@ pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
+pub(crate) use self::garbage::Census;
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
@@ -189,10 +192,27 @@ impl Storage {
         self.fjall().is_some_and(|engine| engine.backlog().l0_runs >= backpressure::L0_RUNS_MANY)
     }
 
-    /// Rewrites all tables without their obsolete records. `kv` has at most `live_bytes` of others. Reads and writes go on.
-    pub(crate) fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
+    /// Rewrites all tables without their obsolete records. Reads and writes go on. A census before it tells the space that it needs.
+    pub(crate) fn rewrite(&self) -> Result<(), StorageError> {
         self.persist()?;
-        dispatch!(Engine, &self.0, |engine| engine.rewrite(live_bytes))
+        dispatch!(Engine, &self.0, |engine| engine.rewrite())
+    }
+
+    /// Begins to measure the garbage in the tables. Also returns this record of `sys` as the tables have it.
+    pub(crate) fn begin_census(&self, key: &[u8]) -> Result<(Census, Option<Bytes>), StorageError> {
+        self.fjall().map_or(Ok((Census::default(), None)), |engine| engine.begin_census(key))
+    }
+
+    /// Takes a census that has got all live records of those tables.
+    pub(crate) fn end_census(&self, census: Census) {
+        if let Some(engine) = self.fjall() {
+            engine.end_census(census);
+        }
+    }
+
+    /// The part of [`Storage::allocated_bytes`] that a defragmentation would free, as of the last census and collection.
+    pub(crate) fn garbage_bytes(&self) -> u64 {
+        self.fjall().map_or(0, |engine| engine.garbage_bytes())
     }
 
     /// Declares the records of `rev` below this key obsolete. Whole tables of them go at once, and the others in later merges.
@@ -234,7 +254,7 @@ impl Storage {
         self.fjall().map_or(0, |engine| engine.trees.table_bytes(Keyspace::Kv))
     }
 
-    /// Fails if the disk has less free space than this. The store takes no more writes once a table has met a full disk.
+    /// Fails if the disk has less free space than this.
     pub(crate) fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.check_free_space(needed_bytes))
     }
@@ -261,6 +281,13 @@ impl Storage {
     /// The number of the running commit, if there is one.
     pub(crate) fn running_commit(&self) -> Option<u64> {
         self.fjall()?.running_commit()
+    }
+
+    /// Makes the disk so small that this many bytes are free.
+    #[cfg(test)]
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        let engine = self.fjall().expect("only a real store has a disk");
+        engine.space.test_disk_bytes.store(tests::used_bytes(&engine.path) + bytes, Ordering::Relaxed);
     }
 
     /// The engine for operations that concern only a real disk. `None` in the simulation.

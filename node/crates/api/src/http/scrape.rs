@@ -70,7 +70,7 @@ fn sample(node: &Node) {
     let mvcc = &metrics.mvcc;
     let sizes = node.sizes();
     mvcc.db_bytes.set(sizes.allocated_bytes as f64);
-    mvcc.db_in_use_bytes.set(sizes.allocated_in_use_bytes() as f64);
+    mvcc.db_in_use_bytes.set(sizes.in_use_bytes as f64);
     mvcc.etcd_bytes.set(crate::service::quota::etcd_bytes(node) as f64);
     mvcc.keys.set(node.store.get().key_count() as f64);
     mvcc.current_revision.set(node.store.get().revision().0 as f64);

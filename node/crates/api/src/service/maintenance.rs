@@ -41,7 +41,7 @@ pub(crate) async fn status(node: Arc<Node>, _: Arc<Caller>, _: StatusRequest) ->
         raft_term: raft.term.get(),
         raft_applied_index: raft.applied.get(),
         errors,
-        db_size_in_use: i64::try_from(sizes.allocated_in_use_bytes()).unwrap_or(i64::MAX),
+        db_size_in_use: i64::try_from(sizes.in_use_bytes).unwrap_or(i64::MAX),
         is_learner: node.is_learner(),
         storage_version: versions.cluster.to_string(),
         db_size_quota: node.quota_bytes(),

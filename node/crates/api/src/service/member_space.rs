@@ -65,7 +65,7 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
     let sizes = node.sizes();
     Ok(SpaceResponse {
         db_bytes: sizes.allocated_bytes,
-        in_use_bytes: sizes.allocated_in_use_bytes(),
+        in_use_bytes: sizes.in_use_bytes,
         disk_free_bytes: node.admitter.disk_free_bytes(),
         is_defragmenting: node.background.is_defragmenting(),
         slowest_watcher: node.watch.slowest_watcher().map_or(0, |revision| revision.0),

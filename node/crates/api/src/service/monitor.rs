@@ -252,7 +252,7 @@ async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<Mem
         revision: store.revision().0,
         keys: store.key_count(),
         db_bytes: sizes.allocated_bytes,
-        in_use_bytes: sizes.allocated_in_use_bytes(),
+        in_use_bytes: sizes.in_use_bytes,
         quota_bytes: node.admitter.quota_bytes().unwrap_or(0),
         disk_free_bytes: node.admitter.disk_free_bytes(),
         is_disk_full: node.admitter.is_disk_full(),

@@ -380,7 +380,7 @@ impl AdmissionCheck<'_> {
         let roles: Vec<&str> = caller.roles.iter().map(String::as_str).collect();
         let (store, raft) = (node.store.get(), node.consensus.status());
         let (db_bytes, quota_bytes) = node.admitter.space();
-        let in_use_bytes = (store.in_use_disk_bytes() + node.plugins.chunk_bytes()).min(db_bytes);
+        let in_use_bytes = store.in_use_disk_bytes().min(db_bytes);
         let input = AdmissionInput {
             ctx: loaded_plugins::call_context(
                 &store,

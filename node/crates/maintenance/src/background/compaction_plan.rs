@@ -100,7 +100,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats } = call;
         let store = context.store.get();
-        let sizes = store.sizes().plus_in_use(context.registry.chunk_bytes());
+        let sizes = store.sizes();
         let recent = &metrics::get().recent;
         let (_, quota_bytes) = context.admitter.space();
         let live_keys = store.key_count();
@@ -110,7 +110,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             live_keys,
             versions: versions(live_keys, ctx),
             db_bytes: sizes.allocated_bytes,
-            in_use_bytes: sizes.allocated_in_use_bytes(),
+            in_use_bytes: sizes.in_use_bytes,
             quota_bytes,
             writes_per_s: recent.writes_per_s(),
             slowest_watcher: stats.slowest_watcher,

@@ -303,7 +303,7 @@ impl ScriptRunner {
                 batch.commit()?;
                 Ok(String::new())
             }
-            "in-use" => Ok(format!("{} bytes", self.parts().store.sizes().in_use_bytes)),
+            "in-use" => Ok(format!("{} bytes", self.parts().store.in_use_bytes())),
             "begin" => {
                 self.batch_open = true;
                 Ok(String::new())

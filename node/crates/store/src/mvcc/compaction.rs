@@ -21,13 +21,11 @@ use kuorum_base::failpoint::{Failpoint, is_enabled};
 
 use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::store::{KvHash, RATIO_ONE, Store, StoreSizes};
-use crate::mvcc::{hash, long_scan};
+use crate::mvcc::store::{KvHash, Store};
+use crate::mvcc::{hash, long_scan, startup};
 use crate::storage::values::Tolerance;
 use crate::storage::{Keyspace, StorageError, StorageView, WriteBatch};
 
-/// Free disk space needed to flush the write buffer.
-const FLUSH_SPACE_BYTES: u64 = 32 << 20;
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
 pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
 /// The `sys` record with the first revision from which `rev` has all changes.
@@ -78,37 +76,40 @@ impl Store {
         if to <= before.revision {
             // The disk may have been full after the pass.
             if self.0.floor.get() < before.revision.0 {
-                self.raise_floor(before.revision)?;
+                self.raise_floor(before.revision, self.checkpointed().next())?;
             }
             return Ok(CompactionStats::default());
         }
-        self.check_free_space(FLUSH_SPACE_BYTES)?;
+        // The compacted revision must be durable before any record below it is removed.
+        self.persist()?;
         let hash = match hash::hash(&self.0, before.revision, to, hash::HashPurpose::Compaction) {
             // The disk has no space for sorting. Compaction frees space, so it goes on without a hash.
             Err(StorageError::Io { .. }) => None,
             hashed => Some(hashed?),
         };
-        // The compacted revision must be durable before any record below it is removed.
-        self.persist()?;
         self.hold_pinned_below(to);
-        self.0.is_compacting.store(true, Ordering::Release);
+        let is_resumed = self.0.compaction_begun.fetch_max(to.0, Ordering::AcqRel) > before.revision.0;
         let batch = self.0.storage.batch();
-        let mut pass = CompactionPass { store: self, batch, records: 0, stats: CompactionStats::default(), pause };
+        let mut pass =
+            CompactionPass { store: self, batch, records: 0, batch_bytes: 0, stats: CompactionStats::default(), pause };
         pass.run(before.revision, to)?;
         let stats = pass.finish(before, to)?;
-        // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
-        if let Some(hash) = hash.filter(|_| before.revision >= self.0.compacted_at_start) {
+        // A pass that resumes after a crash or a full disk has hashed a partly removed history. etcd keeps no hash then either.
+        if let Some(hash) = hash.filter(|_| !is_resumed) {
             let compact_revision = before.revision.0;
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
-        self.raise_floor(to).map(|()| stats)
+        self.raise_floor(to, self.checkpointed().next()).map(|()| stats)
     }
 
-    /// Lets the engine drop what a finished pass has made obsolete.
-    fn raise_floor(&self, to: Revision) -> Result<(), StorageError> {
-        let below = ChangeId { main: to.min(self.0.checkpoint.revision().next()), sub: 0 };
+    /// Lets the engine drop what a finished pass has made obsolete, except for the changes from `kept` on.
+    fn raise_floor(&self, to: Revision, kept: Revision) -> Result<(), StorageError> {
+        assert!(to <= self.compacted(), "the floor is raised to {to}, above the compacted revision");
+        let retained = startup::read_retained(&self.0.storage.view())?;
+        let below = ChangeId { main: to.min(kept).max(retained), sub: 0 };
         let mut batch = self.0.storage.batch();
         batch.put(Keyspace::Sys, RETAINED_RECORD, below.main.0.to_be_bytes());
+        self.0.storage.check_commit_space(0)?;
         batch.commit()?;
         // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
@@ -117,29 +118,30 @@ impl Store {
     }
 
     /// Rewrites all tables, and the value files that have garbage. Reads and writes go on meanwhile.
+    ///
+    /// # Errors
+    /// `NoSpace` if garbage stays, because not even the smallest step fitted. All that could be freed is free.
     pub fn defragment(&self) -> Result<(), StorageError> {
         let _alone = self.0.rewriting.lock();
-        self.rewrite(Tolerance::Percent)?;
-        // No obsolete record is left, so the next measurement gives the exact compression ratio.
-        self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);
-        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
-        self.0.overhead_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
-        Ok(())
+        let floor = Revision(self.0.floor.get());
+        if floor.0 > 0 {
+            // An older checkpoint is useless without its changes. If no new one fits, the next start scans the store instead.
+            if (2..floor.0).contains(&self.checkpointed().next().0) {
+                self.checkpoint_index().ok();
+            }
+            self.raise_floor(floor, floor)?;
+        }
+        self.rewrite(Tolerance::Percent)
     }
 
     /// The caller holds the lock `rewriting`.
     pub(super) fn rewrite(&self, tolerance: Tolerance) -> Result<(), StorageError> {
-        let (_, value_bytes) = self.collect(tolerance)?;
-        self.0.storage.rewrite(self.in_use_bytes().saturating_sub(value_bytes))
-    }
-
-    /// Estimates how many bytes [`Store::defragment`] would free.
-    pub fn reclaimable_bytes(&self) -> u64 {
-        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
-        let other_bytes = allocated_bytes.saturating_sub(in_use_bytes);
-        // The overhead can shrink later, such as when a compaction drops the changes of old history.
-        let overhead_bytes = self.0.overhead_bytes.fetch_min(other_bytes, Ordering::AcqRel);
-        other_bytes.saturating_sub(overhead_bytes)
+        let (collected, rewritten) = (self.collect(tolerance), self.0.storage.rewrite());
+        match collected {
+            // The tables have made room.
+            Err(StorageError::NoSpace { .. }) if rewritten.is_ok() => self.collect(tolerance).map(drop),
+            collected => collected.and(rewritten),
+        }
     }
 }
 
@@ -148,6 +150,7 @@ struct CompactionPass<'a> {
     batch: WriteBatch,
     /// Records in the batch.
     records: usize,
+    batch_bytes: u64,
     stats: CompactionStats,
     pause: &'a mut dyn FnMut(),
 }
@@ -218,6 +221,7 @@ impl CompactionPass<'_> {
     }
 
     fn remove(&mut self, record_key: Bytes) -> Result<(), StorageError> {
+        self.batch_bytes += record_key.len() as u64;
         self.batch.remove(Keyspace::Kv, record_key);
         self.records += 1;
         if self.records >= self.store.0.options.compaction_records_max {
@@ -228,6 +232,8 @@ impl CompactionPass<'_> {
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
+        // A buffer that can't be flushed would block the commits of deletes.
+        self.store.0.storage.check_commit_space(std::mem::take(&mut self.batch_bytes))?;
         self.records = 0;
         std::mem::replace(&mut self.batch, self.store.0.storage.batch()).commit()
     }
@@ -237,7 +243,6 @@ impl CompactionPass<'_> {
         self.batch.put(Keyspace::Sys, COMPACTION_RECORD, CompactionState { revision: to, freed_bytes }.encode());
         self.flush()?;
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
-        self.store.0.is_compacting.store(false, Ordering::Release);
         Ok(self.stats)
     }
 }

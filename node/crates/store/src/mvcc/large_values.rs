@@ -1,17 +1,18 @@
 //! The upkeep of value files: which values are live, their garbage collection, and the conversion of an older store.
 //!
 //! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one scan of `kv`
-//! marks the live pointers, and no count of garbage has to survive a crash.
+//! marks the live pointers, and no count of garbage has to survive a crash. The same scan measures the garbage in the tables.
 
 use std::ops::Bound;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kuorum_base::files::disk_reserve;
 
 use crate::mvcc::long_scan;
 use crate::mvcc::record::{self, BAD_VERSION, StoredValue};
-use crate::mvcc::store::{RATIO_ONE, Store};
+use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::store::Store;
+use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::storage::values::{self, Layout, Pointer, Tolerance};
 use crate::storage::{CollectionStats, Keyspace, StorageError};
 
@@ -44,29 +45,44 @@ impl Store {
     /// Frees the values of versions that physical compactions have made obsolete. At most half of any file is garbage then.
     pub fn collect_values(&self) -> Result<CollectionStats, StorageError> {
         let _alone = self.0.rewriting.lock();
-        self.collect(Tolerance::Half).map(|(stats, _)| stats)
+        self.collect(Tolerance::Half)
     }
 
-    /// Returns the size of the live values too. The caller holds the lock `rewriting`.
-    pub(super) fn collect(&self, tolerance: Tolerance) -> Result<(CollectionStats, u64), StorageError> {
-        let sealed = self.0.storage.seal_values();
-        if sealed.is_empty() {
-            return Ok((CollectionStats::default(), 0));
-        }
+    /// The caller holds the lock `rewriting`.
+    pub(super) fn collect(&self, tolerance: Tolerance) -> Result<CollectionStats, StorageError> {
+        let storage = &self.0.storage;
+        let sealed = storage.seal_values();
         // No record that is missing from the scan may come back after a crash.
         self.persist()?;
-        let live = self.live_values()?;
-        let stats = self.0.storage.collect_values(sealed, &live, tolerance)?;
-        Ok((stats, live.iter().map(|pointer| u64::from(pointer.value_bytes)).sum()))
+        let (mut census, state) = storage.begin_census(STATE_RECORD)?;
+        let flushed = ChangeId::end_of(StoreState::or_empty(state).revision);
+        let live = self.live_values(&mut |key, record| {
+            if record::split_kv_key(key).is_some_and(|(_, id)| id <= flushed) {
+                census.add(Keyspace::Kv, key, record);
+            }
+        })?;
+        let changes = [ChangeId { main: Revision(self.0.floor.get()), sub: 0 }, flushed].map(record::rev_key);
+        let changes = (Bound::Included(&changes[0][..]), Bound::Included(&changes[1][..]));
+        for (keyspace, bounds) in [(Keyspace::Rev, changes), (Keyspace::Sys, (Bound::Unbounded, Bound::Unbounded))] {
+            long_scan::visit(storage, keyspace, bounds, &mut |_, key, record| {
+                census.add(keyspace, key, record);
+                Ok(())
+            })?;
+        }
+        storage.end_census(census);
+        storage.collect_values(sealed, &live, tolerance)
     }
 
-    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most.
-    pub(super) fn live_values(&self) -> Result<Vec<Pointer>, StorageError> {
+    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most. Calls
+    /// `visit` with each live record of `kv`.
+    pub(super) fn live_values(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<Vec<Pointer>, StorageError> {
         let (mut live, mut obsolete) = (Vec::new(), self.0.floor.filters()());
         let all = (Bound::Unbounded, Bound::Unbounded);
         long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |_, key, record| {
-            let is_obsolete = obsolete.should_drop(key);
-            live.extend(Pointer::of(record).filter(|_| !is_obsolete));
+            if !obsolete.should_drop(key) {
+                live.extend(Pointer::of(record));
+                visit(key, record);
+            }
             Ok(())
         })?;
         live.sort_unstable();
@@ -124,7 +140,7 @@ impl Store {
         }
         if moved_bytes > 0 {
             let needed_bytes = if cursor.has_space { moved_bytes } else { storage.version_table_bytes() };
-            self.check_free_space(needed_bytes + 2 * disk_reserve::reserved_bytes())?;
+            self.check_free_space(needed_bytes + disk_reserve::reserved_bytes())?;
             cursor.has_space = true;
             if storage.layout() == Layout::Apart {
                 storage.set_layout(Layout::Converting)?;
@@ -140,8 +156,6 @@ impl Store {
             self.rewrite(Tolerance::Half)?;
         }
         storage.set_layout(Layout::Converted)?;
-        // The size on disk was too low while it left out the copies.
-        self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);
         Ok(if has_moved { Conversion::Rewritten } else { Conversion::Done })
     }
 }

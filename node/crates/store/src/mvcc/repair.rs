@@ -143,7 +143,7 @@ impl Store {
             self.0.storage.view().values().close_damaged_files();
         }
         let mut failed = BTreeSet::new();
-        for pointer in self.live_values()? {
+        for pointer in self.live_values(&mut |_, _| ())? {
             // A view for each value, so that garbage collection can delete files meanwhile.
             let checked = self.0.storage.view().values().check(pointer);
             match checked {

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
+use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::KeyRange;
@@ -79,8 +79,7 @@ impl DamagedStore {
         let view = storage.view();
         let (state, _) = startup::read_state(&view)?;
         let removed = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?.revision;
-        let retained = startup::read_revision(&view, RETAINED_RECORD, "the record of retained changes")?;
-        let retained = retained.unwrap_or_default();
+        let retained = startup::read_retained(&view)?;
         let is_continued =
             |loaded: &LoadedCheckpoint| loaded.revision <= state.revision && loaded.revision.next() >= retained;
         let index = LoadedCheckpoint::read(checkpoint).filter(is_continued).map(|loaded| loaded.index);

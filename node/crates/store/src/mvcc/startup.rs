@@ -9,7 +9,7 @@ use std::io::{self, BufReader, BufWriter};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{disk_reserve, removal};
@@ -24,7 +24,7 @@ use crate::mvcc::pin::RevisionPins;
 use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, BAD_VERSION, ChangeRecord, PutMetadata};
 use crate::mvcc::replay::replay;
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::store::{PublishedState, RATIO_ONE, Store, StoreInner};
+use crate::mvcc::store::{PublishedState, Store, StoreInner};
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState, StoreWriter};
 use crate::mvcc::{LastApplied, MvccOptions};
@@ -97,7 +97,7 @@ pub fn open_with(
     if compacted > state.revision {
         return Err(CorruptRecord { what: "the compacted revision is later than the store's own" });
     }
-    let retained_from = read_revision(&view, RETAINED_RECORD, "the record of retained changes")?.unwrap_or_default();
+    let retained_from = read_retained(&view)?;
     let compaction = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?;
     let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
     remove_uncommitted(&storage, &view, state.revision)?;
@@ -112,13 +112,10 @@ pub fn open_with(
         storage,
         published: RwLock::new(PublishedState { index, revision: state.revision, limits, usage_cache }),
         compacted: AtomicI64::new(compacted.0),
-        compacted_at_start: compacted,
+        compaction_begun: AtomicI64::new(compacted.0),
         values: ValueCache::new(options.value_cache_bytes),
         floor,
         written_bytes: AtomicU64::new(state.written_bytes),
-        disk_ratio: AtomicU64::new(RATIO_ONE),
-        overhead_bytes: AtomicU64::new(0),
-        is_compacting: AtomicBool::new(false),
         rewriting: parking_lot::Mutex::default(),
         checkpointing: parking_lot::Mutex::new(()),
         freed_bytes: AtomicU64::new(compaction.freed_bytes),
@@ -169,11 +166,12 @@ pub(super) fn read_state(view: &StorageView) -> Result<(StoreState, Revision), S
     Ok((state, read_revision(view, COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1))))
 }
 
-pub(super) fn read_revision(
-    view: &StorageView,
-    name: &[u8],
-    what: &'static str,
-) -> Result<Option<Revision>, StorageError> {
+/// The first revision from which `rev` has all changes.
+pub(super) fn read_retained(view: &StorageView) -> Result<Revision, StorageError> {
+    read_revision(view, RETAINED_RECORD, "the record of retained changes").map(Option::unwrap_or_default)
+}
+
+fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<Option<Revision>, StorageError> {
     let Some(record) = view.get(Keyspace::Sys, name)? else { return Ok(None) };
     let bytes = record.as_ref().try_into().map_err(|_| CorruptRecord { what })?;
     Ok(Some(Revision(i64::from_be_bytes(bytes))))

@@ -6,7 +6,7 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::position::Index;
@@ -36,8 +36,6 @@ use crate::mvcc::{MvccOptions, ReadError};
 use crate::storage::values::{self, VersionName};
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
-/// The fixed size assumed for the `sys` keyspace: a few hundred bytes, in one block. The caller adds plugin components.
-const SYS_RECORDS_BYTES: u64 = 4_096;
 /// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine, without a lock.
 pub(super) const INDEX_KEYS_MAX: usize = 16_384;
 pub(super) const NO_VALUE: StorageError = StorageError::CorruptRecord { what: "a live key's record holds no value" };
@@ -71,18 +69,11 @@ pub(super) struct StoreInner {
     pub(super) compacted: AtomicI64,
     pub(super) values: ValueCache,
     pub(super) floor: CompactionFloor,
-    /// An earlier process may have begun a compaction up to this revision.
-    pub(super) compacted_at_start: Revision,
+    /// A physical compaction up to this revision may have begun, in this process or an earlier one.
+    pub(super) compaction_begun: AtomicI64,
     /// Total bytes of records written, and total bytes that compactions made obsolete. The difference is in use.
     pub(super) written_bytes: AtomicU64,
     pub(super) freed_bytes: AtomicU64,
-    /// The compression ratio: disk bytes for each live byte, in parts of [`RATIO_ONE`]. It is the minimum since the last
-    /// defragmentation, because obsolete records take disk space too.
-    pub(super) disk_ratio: AtomicU64,
-    /// The overhead that a defragmentation does not free. It is the minimum since the last one, and 0 after a start.
-    pub(super) overhead_bytes: AtomicU64,
-    /// True while a compaction removes records that still count as live.
-    pub(super) is_compacting: AtomicBool,
     /// Held by whatever removes or moves old records, and by an index checkpoint. Locks, since a takeover from etcd passes this
     /// work to other threads and can't wait for it to end.
     pub(super) rewriting: parking_lot::Mutex<ConversionCursor>,
@@ -114,33 +105,6 @@ impl limits::UsageSource for PublishedState {
 
     fn usage_in(&self, range: KeyRange<'_>) -> Usage {
         self.index.usage(range)
-    }
-}
-
-/// The compression ratio of uncompressed records.
-pub(super) const RATIO_ONE: u64 = 1024;
-/// The smallest store whose compression ratio is measured. Below it, the engine's overhead and unflushed records distort it.
-const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
-/// Up to this size, live records count as allocated however well they compress. So a small quota holds as much as in etcd.
-const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
-
-#[derive(Clone, Copy, Debug)]
-pub struct StoreSizes {
-    /// Bytes of all records, live or obsolete.
-    pub allocated_bytes: u64,
-    /// An estimate of the bytes of live records. [`StoreSizes::plus_in_use`] adds those of plugins.
-    pub in_use_bytes: u64,
-}
-
-impl StoreSizes {
-    /// Adds bytes that are in use outside the keys, and that the caller counts.
-    pub fn plus_in_use(self, in_use_bytes: u64) -> Self {
-        Self { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
-    }
-
-    /// The bytes in use, capped at the allocated bytes as clients expect.
-    pub fn allocated_in_use_bytes(&self) -> u64 {
-        self.in_use_bytes.min(self.allocated_bytes)
     }
 }
 
@@ -190,32 +154,6 @@ impl Store {
         let published = self.0.published.read();
         let write_set = WriteSet { puts: vec![(key, value_bytes)], ..WriteSet::default() };
         published.limits.check(&write_set, &*published)
-    }
-
-    pub fn sizes(&self) -> StoreSizes {
-        let (allocated_bytes, bytes) = (self.0.storage.allocated_bytes(), self.in_use_bytes());
-        if bytes >= COMPRESSED_BYTES_MIN && !self.0.is_compacting.load(Ordering::Acquire) {
-            self.0.disk_ratio.fetch_min(allocated_bytes.saturating_mul(RATIO_ONE) / bytes, Ordering::AcqRel);
-        }
-        let allocated_bytes = allocated_bytes.max(bytes.min(UNCOMPRESSED_BYTES_MAX));
-        StoreSizes { allocated_bytes, in_use_bytes: self.in_use_disk_bytes() }
-    }
-
-    /// Returns [`StoreSizes::in_use_bytes`] without a call to the engine.
-    pub fn in_use_disk_bytes(&self) -> u64 {
-        let (bytes, disk_ratio) = (self.in_use_bytes(), self.0.disk_ratio.load(Ordering::Acquire));
-        bytes / RATIO_ONE * disk_ratio + bytes % RATIO_ONE * disk_ratio / RATIO_ONE
-    }
-
-    /// The bytes of live records, before compression.
-    pub fn in_use_bytes(&self) -> u64 {
-        let freed = self.0.freed_bytes.load(Ordering::Acquire);
-        self.0.written_bytes.load(Ordering::Acquire).saturating_sub(freed) + SYS_RECORDS_BYTES
-    }
-
-    /// Total bytes of records that compactions made obsolete.
-    pub fn freed_bytes(&self) -> u64 {
-        self.0.freed_bytes.load(Ordering::Acquire)
     }
 
     pub fn running_commit(&self) -> Option<u64> {
@@ -478,8 +416,7 @@ impl Store {
 
     /// The last entry that a crash would not take from the store.
     pub fn durable_index(&self) -> Result<Index, StorageError> {
-        let state = self.0.storage.get_durable(STATE_RECORD)?.and_then(|record| StoreState::decode(&record));
-        Ok(state.unwrap_or(StoreState::EMPTY).applied.index)
+        Ok(StoreState::or_empty(self.0.storage.get_durable(STATE_RECORD)?).applied.index)
     }
 
     /// Whether a [`Store::persist`] that can wait should do so.
@@ -840,20 +777,5 @@ pub(super) mod tests {
         let tables = std::fs::read_dir(dir.path().join("store/keyspaces/1/tables")).unwrap();
         let on_disk: u64 = tables.map(|table| table.unwrap().metadata().unwrap().len()).sum();
         assert!(on_disk < 3 * VALUE_BYTES as u64, "{on_disk} bytes on disk for one value of {VALUE_BYTES}");
-    }
-
-    #[test]
-    fn stale_overhead_does_not_hide_reclaimable_bytes() {
-        const VALUE_BYTES: usize = 1 << 20;
-        let (_dir, store, mut writer) = filled(1);
-        store.0.overhead_bytes.store(100 << 20, Ordering::Release);
-        assert_eq!(store.reclaimable_bytes(), 0);
-        let mut txn = writer.txn();
-        txn.put("k".into(), Noise(1).bytes(VALUE_BYTES), 0);
-        txn.finish();
-        writer.commit(LastApplied::default()).unwrap();
-        // Simulates a compaction.
-        store.0.freed_bytes.fetch_add(VALUE_BYTES as u64, Ordering::AcqRel);
-        assert!(store.reclaimable_bytes() > VALUE_BYTES as u64 / 2);
     }
 }

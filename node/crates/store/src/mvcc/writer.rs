@@ -102,6 +102,10 @@ impl StoreState {
         numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
     }
 
+    pub(super) fn or_empty(record: Option<Bytes>) -> Self {
+        record.and_then(|record| Self::decode(&record)).unwrap_or(Self::EMPTY)
+    }
+
     pub(super) fn decode(record: &[u8]) -> Option<Self> {
         let (&[index, term, revision, written], []) = record.as_chunks::<8>() else { return None };
         let [index, term, written_bytes] = [index, term, written].map(u64::from_be_bytes);

@@ -11,6 +11,8 @@ use super::buffer::FULL_BYTES;
 pub(super) const L0_RUNS_MANY: usize = 16;
 /// Commits stop at this many runs. Earlier releases stop at 30, and must be able to continue with the store.
 const L0_RUNS_MAX: usize = 28;
+/// This many more runs are allowed while no merge can run, so that deletes and compactions go on. A manifest holds 255.
+pub(super) const L0_RUNS_BLOCKED: usize = 200;
 /// The time for which the room should last: some flushes, or a merge of L0.
 const BUFFER_HORIZON: Duration = Duration::from_millis(250);
 const L0_HORIZON: Duration = Duration::from_secs(4);

@@ -80,7 +80,8 @@ impl WriteBuffer {
         drop(unsorted);
         self.record_bytes.fetch_add(bytes, atomic::Ordering::Relaxed);
         self.weight_bytes.fetch_add(bytes + count * ROW_BYTES + value_bytes / VALUE_DIVISOR, atomic::Ordering::Relaxed);
-        self.commits.store(commit, atomic::Ordering::Release);
+        let before = self.commits.swap(commit, atomic::Ordering::Release);
+        assert_eq!(before + 1, commit, "two threads commit at once");
     }
 
     /// 0 in an empty buffer.

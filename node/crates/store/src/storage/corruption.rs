@@ -78,6 +78,11 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
     }
 }
 
+/// The number of the manifest that a keyspace's directory names as current.
+pub(super) fn manifest_number(keyspace: &Path) -> Option<u64> {
+    fs::read(keyspace.join(CURRENT)).ok()?.first_chunk().copied().map(u64::from_le_bytes)
+}
+
 /// Verifies a table's checksum, and calls `pause` with the bytes read since the last call.
 ///
 /// # Errors
@@ -149,7 +154,7 @@ mod tests {
             batch.put(Keyspace::Sys, "last", number.to_be_bytes());
             batch.commit().unwrap();
             if number == COMMITS / 2 {
-                storage.rewrite(u64::MAX).unwrap();
+                storage.rewrite().unwrap();
             }
         }
         storage.persist().unwrap();
@@ -240,7 +245,7 @@ mod tests {
             batch.put(Keyspace::Kv, number.to_be_bytes(), value(number));
             batch.commit().unwrap();
         }
-        storage.rewrite(u64::MAX).unwrap();
+        storage.rewrite().unwrap();
         storage.check_tables(&mut |_| ()).unwrap();
         let mut tables = Vec::new();
         files(&path.join("keyspaces/1/tables"), &mut tables);

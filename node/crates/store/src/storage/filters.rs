@@ -8,7 +8,7 @@ use lsm_tree::AnyTree;
 
 use super::trees::FilterHooks;
 use super::write_back::WritePacer;
-use super::{FilterFactory, RecordFilter, tables};
+use super::{FilterFactory, Keyspace, RecordFilter, tables};
 
 thread_local! {
     /// The tree that this thread rewrites.
@@ -24,7 +24,9 @@ struct BelowFloor(Vec<u8>);
 
 impl RevFloor {
     pub(super) fn set(&self, key: &[u8]) {
-        key.clone_into(&mut self.0.write().expect("a panic ends the process"));
+        let mut floor = self.0.write().expect("a panic ends the process");
+        assert!(**floor <= *key, "the floor of `rev` falls from {floor:?} to {key:?}");
+        key.clone_into(&mut floor);
     }
 
     fn filters(&self) -> FilterFactory {
@@ -39,12 +41,18 @@ impl RecordFilter for BelowFloor {
     }
 }
 
-pub(super) fn hooks(kv_filter: FilterFactory, rev_floor: &RevFloor, pacer: WritePacer) -> FilterHooks {
-    let rev_filter = rev_floor.filters();
+/// The filters of [`Keyspace::ALL`].
+pub(super) type Filters = [Option<FilterFactory>; 3];
+
+pub(super) fn all(kv_filter: FilterFactory, rev_floor: &RevFloor) -> Filters {
+    [Some(kv_filter), Some(rev_floor.filters()), None]
+}
+
+pub(super) fn hooks(filters: Filters, pacer: WritePacer) -> FilterHooks {
     Arc::new(move |keyspace| {
         let make_filter = match keyspace {
-            "kv" => Some(Arc::clone(&kv_filter)),
-            "rev" => Some(Arc::clone(&rev_filter)),
+            "kv" => filters[Keyspace::Kv as usize].clone(),
+            "rev" => filters[Keyspace::Rev as usize].clone(),
             _ => None,
         };
         Some(Arc::new(HookFactory { make_filter, pacer: pacer.clone() }))

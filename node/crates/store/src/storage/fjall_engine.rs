@@ -6,10 +6,11 @@
 //!           +--> write buffer --flush--> trees <-- merges
 //! ```
 //!
-//! After a failed flush or merge, every commit fails and the process must stop.
+//! A flush that meets a full disk is retried, and so is any failed merge. After any other failure of a flush, every commit fails
+//! and the process must stop.
 
 use std::fs;
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,13 +22,14 @@ use kuorum_base::error;
 use kuorum_base::files::FileLimits;
 use parking_lot::{Mutex, RwLock};
 
-use super::backpressure::Backlog;
+use super::backpressure::{Backlog, L0_RUNS_BLOCKED};
 use super::batch::{LargeVersion, Writes};
 use super::buffer::FULL_BYTES;
 use super::engine_thread::EngineThread;
 use super::error::{StorageError, engine_error, io_error};
-use super::filters::{self, RevFloor};
+use super::filters::{self, Filters, RevFloor};
 use super::flusher::{self, FlushRequest};
+use super::garbage::TableGarbage;
 use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
@@ -60,7 +62,12 @@ pub(super) struct FjallEngine {
     // A lock, since the apply thread and the disk thread both commit. It is held for a commit, and to freeze the buffer.
     pub(super) appender: Mutex<Appender>,
     flushes: Sender<FlushRequest>,
+    /// Held while a flush adds tables.
+    // A lock, since a census and a step of a rewrite need trees that no flush changes.
+    pub(super) flushing: Mutex<()>,
     pub(super) merges: MergeState,
+    pub(super) garbage: TableGarbage,
+    pub(super) filters: Filters,
     pub(super) space: SpaceState,
     rev_floor: RevFloor,
     pub(super) write_back: WriteBack,
@@ -110,7 +117,8 @@ impl RunningEngine {
         has_records: bool,
     ) -> Result<Self, StorageError> {
         let (write_back, rev_floor) = (WriteBack::start(path), RevFloor::default());
-        let hooks = filters::hooks(make_filter, &rev_floor, write_back.pacer());
+        let filters = filters::all(make_filter, &rev_floor);
+        let hooks = filters::hooks(filters.clone(), write_back.pacer());
         let files_max = FileLimits::of_this_process().tables;
         let value_files_max = files_max / VALUE_FILES_DIVISOR;
         let trees = Trees::open(path, hooks, cache_bytes, files_max - value_files_max)
@@ -134,7 +142,10 @@ impl RunningEngine {
             sources: RwLock::new(Arc::new(sources)),
             appender: Mutex::new(appender),
             flushes,
+            flushing: Mutex::default(),
             merges: MergeState::default(),
+            garbage: TableGarbage::default(),
+            filters,
             space: SpaceState::default(),
             rev_floor,
             write_back,
@@ -177,6 +188,9 @@ impl FjallEngine {
             });
             // Nobody opens the store before this function has returned, so its values may become durable last.
             self.trees.ingest(keyspace, writes)?;
+            // Otherwise the first merge of L0 would rewrite the whole store.
+            let _no_merge = self.merges.rewritten.lock();
+            self.empty_l0(keyspace)?;
         }
         let unsynced = self.appender.lock().take_unsynced();
         unsynced.sync()?;
@@ -269,6 +283,7 @@ impl FjallEngine {
             }),
             None => writes.push_inline(large),
         }
+        assert!(pointers.as_ref().is_none_or(|pointers| pointers.len() == large.len()), "a large value has no pointer");
         let value_bytes = pointers.iter().flatten().map(|pointer| u64::from(pointer.value_bytes)).sum();
         let active = Arc::clone(&self.sources.read().active);
         let before = active.weight_bytes();
@@ -278,7 +293,8 @@ impl FjallEngine {
 
     pub(super) fn backlog(&self) -> Backlog {
         let sources = self.sources.read();
-        Backlog { buffer_bytes: sources.active.weight_bytes(), l0_runs: sources.trees.l0_runs }
+        let l0_runs = sources.trees.l0_runs.saturating_sub(if self.merges.is_blocked() { L0_RUNS_BLOCKED } else { 0 });
+        Backlog { buffer_bytes: sources.active.weight_bytes(), l0_runs }
     }
 
     pub(super) fn running_commit(&self) -> Option<u64> {
@@ -309,9 +325,7 @@ impl FjallEngine {
 
     pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {
         self.rev_floor.set(below);
-        self.trees.drop_rev_tables(below)?;
-        self.publish_trees(|_| ());
-        Ok(())
+        self.drop_tables(Keyspace::Rev, (Bound::Unbounded, Bound::Excluded(below)))
     }
 
     pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {

@@ -2,6 +2,8 @@
 //!
 //! A flush makes four things durable, one after the other: the value files, `rev`, `kv`, and `sys` with the applied index. A crash
 //! in between leaves records above the store's revision. `rev` names all of them, and the next start removes them.
+//!
+//! A flush that meets a full disk keeps its frozen buffer, and later goes on with the step that failed.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,7 +16,9 @@ use super::backpressure::L0_RUNS_MANY;
 use super::buffer::{FULL_BYTES, WriteBuffer};
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
+use super::space::{SPARE_BYTES, table_space};
 use super::trees::UNUSED_KEY;
+use super::values::UnsyncedFiles;
 use super::{Keyspace, ScanOrder, StorageError};
 
 /// The order of a flush.
@@ -25,9 +29,17 @@ pub(super) const REQUESTS_MAX: usize = 16;
 /// Asks for a flush and takes its result. `None` only says that the buffer may be full.
 pub(super) type FlushRequest = Option<Sender<Result<(), StorageError>>>;
 
+/// A flush that has frozen its buffer.
+struct Flush {
+    frozen: Arc<WriteBuffer>,
+    unsynced: UnsyncedFiles,
+    /// How many keyspaces of [`ORDER`] are durable.
+    ingested: usize,
+}
+
 impl FjallEngine {
     pub(super) fn run_flushes(&self, requests: &Receiver<FlushRequest>, stopped: &Receiver<()>) {
-        let mut was_full = false;
+        let (mut was_full, mut begun) = (false, None);
         loop {
             let request = select! {
                 recv(stopped) -> _ => break,
@@ -35,8 +47,8 @@ impl FjallEngine {
                 // A flush that found the disk full is retried.
                 default(POLL_INTERVAL) => None,
             };
-            if request.is_some() || self.sources().active.weight_bytes() >= FULL_BYTES {
-                let flushed = self.flush().map_err(|error| match error {
+            if request.is_some() || begun.is_some() || self.sources().active.weight_bytes() >= FULL_BYTES {
+                let flushed = self.flush(&mut begun).map_err(|error| match error {
                     StorageError::NoSpace { .. } => error,
                     error => self.fail(error),
                 });
@@ -50,25 +62,51 @@ impl FjallEngine {
             }
         }
         // The WAL has the records if this fails.
-        self.flush().ok();
+        self.flush(&mut begun).ok();
     }
 
-    /// Makes all commits so far durable. On `NoSpace` nothing has changed. After any other error the store must stop.
-    fn flush(&self) -> Result<(), StorageError> {
+    /// Makes all commits so far durable. After `NoSpace`, `begun` has what is left of a flush. After any other error the store
+    /// must stop.
+    fn flush(&self, begun: &mut Option<Flush>) -> Result<(), StorageError> {
         self.check()?;
-        let frozen = Arc::clone(&self.sources().active);
-        if frozen.last_commit() == 0 {
-            return Ok(());
+        if let Some(flush) = begun {
+            self.check_free_space(flush.frozen.record_bytes() + SPARE_BYTES)?;
+            self.finish(flush)?;
+            *begun = None;
         }
-        self.check_flush_space(0)?;
-        let (active, mut appender) = (Arc::<WriteBuffer>::default(), self.appender.lock());
-        let unsynced = appender.take_unsynced();
-        self.publish(|sources| (sources.active, sources.frozen) = (Arc::clone(&active), Some(Arc::clone(&frozen))));
-        drop(appender);
-        let ingest = |keyspace| self.ingest_buffer(keyspace, &frozen, &active);
-        unsynced.sync().and_then(|()| ORDER.into_iter().try_for_each(ingest))?;
-        unsynced.write_end(self.trees.seqno(Keyspace::Kv));
-        self.publish_trees(|sources| sources.frozen = None);
+        if self.sources().active.last_commit() > 0 {
+            self.check_flush_space(0)?;
+            self.finish(begun.insert(self.freeze()))?;
+            *begun = None;
+        }
+        Ok(())
+    }
+
+    fn freeze(&self) -> Flush {
+        let mut appender = self.appender.lock();
+        let frozen = Arc::clone(&self.sources().active);
+        self.publish(|sources| {
+            assert!(sources.frozen.is_none(), "a buffer is frozen before the last one is flushed");
+            (sources.active, sources.frozen) = (Arc::default(), Some(Arc::clone(&frozen)));
+        });
+        Flush { frozen, unsynced: appender.take_unsynced(), ingested: 0 }
+    }
+
+    fn finish(&self, flush: &mut Flush) -> Result<(), StorageError> {
+        flush.unsynced.sync()?;
+        let (_flushing, active) = (self.flushing.lock(), Arc::clone(&self.sources().active));
+        for keyspace in ORDER.into_iter().skip(flush.ingested) {
+            let ingest = || self.ingest_buffer(keyspace, &flush.frozen, &active);
+            self.change_tree(keyspace, table_space(flush.frozen.record_bytes()), ingest)?;
+            flush.ingested += 1;
+            if keyspace == Keyspace::Kv {
+                flush.unsynced.write_end(self.trees.seqno(Keyspace::Kv));
+            }
+        }
+        self.publish_trees(|sources| {
+            let frozen = sources.frozen.take();
+            assert!(frozen.is_some_and(|frozen| Arc::ptr_eq(&frozen, &flush.frozen)), "another buffer was flushed");
+        });
         self.merges.count_flush();
         Ok(())
     }

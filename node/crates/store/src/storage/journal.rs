@@ -310,7 +310,7 @@ mod tests {
             let mut batch = storage.batch();
             batch.remove(Keyspace::Sys, "b");
             batch.commit().unwrap();
-            storage.rewrite(0).unwrap();
+            storage.rewrite().unwrap();
             drop(storage);
             assert_eq!((lengths(&store), fs::metadata(journal).unwrap().len()), ([Some(turn), None], 0));
         }

@@ -101,7 +101,7 @@ impl MemoryEngine {
         Ok(())
     }
 
-    pub(super) fn rewrite(&self, _live_bytes: u64) -> Result<(), StorageError> {
+    pub(super) fn rewrite(&self) -> Result<(), StorageError> {
         self.0.lock().compact(&|_| true);
         Ok(())
     }

@@ -1,8 +1,7 @@
-//! Merges of tables (leveled LSM compaction), and the rewrite of a whole tree for a defragmentation.
+//! Merges of tables (leveled LSM compaction).
 //!
-//! A rewrite joins the levels one by one, from level 2 down. Meanwhile the merge thread joins L0 into level 1, so that commits
-//! never wait for the rewrite. Afterwards that level moves down to the others. fjall would leave the gap, and then keep obsolete
-//! records in the last level for a long time.
+//! No merge begins unless it fits on the disk, and one that fails leaves the tree as it was. If the usual merge of L0 does not fit
+//! or meets a corrupt table, L0 alone is joined into a new level. That level is joined with the next one when there is space again.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,13 +9,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
-use kuorum_base::warn;
+use kuorum_base::{error, warn};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
-use super::trees::{LAST_LEVEL, Merge};
-use super::{Keyspace, StorageError, filters};
+use super::space::table_space;
+use super::trees::{LAST_LEVEL, LEVEL_BYTES, Merge};
+use super::{KeyBounds, Keyspace, StorageError};
 
 /// The thread's nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this value and 5.6 ms with 0.
 const NICENESS: i32 = 5;
@@ -25,24 +25,38 @@ const L0_TABLES_BUSY: u8 = 12;
 const L0_TABLES_IDLE: u8 = 4;
 /// A store is idle after this many polls without a flush, which take 30 s.
 const IDLE_POLLS: u32 = 600;
-/// No merge begins with less free disk space, even before the member knows its reserve.
-const FREE_BYTES_MIN: u64 = 16 << 20;
-/// The free space for concurrent writes is the rewritten size divided by this.
-const NEW_RECORDS_DIVISOR: u64 = 8;
+/// A failed merge is left out for this many polls: 5 s if it met a full disk, and else 5 minutes.
+const FULL_DISK_POLLS: u32 = 100;
+const FAILURE_POLLS: u32 = 6_000;
 
 #[derive(Default)]
 pub(super) struct MergeState {
     /// The tree whose lower levels are being rewritten.
     // A lock, since a rewrite must wait for the running merge. It is held for a whole merge.
-    rewritten: Mutex<Option<Keyspace>>,
+    pub(super) rewritten: Mutex<Option<Keyspace>>,
     polls_since_flush: AtomicU32,
-    /// Whether the last due merge of each tree found no disk space.
-    lacked_space: [AtomicBool; 3],
+    /// Whether the L0 of each tree has been due since no merge could take it.
+    is_blocked: [AtomicBool; 3],
+}
+
+/// What the merge thread remembers of one tree.
+#[derive(Default)]
+struct TreeMerges {
+    /// Whether the last merge has left the tree as it was. Otherwise another one may be due below L0.
+    is_settled: bool,
+    /// Merges that have failed, each with the polls until it is tried again.
+    failed: Vec<(Merge, u32)>,
+    /// The last failure that was logged.
+    logged: String,
 }
 
 impl MergeState {
     pub(super) fn count_flush(&self) {
         self.polls_since_flush.store(0, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked.iter().any(|is_blocked| is_blocked.load(Ordering::Relaxed))
     }
 
     fn l0_tables_due(&self) -> u8 {
@@ -53,59 +67,102 @@ impl MergeState {
 impl FjallEngine {
     pub(super) fn run_merges(&self, stopped: &Receiver<()>) {
         throttle::lower_priority(NICENESS);
-        // Whether the last merge has changed a tree. Another one may then be due below L0.
-        let mut has_changed = [true; 3];
-        let pause = |has_changed: [bool; 3]| if has_changed.contains(&true) { Duration::ZERO } else { POLL_INTERVAL };
-        while stopped.recv_timeout(pause(has_changed)) == Err(RecvTimeoutError::Timeout) && self.check().is_ok() {
+        let mut trees: [TreeMerges; 3] = Default::default();
+        let pause = |trees: &[TreeMerges]| {
+            if trees.iter().all(|tree| tree.is_settled) { POLL_INTERVAL } else { Duration::ZERO }
+        };
+        while stopped.recv_timeout(pause(&trees)) == Err(RecvTimeoutError::Timeout) && self.check().is_ok() {
             self.merges.polls_since_flush.fetch_add(1, Ordering::Relaxed);
-            for (keyspace, has_changed) in Keyspace::ALL.into_iter().zip(&mut has_changed) {
+            for (keyspace, tree) in Keyspace::ALL.into_iter().zip(&mut trees) {
                 let rewritten = self.merges.rewritten.lock();
-                let merge = self.next_merge(keyspace, *rewritten == Some(keyspace), *has_changed);
-                // A failure is logged, and stops the store.
-                *has_changed = merge.is_some_and(|merge| self.merge(keyspace, merge).unwrap_or(false));
+                tree.failed.retain_mut(|(_, polls)| std::mem::replace(polls, polls.saturating_sub(1)) > 0);
+                let merge = self.next_merge(keyspace, *rewritten == Some(keyspace), tree);
+                tree.is_settled = !merge.is_some_and(|merge| self.try_merge(keyspace, merge, tree));
                 MutexGuard::unlock_fair(rewritten);
             }
             self.delete_unused().ok();
         }
     }
 
-    fn next_merge(&self, keyspace: Keyspace, is_rewritten: bool, has_changed: bool) -> Option<Merge> {
-        let (l0_tables, count) = (self.merges.l0_tables_due(), |level| self.trees.table_count(keyspace, level));
-        let is_l0_due = count(0) >= usize::from(l0_tables);
-        let above_gap = || (1..LAST_LEVEL).find(|level| count(*level) > 0 && count(level + 1) == 0);
-        let merge = match is_rewritten {
-            true => is_l0_due.then_some(Merge::Join(0, 1)),
-            false => above_gap()
-                .map(|level| Merge::Move(level, level + 1))
-                .or((is_l0_due || has_changed).then_some(Merge::Leveled { l0_tables })),
-        };
-        if merge.is_none() || self.has_merge_space(keyspace) {
-            return merge;
+    /// The first due merge that fits. It leaves the reserve for writes alone if any does.
+    fn next_merge(&self, keyspace: Keyspace, is_rewritten: bool, tree: &TreeMerges) -> Option<Merge> {
+        let l0_tables = self.merges.l0_tables_due();
+        let is_l0_due = self.trees.table_count(keyspace, 0) >= usize::from(l0_tables);
+        let is_blocked = &self.merges.is_blocked[keyspace as usize];
+        is_blocked.fetch_and(is_l0_due, Ordering::Relaxed);
+        let (mut due, top) = (Vec::new(), self.trees.top_level(keyspace));
+        let count = |level| self.trees.table_count(keyspace, level);
+        if is_rewritten {
+            due.extend(is_l0_due.then_some(Merge::Join(0, 1)));
+        } else if let Some(above_gap) = (1..LAST_LEVEL).find(|level| count(*level) > 0 && count(level + 1) == 0) {
+            due.push(Merge::Move(above_gap, above_gap + 1));
+        } else {
+            // fjall adds a level only above a full one, and would let a surplus level grow for a long time.
+            let is_surplus = top < LAST_LEVEL && self.trees.level_bytes(keyspace, top + 1) < LEVEL_BYTES / 2;
+            due.extend((is_l0_due || !tree.is_settled).then_some(Merge::Leveled { l0_tables }));
+            due.extend(is_l0_due.then_some(Merge::Join(0, (top - 1).max(1))));
+            due.extend((is_surplus && !is_l0_due && tree.is_settled).then_some(Merge::Join(top, top + 1)));
         }
-        // Each flush adds a run to L0, however small it is. Commits must not stop at their number while these tables fit.
-        let joined_bytes = self.trees.level_bytes(keyspace, 0) + self.trees.level_bytes(keyspace, 1);
-        (is_l0_due && disk_reserve::free_bytes(&self.path) > 2 * joined_bytes).then_some(Merge::Join(0, 1))
-    }
-
-    /// False on a disk that another process has filled. Client writes are refused well before that.
-    fn has_merge_space(&self, keyspace: Keyspace) -> bool {
-        let needed_bytes = FREE_BYTES_MIN.max(disk_reserve::reserved_bytes() / 2).min(self.trees.table_bytes(keyspace));
-        let free_bytes = disk_reserve::free_bytes(&self.path);
-        let has_space = free_bytes > needed_bytes;
-        if !self.merges.lacked_space[keyspace as usize].swap(!has_space, Ordering::Relaxed) && !has_space {
+        due.retain(|merge| tree.failed.iter().all(|(failed, _)| failed != merge));
+        if due.is_empty() && !is_l0_due {
+            return None;
+        }
+        let free_bytes = self.free_bytes();
+        let due: Vec<_> = due.into_iter().map(|merge| (merge, self.merge_space(keyspace, merge))).collect();
+        let first_within =
+            |bytes: u64| due.iter().find(|(_, needed_bytes)| *needed_bytes <= bytes).map(|(merge, _)| *merge);
+        let spare = first_within(free_bytes.saturating_sub(disk_reserve::reserved_bytes()));
+        let merge =
+            spare.or_else(|| [free_bytes / 2, free_bytes].into_iter().filter(|_| is_l0_due).find_map(first_within));
+        if merge.is_none()
+            && is_l0_due
+            && !is_blocked.swap(true, Ordering::Relaxed)
+            && let Some(needed_bytes) = due.iter().map(|(_, needed_bytes)| *needed_bytes).min()
+        {
             let error = StorageError::NoSpace { needed_bytes, free_bytes };
-            warn!("the store can't merge all its tables, so writes may slow down or stop", error = error.to_string());
+            warn!("the store can't merge its tables, so reads may slow down", error = error.to_string());
         }
-        has_space
+        merge
     }
 
-    /// A failed merge stops the store, as it does in fjall. Only a restart removes the files that it leaves.
-    fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<bool, StorageError> {
-        self.check()?;
+    /// Returns whether the tree has changed. A failure is logged, and corruption starts a scrub.
+    fn try_merge(&self, keyspace: Keyspace, merge: Merge, tree: &mut TreeMerges) -> bool {
+        self.merge(keyspace, merge).unwrap_or_else(|error| {
+            let is_disk_full = matches!(error, StorageError::NoSpace { .. });
+            tree.failed.push((merge, if is_disk_full { FULL_DISK_POLLS } else { FAILURE_POLLS }));
+            let text = if is_disk_full { "the disk is full".to_owned() } else { error.to_string() };
+            if std::mem::replace(&mut tree.logged, text.clone()) != text {
+                error!("a merge of tables has failed, and is retried later", error = text);
+                self.trees.saw_corruption.fetch_or(error.is_corruption() || error.is_unreadable(), Ordering::Relaxed);
+            }
+            false
+        })
+    }
+
+    /// The disk space that a merge needs. It writes no more than it reads, and no more than the tree has of live records.
+    pub(super) fn merge_space(&self, keyspace: Keyspace, merge: Merge) -> u64 {
+        table_space(self.trees.merged_bytes(keyspace, merge).min(self.live_table_bytes(keyspace)))
+    }
+
+    /// Runs one merge. Returns whether the tree has changed meanwhile.
+    pub(super) fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<bool, StorageError> {
         self.tables.poll(self.trees.all(), false);
-        let has_changed = self.trees.merge(keyspace, merge).map_err(|error| self.fail(error))?;
+        let merged =
+            self.change_tree(keyspace, self.merge_space(keyspace, merge), || self.trees.merge(keyspace, merge));
         self.publish_trees(|_| ());
-        Ok(has_changed)
+        let Some(freed_bytes) = merged? else { return Ok(false) };
+        self.garbage.count_freed(keyspace, freed_bytes);
+        self.expect_free_space();
+        Ok(true)
+    }
+
+    /// Drops the tables that lie wholly between these bounds.
+    pub(super) fn drop_tables(&self, keyspace: Keyspace, bounds: KeyBounds<'_>) -> Result<(), StorageError> {
+        self.tables.poll(self.trees.all(), false);
+        self.change_tree(keyspace, table_space(0), || self.trees.drop_tables(keyspace, bounds))?;
+        self.publish_trees(|_| ());
+        self.expect_free_space();
+        Ok(())
     }
 
     /// Deletes tables and value files that no view reads any more.
@@ -115,38 +172,5 @@ impl FjallEngine {
         self.tables.poll(self.trees.all(), is_low_on_space);
         self.values.delete_retired();
         self.trees.forget_unused().map_err(|error| self.fail(error))
-    }
-
-    /// Rewrites all tables. The new ones are written next to the old ones, and `kv` leaves at most `live_bytes`.
-    pub(super) fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
-        let [kv, rev, sys] = Keyspace::ALL.map(|keyspace| self.trees.table_bytes(keyspace));
-        let needed_bytes = live_bytes.min(kv) + rev + sys;
-        // Leaves the reserve for writes free, unless the disk is already below it.
-        let is_above_reserve = self.check_free_space(disk_reserve::reserved_bytes()).is_ok();
-        let reserve_bytes = if is_above_reserve { disk_reserve::reserved_bytes() } else { 0 };
-        self.check_free_space(needed_bytes + needed_bytes / NEW_RECORDS_DIVISOR + reserve_bytes)?;
-        for keyspace in Keyspace::ALL {
-            let rewritten = filters::rewriting(self.trees.tree(keyspace), || self.rewrite_tree(keyspace));
-            *self.merges.rewritten.lock() = None;
-            rewritten?;
-        }
-        self.delete_unused()?;
-        self.tables.free(&self.trees.all());
-        Ok(())
-    }
-
-    fn rewrite_tree(&self, keyspace: Keyspace) -> Result<(), StorageError> {
-        let has_tables = |level: &u8| self.trees.table_count(keyspace, *level) > 0;
-        let mut rewritten = self.merges.rewritten.lock();
-        for upper in [1, 0].into_iter().filter(has_tables) {
-            self.merge(keyspace, Merge::Join(upper, 2))?;
-        }
-        *rewritten = Some(keyspace);
-        drop(rewritten);
-        let levels: Vec<u8> = (2..LAST_LEVEL).filter(has_tables).chain([LAST_LEVEL]).collect();
-        match levels[..] {
-            [_] if has_tables(&LAST_LEVEL) => self.merge(keyspace, Merge::Join(LAST_LEVEL - 1, LAST_LEVEL)).map(drop),
-            _ => levels.windows(2).try_for_each(|pair| self.merge(keyspace, Merge::Join(pair[0], pair[1])).map(drop)),
-        }
     }
 }

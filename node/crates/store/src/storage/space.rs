@@ -4,25 +4,60 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kuorum_base::files::disk_reserve;
+use parking_lot::RwLock;
 
-use super::StorageError;
 use super::fjall_engine::FjallEngine;
+use super::{Keyspace, StorageError, tables};
 
 /// The disk space that any write needs besides its records, for manifests and the trailers of files.
 pub(super) const SPARE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+/// Indexes and Bloom filters take at most the size of the records divided by this, unless keys are very long.
+const INDEX_DIVISOR: u64 = 8;
 /// How long work that frees space waits for views to end and for replaced files to go, and how often it checks.
 const RELEASE_POLL: Duration = Duration::from_millis(20);
 const RELEASE_POLLS_MAX: u32 = 50;
 
 #[derive(Default)]
 pub(super) struct SpaceState {
+    /// Shared by those who write tables of a tree.
+    // A lock, since the files of a failed merge look like those of a running flush.
+    writers: [RwLock<()>; 3],
     /// Whether files were replaced, whose space may not be free yet.
     is_freeing: AtomicBool,
     /// In tests, the size of a disk that holds only this store. 0 for the real disk.
     pub(super) test_disk_bytes: AtomicU64,
 }
 
+/// The disk space for tables with this many bytes of records. Their indexes and Bloom filters come on top.
+pub(super) fn table_space(record_bytes: u64) -> u64 {
+    record_bytes + record_bytes / INDEX_DIVISOR + SPARE_BYTES
+}
+
 impl FjallEngine {
+    /// Runs an ingestion, a merge or a drop. If it fails, its files are deleted and the tree is as before. The store stops only if
+    /// that is in doubt, since the new manifest may count after a crash.
+    pub(super) fn change_tree<T>(
+        &self,
+        keyspace: Keyspace,
+        needed_bytes: u64,
+        change: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        self.check()?;
+        let (writers, tree) = (&self.space.writers[keyspace as usize], self.trees.tree(keyspace));
+        let (writing, first_id) = (writers.read(), tables::next_id(tree));
+        let changed = change();
+        drop(writing);
+        changed.map_err(|error| {
+            let _alone = writers.write();
+            if !tables::is_manifest_current(tree) {
+                return self.fail(error);
+            }
+            self.tables.poll(self.trees.all(), false);
+            self.tables.delete_unfinished(tree, first_id);
+            error.or_no_space(&self.path, needed_bytes)
+        })
+    }
+
     /// The free bytes, including the reserve for writes.
     pub(super) fn free_bytes(&self) -> u64 {
         match self.space.test_disk_bytes.load(Ordering::Relaxed) {

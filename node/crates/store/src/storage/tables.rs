@@ -15,7 +15,7 @@ use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
 use super::StorageError;
-use super::corruption::check_table;
+use super::corruption::{check_table, manifest_number};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
@@ -56,6 +56,22 @@ impl Tables {
         are_left
     }
 
+    /// Deletes the files from this id on that no manifest has listed. No table of the tree may be under way.
+    pub(super) fn delete_unfinished(&self, tree: &AnyTree, first_id: u64) {
+        let all = self.0.lock();
+        let known =
+            all.iter().flat_map(|tables| tables.in_use.iter().chain(tables.replaced.iter().map(|(_, table)| table)));
+        let known: HashSet<&Path> = known.map(|table| table.path.as_path()).collect();
+        let current = tree.current_version();
+        for id in (first_id..next_id(tree)).filter(|id| current.iter_tables().all(|table| table.id() != *id)) {
+            let path = tree.tree_config().path.join(TABLES_DIR).join(id.to_string());
+            if !known.contains(path.as_path()) {
+                // Truncates first, since fjall may keep the file open. The next start removes what stays.
+                File::create(&path).and_then(|_| fs::remove_file(&path)).ok();
+            }
+        }
+    }
+
     /// Deletes all tables that fjall has dropped. Blocks until most of their disk space is free.
     pub(super) fn free<'a>(&self, trees: &(impl Iterator<Item = &'a AnyTree> + Clone)) {
         while self.poll(trees.clone(), false) {
@@ -77,6 +93,16 @@ impl TreeTables {
         }
         now.id()
     }
+}
+
+/// The id that the next new table of a tree gets.
+pub(super) fn next_id(tree: &AnyTree) -> u64 {
+    tree.next_table_id()
+}
+
+/// Whether the manifest that a start would open is the one in use.
+pub(super) fn is_manifest_current(tree: &AnyTree) -> bool {
+    manifest_number(&tree.tree_config().path) == Some(tree.current_version().id())
 }
 
 /// Drops a table. That deletes its file, if it was replaced and this is the last reference.

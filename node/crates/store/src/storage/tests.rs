@@ -11,6 +11,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
+use super::trees::LAST_LEVEL;
 use super::*;
 use crate::mvcc::filter::CompactionFloor;
 
@@ -134,7 +135,7 @@ fn views_match_a_model_through_flushes_merges_and_restarts() {
                 drop((storage, std::mem::take(&mut views)));
                 storage = open(dir.path());
             }
-            1 => storage.rewrite(0).unwrap(),
+            1 => storage.rewrite().unwrap(),
             2..6 => storage.persist().unwrap(),
             6..50 => views.push((storage.view(), model.clone())),
             50..110 if !views.is_empty() => {
@@ -167,7 +168,7 @@ fn a_fast_writer_stays_within_the_bounds_of_the_buffer_and_of_l0() {
 }
 
 #[test]
-fn small_flushes_leave_few_files_and_a_failed_merge_stops_the_store() {
+fn small_flushes_leave_few_files_and_merges_go_round_a_corrupt_table() {
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path());
     let flush = |number: u32| {
@@ -186,7 +187,9 @@ fn small_flushes_leave_few_files_and_a_failed_merge_stops_the_store() {
     for table in table_files(dir.path(), Keyspace::Sys) {
         fs::File::options().write(true).open(table).and_then(|mut file| file.write_all(b"rot")).ok();
     }
-    assert!((100..200).any(|number| flush(number).is_err()));
+    // More flushes than L0 may hold while merges work.
+    (100..160).for_each(|number| flush(number).unwrap());
+    assert_eq!(storage.get(Keyspace::Sys, b"state").unwrap().unwrap()[..], 159_u32.to_be_bytes());
     assert!(storage.take_corruption_flag());
 }
 
@@ -213,7 +216,7 @@ fn writes_go_on_and_are_merged_during_a_rewrite() {
     let (storage, mut noise) = (Storage::open(&dir.path().join("store"), make_filter).unwrap(), Noise(1));
     put(&storage, Keyspace::Kv, "k", "old");
     std::thread::scope(|threads| {
-        threads.spawn(|| storage.rewrite(0).unwrap());
+        threads.spawn(|| storage.rewrite().unwrap());
         wait_until("the rewrite begins", || merges.load(Ordering::Relaxed) == 2);
         // More than L0 can hold.
         for _ in 0..80 {
@@ -223,9 +226,85 @@ fn writes_go_on_and_are_merged_during_a_rewrite() {
         drop(release);
     });
     let count = |level| storage.fjall().unwrap().trees.table_count(Keyspace::Kv, level);
-    wait_until("the new level moves down", || (1..5).all(|level| count(level) == 0) && count(5) > 0);
+    wait_until("the new level joins the small one below", || (1..LAST_LEVEL).all(|level| count(level) == 0));
     assert_eq!(storage.get(Keyspace::Kv, b"k").unwrap().unwrap(), "new");
     assert_eq!(storage.view().all(Keyspace::Kv).count(), 81);
+}
+
+/// Fills `sys` with tables that have ranges of their own, and returns its records.
+fn fill_in_order(storage: &Storage, tables: u32) -> BTreeMap<Bytes, Bytes> {
+    let (mut model, mut noise) = (BTreeMap::new(), Noise(1));
+    for table in 0..tables {
+        let mut batch = storage.batch();
+        for number in 0..200 {
+            let (key, value) = (Bytes::from(format!("{table:02}/{number:03}")), noise.bytes(1_000));
+            batch.put(Keyspace::Sys, &key, &value);
+            model.insert(key, value);
+        }
+        batch.commit().and_then(|()| storage.persist()).unwrap();
+    }
+    model
+}
+
+#[test]
+fn merges_that_do_not_fit_take_a_smaller_step_and_commits_go_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    let mut model = fill_in_order(&storage, 20);
+    storage.rewrite().unwrap();
+    let (trees, used) = (&storage.fjall().unwrap().trees, || used_bytes(&dir.path().join("store")));
+    let (before, last_level) = (used(), trees.level_bytes(Keyspace::Sys, LAST_LEVEL));
+    storage.set_free_bytes(1 << 20);
+    for number in 0..100 {
+        let mut batch = storage.batch();
+        for key in ["00", "19"].map(|table| Bytes::from(format!("{table}/{number:03}"))) {
+            batch.remove(Keyspace::Sys, &key);
+            model.remove(&key);
+        }
+        batch.commit().and_then(|()| storage.persist()).unwrap();
+    }
+    assert!(used() < before + (1 << 20) && trees.level_bytes(Keyspace::Sys, LAST_LEVEL) == last_level);
+    storage.set_free_bytes(1 << 30);
+    wait_until("the levels are joined again", || trees.top_level(Keyspace::Sys) == LAST_LEVEL);
+    assert!(storage.view().all(Keyspace::Sys).map(Result::unwrap).eq(model));
+}
+
+#[test]
+fn a_rewrite_that_does_not_fit_goes_in_steps_and_changes_no_record() {
+    for seed in 0..4 {
+        let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(seed));
+        let storage = open(dir.path());
+        let mut model = fill_in_order(&storage, 6);
+        if seed % 2 == 0 {
+            storage.fjall().unwrap().empty_l0(Keyspace::Sys).unwrap();
+        }
+        let before = storage.allocated_bytes();
+        // Some of these tables lie within the range of an older one, and some span several.
+        for round in 0..5 {
+            let (mut batch, table) = (storage.batch(), format!("{:02}", random.random_range(0..6)));
+            let keys: Vec<_> =
+                model.keys().filter(|key| round % 2 == 0 || key.starts_with(table.as_bytes())).cloned().collect();
+            for key in keys {
+                match random.random_range(0..50) {
+                    0 => batch.put(Keyspace::Sys, &key, model.entry(key.clone()).insert_entry("new".into()).get()),
+                    1..8 => batch.remove(Keyspace::Sys, model.remove_entry(&key).unwrap().0),
+                    _ => {}
+                }
+            }
+            batch.commit().unwrap();
+            if round == 0 {
+                storage.set_free_bytes(400 << 10);
+            }
+            storage.persist().unwrap();
+        }
+        let (mut census, _) = storage.begin_census(b"").unwrap();
+        model.iter().for_each(|(key, value)| census.add(Keyspace::Sys, key, value));
+        storage.end_census(census);
+        storage.rewrite().unwrap();
+        assert!(storage.allocated_bytes() < before * 2 / 3, "seed {seed}: {} of {before}", storage.allocated_bytes());
+        drop(storage);
+        assert!(open(dir.path()).view().all(Keyspace::Sys).map(Result::unwrap).eq(model), "seed {seed}");
+    }
 }
 
 /// The disk space of all files below a directory.

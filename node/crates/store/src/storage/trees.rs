@@ -10,9 +10,10 @@
 //! | `Database::visible_seqno` | One sequence number serves all views between two flushes. fjall's snapshots would hold old tables until the next ingestion. |
 //! | `get_version_history_lock` | Frees replaced tables in an idle store. fjall does that only in its next merge. |
 //! | `PullDown`, `MoveDown` | A rewrite level by level, during which L0 is still merged. fjall's major compaction excludes all other merges. |
-//! | `current_version`, `Table` | The tables, to scrub them and to delete them outside fjall's lock. |
+//! | `current_version`, `Table` | The tables, to scrub them, to delete them outside fjall's lock, and to replace some of them. |
+//! | `CompactionStrategy::choose` | The tables that a merge would read, and so the space that it needs. |
+//! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
 
-use std::ops::Bound;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,8 +23,9 @@ use fjall::compaction::Leveled;
 use fjall::compaction::filter::Factory;
 use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{CompressionType, Database, KeyspaceCreateOptions, Slice};
-use lsm_tree::compaction::{CompactionStrategy, MoveDown, PullDown};
-use lsm_tree::{AbstractTree as _, AnyTree, Config, Guard as _, IterGuardImpl, SequenceNumberCounter};
+use lsm_tree::compaction::{Choice, CompactionStrategy, MoveDown, PullDown};
+use lsm_tree::merge::Merger;
+use lsm_tree::{AbstractTree as _, AnyTree, Config, Guard as _, IterGuardImpl, SequenceNumberCounter, Table};
 use parking_lot::Mutex;
 
 use super::error::{StorageError, engine_error};
@@ -38,7 +40,7 @@ pub(super) const LAST_LEVEL: u8 = 6;
 /// A key above those of all records.
 pub(super) const UNUSED_KEY: &[u8] = &[0xff];
 /// The size of the first level below L0, from which on a further level is added. This is fjall's default.
-const LEVEL_BYTES: u64 = 256 << 20;
+pub(super) const LEVEL_BYTES: u64 = 256 << 20;
 /// The L0 tables at which the worker of an earlier release would merge `kv`. Those releases merge in a thread of their own.
 const WORKER_L0_THRESHOLD: u8 = u8::MAX;
 
@@ -64,15 +66,18 @@ pub(super) struct TreeState {
 }
 
 /// The task of a merge. Levels between the two of a pair must be empty.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Merge {
     /// The most urgent step of leveled compaction. L0 is due with this many tables.
     Leveled { l0_tables: u8 },
     /// Rewrites all tables of two levels into the second.
     Join(u8, u8),
-    /// Moves a level below L0 into an empty one.
+    /// Moves a level of one run into one that it does not overlap. From L0 only while no flush runs.
     Move(u8, u8),
 }
+
+/// Some tables of a tree.
+pub(super) struct TableSet(Vec<Table>);
 
 pub(super) struct TreeScan {
     records: Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>,
@@ -156,27 +161,87 @@ impl Trees {
         ingestion.finish().map_err(failed())
     }
 
-    /// Runs one merge. Returns whether the tree has changed meanwhile.
-    pub(super) fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<bool, StorageError> {
-        let strategy: Arc<dyn CompactionStrategy> = match merge {
-            Merge::Leveled { l0_tables } => {
-                // fjall derives the size of a level from that of its tables.
-                let table_bytes = LEVEL_BYTES / u64::from(l0_tables);
-                Arc::new(Leveled::default().with_l0_threshold(l0_tables).with_table_target_size(table_bytes))
-            }
-            Merge::Join(from, into) => Arc::new(PullDown(from, into)),
-            Merge::Move(from, into) => Arc::new(MoveDown(from, into)),
-        };
+    /// Runs one merge. Returns the bytes by which the tables have shrunk, or `None` if the tree has not changed meanwhile.
+    pub(super) fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<Option<u64>, StorageError> {
         let (tree, failed) = (self.tree(keyspace), engine_error("tables can't be merged"));
-        let before = tree.current_version().id();
-        tree.compact(strategy, self.oldest_seqno()).map_err(|error| failed(error.into()))?;
-        Ok(tree.current_version().id() != before)
+        if let Merge::Join(from, into) | Merge::Move(from, into) = merge {
+            // Newer records would end up below older ones, and removals would be forgotten too early.
+            let skipped = (from + 1..into).find(|level| self.table_count(keyspace, *level) > 0);
+            assert!(from < into && skipped.is_none(), "{merge:?} of {keyspace:?} passes level {skipped:?}");
+        }
+        let before = tree.current_version();
+        tree.compact(merge.strategy(), self.oldest_seqno()).map_err(|error| failed(error.into()))?;
+        let after = tree.current_version();
+        assert!(
+            after.iter_levels().skip(1).all(|level| level.run_count() <= 1),
+            "{merge:?} has left tables that overlap"
+        );
+        // A new table in L0 comes from a flush.
+        let is_old = |table: &&Table| before.iter_tables().any(|old| old.id() == table.id());
+        let flushed = after.l0().iter().flat_map(|run| run.iter()).filter(|table| !is_old(table));
+        let freed_bytes =
+            (bytes_of(before.iter_tables()) + bytes_of(flushed)).saturating_sub(bytes_of(after.iter_tables()));
+        Ok((after.id() != before.id()).then_some(freed_bytes))
     }
 
-    /// Drops the tables of `rev` that lie wholly below this key.
-    pub(super) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
-        let dropped = self.tree(Keyspace::Rev).drop_range::<&[u8], _>((Bound::Unbounded, Bound::Excluded(below)));
+    /// The bytes of the tables that a merge would read now. A move reads none.
+    pub(super) fn merged_bytes(&self, keyspace: Keyspace, merge: Merge) -> u64 {
+        let tree = self.tree(keyspace);
+        let version = tree.current_version();
+        match merge.strategy().choose(&version, tree.tree_config(), &Default::default()) {
+            Choice::Merge(input) => {
+                bytes_of(version.iter_tables().filter(|table| input.table_ids.contains(&table.id())))
+            }
+            Choice::DoNothing | Choice::Move(_) | Choice::Drop(_) => 0,
+        }
+    }
+
+    /// Drops the tables that lie wholly between these bounds.
+    pub(super) fn drop_tables(&self, keyspace: Keyspace, bounds: KeyBounds<'_>) -> Result<(), StorageError> {
+        let dropped = self.tree(keyspace).drop_range::<&[u8], _>(bounds);
         dropped.map_err(fjall::Error::Storage).map_err(engine_error("old tables can't be dropped"))
+    }
+
+    /// The first and last key of each table, from the last level up.
+    pub(super) fn table_ranges(&self, keyspace: Keyspace) -> Vec<(Bytes, Bytes)> {
+        let mut ranges: Vec<_> = self.tree(keyspace).current_version().iter_tables().map(range_of).collect();
+        ranges.reverse();
+        ranges
+    }
+
+    /// The tables that lie wholly between two keys.
+    pub(super) fn tables_within(&self, keyspace: Keyspace, (first, last): &(Bytes, Bytes)) -> TableSet {
+        let is_within = |table: &&Table| matches!(range_of(table), (min, max) if *first <= min && max <= *last);
+        let mut tables: Vec<_> =
+            self.tree(keyspace).current_version().iter_tables().filter(is_within).cloned().collect();
+        tables.sort_by_key(Table::id);
+        TableSet(tables)
+    }
+
+    /// The bytes of those of these tables that are in L0.
+    pub(super) fn bytes_in_l0(&self, keyspace: Keyspace, tables: &TableSet) -> u64 {
+        let l0 = self.tree(keyspace).current_version().l0().list_ids();
+        bytes_of(tables.0.iter().filter(|table| l0.contains(&table.id())))
+    }
+
+    /// Whether a table of L0 overlaps one of this level.
+    pub(super) fn overlaps_l0(&self, keyspace: Keyspace, level: u8) -> bool {
+        let version = self.tree(keyspace).current_version();
+        let ranges = |level: u8| {
+            let runs = version.level(level.into()).into_iter().flat_map(|level| level.iter());
+            runs.flat_map(|run| run.iter()).map(|table| &table.metadata.key_range)
+        };
+        ranges(0).any(|upper| ranges(level).any(|lower| upper.overlaps_with_key_range(lower)))
+    }
+
+    /// The first level below L0 that has tables. One beyond the last if none has.
+    pub(super) fn top_level(&self, keyspace: Keyspace) -> u8 {
+        (1..=LAST_LEVEL).find(|level| self.table_count(keyspace, *level) > 0).unwrap_or(LAST_LEVEL + 1)
+    }
+
+    /// The records in all tables, with removals and those that newer ones hide.
+    pub(super) fn record_count(&self, keyspace: Keyspace) -> u64 {
+        self.tree(keyspace).approximate_len() as u64
     }
 
     /// Lets fjall forget the manifests that no view reads, and so the tables that only they name.
@@ -217,6 +282,53 @@ impl Trees {
     pub(super) fn all(&self) -> impl Iterator<Item = &AnyTree> + Clone {
         self.keyspaces.iter().map(|keyspace| &keyspace.tree)
     }
+}
+
+impl Merge {
+    fn strategy(self) -> Arc<dyn CompactionStrategy> {
+        match self {
+            Self::Leveled { l0_tables } => {
+                // fjall derives the size of a level from that of its tables.
+                let table_bytes = LEVEL_BYTES / u64::from(l0_tables);
+                Arc::new(Leveled::default().with_l0_threshold(l0_tables).with_table_target_size(table_bytes))
+            }
+            Self::Join(from, into) => Arc::new(PullDown(from, into)),
+            Self::Move(from, into) => Arc::new(MoveDown(from, into)),
+        }
+    }
+}
+
+impl TableSet {
+    pub(super) fn bytes(&self) -> u64 {
+        bytes_of(self.0.iter())
+    }
+
+    /// Each key of these tables once, in order, and whether its newest record among them is a removal.
+    pub(super) fn keys(&self) -> impl Iterator<Item = Result<(Bytes, bool), StorageError>> {
+        let mut last = None;
+        Merger::new(self.0.iter().map(Table::iter).collect()).filter_map(move |record| match record {
+            Ok(record) => {
+                let (is_removal, key) = (record.is_tombstone(), Bytes::from(record.key.user_key));
+                (last.replace(key.clone()).as_ref() != Some(&key)).then_some(Ok((key, is_removal)))
+            }
+            Err(error) => Some(Err(engine_error("a record can't be read")(error.into()))),
+        })
+    }
+}
+
+impl PartialEq for TableSet {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.iter().map(Table::id).eq(other.0.iter().map(Table::id))
+    }
+}
+
+fn bytes_of<'a>(tables: impl Iterator<Item = &'a Table>) -> u64 {
+    tables.map(|table| table.metadata.file_size).sum()
+}
+
+fn range_of(table: &Table) -> (Bytes, Bytes) {
+    let range = &table.metadata.key_range;
+    (range.min().clone().into(), range.max().clone().into())
 }
 
 /// The highest sequence number in the tables of a keyspace's directory, in a store that is not open.

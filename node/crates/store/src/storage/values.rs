@@ -27,7 +27,7 @@ use kuorum_base::files::removal;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
 
-pub(super) use self::appender::Appender;
+pub(super) use self::appender::{Appender, UnsyncedFiles};
 pub use self::collection::CollectionStats;
 pub(crate) use self::collection::Tolerance;
 pub use self::damage::{DamagedValue, ValueSource};

@@ -129,6 +129,51 @@ fn garbage_stays_below_half_and_a_defragmentation_frees_the_rest() {
 }
 
 #[test]
+fn garbage_is_freed_with_less_space_than_any_copy_needs() {
+    for free_bytes in [150 << 10, 100 << 10] {
+        let mut test = TestStore::new(true);
+        (0..KEYS).filter(|key| key % 4 != 0).for_each(|key| test.put_value(key, "small".into()));
+        test.store.persist().unwrap();
+        test.store.0.storage.set_free_bytes(free_bytes + (50 << 10));
+        test.churn(0);
+        assert!(test.file_bytes() < LIVE_BYTES * 3 / 10, "{free_bytes}: {:?}", files(test.dir.path()));
+        let test = test.reopen(|_| ());
+        assert!(read(&test.store).unwrap() == test.values);
+    }
+}
+
+#[test]
+fn no_hole_is_punched_under_an_older_view() {
+    let mut test = TestStore::new(true);
+    let (export, then) = (test.store.export().unwrap(), test.values.clone());
+    (0..KEYS).filter(|key| key % 2 != 0 && *key < 60).for_each(|key| test.put_value(key, "small".into()));
+    test.churn(0);
+    test.store.0.storage.set_free_bytes(150 << 10);
+    assert!(matches!(test.store.defragment(), Err(StorageError::NoSpace { .. })));
+    let records: Vec<_> = export.into_records().map(|record| record.unwrap().1.1).collect();
+    assert!(then.values().all(|value| records.iter().any(|record| record.ends_with(value))));
+    test.store.defragment().unwrap();
+    assert!(test.file_bytes() < LIVE_BYTES * 9 / 10 && read(&test.store).unwrap() == test.values);
+}
+
+#[test]
+fn a_compaction_that_a_full_disk_has_interrupted_keeps_no_hash() {
+    let mut test = TestStore::new(true);
+    let mut txn = test.writer.txn();
+    txn.delete_range(b"0", b"9");
+    txn.finish();
+    test.put(0);
+    test.writer.compact(test.writer.revision()).unwrap();
+    test.writer.commit(LastApplied::default()).unwrap();
+    let (store, to) = (&test.store, test.store.compacted());
+    let interrupted = store.compact_physically(to, &mut || store.0.storage.set_free_bytes(0));
+    assert!(matches!(interrupted, Err(StorageError::NoSpace { .. })), "{interrupted:?}");
+    store.0.storage.set_free_bytes(1 << 30);
+    store.compact_physically(to, &mut || {}).unwrap();
+    assert!(store.compaction_hashes().is_empty() && read(store).unwrap().len() == 12);
+}
+
+#[test]
 fn an_export_keeps_its_values_and_leaves_out_collected_ones() {
     let mut test = TestStore::new(true);
     test.churn(300);
@@ -233,7 +278,7 @@ fn a_value_that_its_own_revision_replaces_is_kept_at_the_floor() {
     txn.finish();
     test.writer.commit(LastApplied::default()).unwrap();
     test.churn(0);
-    assert_eq!(test.store.live_values().unwrap().len(), KEYS as usize + 1);
+    assert_eq!(test.store.live_values(&mut |_, _| ()).unwrap().len(), KEYS as usize + 1);
 }
 
 #[test]

@@ -326,10 +326,6 @@ impl ValueFiles {
         Self::new(kept.into_iter().chain(new).collect())
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub(in crate::storage) fn bytes(&self) -> u64 {
         self.0.iter().map(|file| file.bytes()).sum()
     }

@@ -1,0 +1,51 @@
+//! The size of the store. The quota and clients see bytes on disk, after compression.
+
+use std::sync::atomic::Ordering;
+
+use crate::mvcc::store::Store;
+
+/// The fixed size assumed for the `sys` keyspace before compression: a few hundred bytes, in one block.
+const SYS_RECORDS_BYTES: u64 = 4_096;
+/// Up to this size, live records count however well they compress. So a small quota holds as much as in etcd.
+const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub struct StoreSizes {
+    /// The bytes of all records, live or obsolete.
+    pub allocated_bytes: u64,
+    /// An estimate of the bytes that a defragmentation would leave. It is measured after each physical compaction.
+    pub in_use_bytes: u64,
+}
+
+impl Store {
+    pub fn sizes(&self) -> StoreSizes {
+        let (disk_bytes, garbage_bytes) = (self.0.storage.allocated_bytes(), self.0.storage.garbage_bytes());
+        let bytes_min = self.in_use_bytes().min(UNCOMPRESSED_BYTES_MAX);
+        let in_use_bytes = disk_bytes.saturating_sub(garbage_bytes).max(bytes_min);
+        StoreSizes { allocated_bytes: disk_bytes.max(bytes_min), in_use_bytes }
+    }
+
+    /// See [`StoreSizes::in_use_bytes`].
+    pub fn in_use_disk_bytes(&self) -> u64 {
+        self.sizes().in_use_bytes
+    }
+
+    /// Estimates how many bytes [`Store::defragment`] would free.
+    pub fn reclaimable_bytes(&self) -> u64 {
+        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
+        allocated_bytes - in_use_bytes
+    }
+
+    /// The bytes of live records, before compression. They are the same on all members.
+    pub fn in_use_bytes(&self) -> u64 {
+        self.0.written_bytes.load(Ordering::Acquire).saturating_sub(self.freed_bytes()) + SYS_RECORDS_BYTES
+    }
+
+    /// Total bytes of records that compactions made obsolete.
+    pub fn freed_bytes(&self) -> u64 {
+        self.0.freed_bytes.load(Ordering::Acquire)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,10 +1,13 @@
 //! The disk thread: runs physical compactions, defragmentations and the conversion to value files, one at a time.
+//!
+//! Work that frees space and does not fit is retried when space returns. On a low disk, garbage is freed without a request.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use crossbeam_channel::{Receiver, after, never, select};
+use crossbeam_channel::{Receiver, after, select, tick};
 use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::files::{ballast, disk_reserve};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
@@ -19,8 +22,14 @@ use tokio::sync::watch;
 
 use crate::background::{DiskJob, checkpoint};
 
-/// How often a compaction that found the disk full is retried.
-const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
+/// How often the free disk space is checked.
+const SPACE_POLL: Duration = Duration::from_secs(1);
+/// Work that did not fit is retried after this pause even without more free space, since a reader may have held its files. It
+/// takes at most 1/N of the time.
+const FULL_DISK_RETRY: Duration = Duration::from_secs(5);
+const RETRY_TIME_DIVISOR: u32 = 10;
+/// After any other failure, a low disk starts no defragmentation for this long.
+const FAILURE_PAUSE: Duration = Duration::from_secs(300);
 const COMPACTION_WAITS: &str =
     "a compaction waits for free disk space, so its history was not freed; free some disk space first";
 
@@ -32,7 +41,7 @@ const LEVEL_POLL: Duration = Duration::from_millis(200);
 const CONVERSION_PAUSE: Duration = Duration::from_millis(10);
 const CONVERSION_RETRY: Duration = Duration::from_secs(10);
 
-/// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
+/// A defragmentation starts by itself only if that frees at least 1/N of the store, since all the rest is rewritten.
 const RECLAIMABLE_DIVISOR: u64 = 16;
 
 pub struct DiskParts {
@@ -74,37 +83,141 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
 
 fn run(parts: &DiskParts) {
     throttle::lower_priority(NICENESS);
-    // The compaction that waits for free disk space.
-    let (mut waiting, mut retry) = (None, never());
+    let (mut reclaimer, polls) = (Reclaimer { parts, compaction: None, failure: None }, tick(SPACE_POLL));
     let (mut conversion, mut step) = (ConversionLog::default(), after(Duration::ZERO));
     loop {
-        let mut compacts = None;
         select! {
             recv(parts.stop) -> _ => break,
             recv(parts.jobs) -> job => match job {
-                Ok(DiskJob::Defragment(done, _defragmenting)) => {
-                    waiting = waiting.and_then(|to| compact(parts, to, waiting));
-                    let result = match defragment(parts) {
-                        Ok(()) if waiting.is_some() => Err(Refusal::Internal(COMPACTION_WAITS.into())),
-                        result => result,
-                    };
-                    // The client may have disconnected. The store is defragmented regardless.
-                    drop(done.send(result));
-                }
+                // The client may have disconnected. The store is defragmented regardless.
+                Ok(DiskJob::Defragment(done, _defragmenting)) => drop(done.send(reclaimer.run(Reclaim::All))),
                 Err(_) => break,
             },
             recv(parts.compactions.due()) -> to => match to {
-                Ok(to) => compacts = Some(to),
+                Ok(to) => reclaimer.compact(to),
                 Err(_) => break,
             },
-            recv(retry) -> _ => compacts = waiting,
+            recv(polls) -> _ => reclaimer.poll(),
             recv(step) -> _ => step = after(conversion.step(parts)),
         }
-        if let Some(to) = compacts {
-            waiting = compact(parts, to, waiting);
-            retry = if waiting.is_some() { after(FULL_DISK_RETRY) } else { never() };
+    }
+}
+
+/// Frees disk space: by a physical compaction, then by garbage collection, then by a defragmentation.
+struct Reclaimer<'a> {
+    parts: &'a DiskParts,
+    /// The compaction that is due, or waits for free disk space.
+    compaction: Option<Revision>,
+    /// The failure of the last run.
+    failure: Option<Failure>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reclaim {
+    /// Defragments only near the quota or on a low disk.
+    AsNeeded,
+    All,
+}
+
+struct Failure {
+    /// The free space at which a retry may succeed. `None` if the failure had another cause.
+    needed_bytes: Option<u64>,
+    since: Stopwatch,
+    pause: Duration,
+}
+
+impl Reclaimer<'_> {
+    fn compact(&mut self, to: Revision) {
+        if to.0 > *self.parts.compacted.borrow() {
+            self.compaction = Some(to);
+            // A failure is logged.
+            self.run(Reclaim::AsNeeded).ok();
         }
     }
+
+    fn poll(&mut self) {
+        let store = self.parts.store.get();
+        let is_due = match self.failure {
+            Some(Failure { needed_bytes: Some(bytes), since, pause }) => {
+                since.elapsed() >= pause || store.check_free_space(bytes).is_ok()
+            }
+            Some(Failure { needed_bytes: None, since, pause }) => since.elapsed() >= pause && relieves_low_disk(&store),
+            None => relieves_low_disk(&store),
+        };
+        if is_due {
+            self.run(Reclaim::AsNeeded).ok();
+        }
+    }
+
+    fn run(&mut self, extent: Reclaim) -> Result<(), Refusal> {
+        let (started, _claim) = (Stopwatch::start(), ballast::claim());
+        let outcome = self.reclaim(extent);
+        // The quota check sees the freed space before the operator gets the response.
+        self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
+        let was_waiting = self.failure.take().is_some_and(|failure| failure.needed_bytes.is_some());
+        let Err(error) = outcome else { return Ok(()) };
+        let (needed_bytes, pause) = match error {
+            StorageError::NoSpace { needed_bytes, free_bytes } => {
+                match (was_waiting, self.compaction) {
+                    (true, _) => {}
+                    (false, Some(_)) => warn!("a compaction waits for free disk space", error = error.to_string()),
+                    (false, None) => {
+                        warn!("some garbage stays until there is free disk space", error = error.to_string())
+                    }
+                }
+                (Some(needed_bytes.max(free_bytes + 1)), FULL_DISK_RETRY.max(RETRY_TIME_DIVISOR * started.elapsed()))
+            }
+            _ => {
+                error!("garbage stays in the store; the next compaction retries it", error = error.to_string());
+                (None, FAILURE_PAUSE)
+            }
+        };
+        self.failure = Some(Failure { needed_bytes, since: Stopwatch::start(), pause });
+        Err(Refusal::Internal(if self.compaction.is_some() { COMPACTION_WAITS.into() } else { error.to_string() }))
+    }
+
+    fn reclaim(&mut self, extent: Reclaim) -> Result<(), StorageError> {
+        let (parts, store) = (self.parts, self.parts.store.get());
+        if let Some(to) = self.compaction {
+            let compacted = compact(parts, to).or_else(|error| match error {
+                // What the compaction has removed so far may make room for the rest, even if some garbage stays.
+                StorageError::NoSpace { .. } => {
+                    defragment(parts).ok();
+                    compact(parts, to)
+                }
+                error => Err(error),
+            });
+            match compacted {
+                Ok(()) => {}
+                Err(error @ StorageError::NoSpace { .. }) => return Err(error),
+                Err(error) => {
+                    error!("compaction failed; the next compaction retries it", error = error.to_string());
+                    self.compaction = None;
+                    return Err(error);
+                }
+            }
+        } else if extent == Reclaim::All {
+            return defragment(parts);
+        }
+        let collected = collect_values(&store);
+        let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
+        // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
+        parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
+        parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
+        if let Some(to) = self.compaction.take() {
+            parts.compacted.send_replace(to.0);
+        }
+        let is_needed = extent == Reclaim::All || reclaimable_bytes > 0 || relieves_low_disk(&store);
+        let outcome = if is_needed { defragment(parts) } else { collected };
+        parts.sizes.set_reclaimable_bytes(0);
+        outcome
+    }
+}
+
+/// Whether writes are refused for lack of disk space, or soon will be, and a defragmentation would free much.
+fn relieves_low_disk(store: &Store) -> bool {
+    let is_low = store.check_free_space(disk_reserve::reserved_bytes() * 3 / 2).is_err();
+    is_low && store.reclaimable_bytes() > store.sizes().allocated_bytes / RECLAIMABLE_DIVISOR
 }
 
 /// Records the logged steps of the conversion, so that each line comes once.
@@ -140,13 +253,9 @@ impl ConversionLog {
     }
 }
 
-/// Compacts the store physically. Returns the revision to retry if the disk is full. `before` is the compaction that was
-/// already waiting for free space.
+/// Compacts the store physically.
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<Revision> {
-    if to.0 <= *parts.compacted.borrow() {
-        return None;
-    }
+fn compact(parts: &DiskParts, to: Revision) -> Result<(), StorageError> {
     let store = parts.store.get();
     let started = Instant::now();
     let pause = parts.compaction_pause;
@@ -157,58 +266,36 @@ fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<
         std::thread::sleep(pause);
         batch_started = Instant::now();
     };
-    match store.compact_physically(to, &mut between_batches) {
-        Ok(done) => {
-            let seconds = started.elapsed().as_secs_f64();
-            mvcc.compacted_keys.increment(done.records_removed);
-            mvcc.compaction_total_ms.record(seconds * 1_000.0);
-            if let Ok(unix_time) = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
-                mvcc.compaction_last_seconds.set(unix_time.as_secs_f64());
-            }
-            info!(
-                "finished scheduled compaction",
-                "compact-revision" = to.0,
-                "removed-rows" = done.records_removed,
-                "read-rows" = done.records_read,
-                took = format!("{seconds:.3}s")
-            );
-            collect_values(&store);
-            let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
-            // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
-            parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
-            parts.compacted.send_replace(to.0);
-            if reclaimable_bytes > 0 {
-                // A failure is logged, and the next compaction retries.
-                defragment(parts).ok();
-                parts.sizes.set_reclaimable_bytes(0);
-            }
-        }
-        Err(error @ StorageError::NoSpace { .. }) => {
-            if before.is_none() {
-                warn!("a compaction waits for free disk space", error = error.to_string());
-            }
-            return Some(to);
-        }
-        Err(error) => error!("compaction failed; the next compaction retries it", error = error.to_string()),
+    let done = store.compact_physically(to, &mut between_batches)?;
+    let seconds = started.elapsed().as_secs_f64();
+    mvcc.compacted_keys.increment(done.records_removed);
+    mvcc.compaction_total_ms.record(seconds * 1_000.0);
+    if let Ok(unix_time) = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
+        mvcc.compaction_last_seconds.set(unix_time.as_secs_f64());
     }
-    None
+    info!(
+        "finished scheduled compaction",
+        "compact-revision" = to.0,
+        "removed-rows" = done.records_removed,
+        "read-rows" = done.records_read,
+        took = format!("{seconds:.3}s")
+    );
+    Ok(())
 }
 
-fn collect_values(store: &Store) {
+fn collect_values(store: &Store) -> Result<(), StorageError> {
     let started = Stopwatch::start();
-    match store.collect_values() {
-        Ok(CollectionStats { copied_bytes, freed_bytes }) if copied_bytes + freed_bytes > 0 => {
-            let took = format!("{:.3}s", started.elapsed().as_secs_f64());
-            info!(
-                "collected garbage in value files",
-                "freed-bytes" = freed_bytes,
-                "copied-bytes" = copied_bytes,
-                took = took
-            );
-        }
-        Ok(_) => {}
-        Err(error) => error!("garbage stays in value files; the next compaction retries it", error = error.to_string()),
+    let CollectionStats { copied_bytes, freed_bytes } = store.collect_values()?;
+    if copied_bytes + freed_bytes > 0 {
+        let took = format!("{:.3}s", started.elapsed().as_secs_f64());
+        info!(
+            "collected garbage in value files",
+            "freed-bytes" = freed_bytes,
+            "copied-bytes" = copied_bytes,
+            took = took
+        );
     }
+    Ok(())
 }
 
 /// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the
@@ -230,7 +317,7 @@ fn may_reach_quota(quota_bytes: u64, allocated_bytes: u64, reclaimable_bytes: u6
 }
 
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn defragment(parts: &DiskParts) -> Result<(), Refusal> {
+fn defragment(parts: &DiskParts) -> Result<(), StorageError> {
     let started = Instant::now();
     let metrics = &metrics::get().disk;
     metrics.defrag_inflight.set(1.0);
@@ -239,20 +326,10 @@ fn defragment(parts: &DiskParts) -> Result<(), Refusal> {
     metrics.defrag_inflight.set(0.0);
     let seconds = started.elapsed().as_secs_f64();
     metrics.defrag_seconds.record(seconds);
-    match result {
-        Ok(()) => {
-            let after = parts.store.get().sizes().allocated_bytes;
-            // The quota check sees the freed space before the operator gets the response.
-            parts.sizes.set_allocated_bytes(after);
-            let took = format!("{seconds:.3}s");
-            info!("finished defragmenting", "bytes-before" = before, "bytes-after" = after, took = took);
-            Ok(())
-        }
-        Err(error) => {
-            error!("defragmenting failed", error = error.to_string());
-            Err(Refusal::Internal(error.to_string()))
-        }
-    }
+    result?;
+    let (after, took) = (parts.store.get().sizes().allocated_bytes, format!("{seconds:.3}s"));
+    info!("finished defragmenting", "bytes-before" = before, "bytes-after" = after, took = took);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -14,11 +14,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::fault::{self, Call};
+
 /// Files by their relative paths. A directory has no content.
 pub(crate) type Image = BTreeMap<PathBuf, Option<Arc<[u8]>>>;
 type Names = BTreeMap<OsString, Inode>;
 
-static DISK: Mutex<Option<Disk>> = Mutex::new(None);
+/// The disks of the running tests, by their directories.
+static DISKS: Mutex<BTreeMap<PathBuf, Arc<Mutex<Disk>>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Inode {
@@ -53,6 +56,8 @@ struct Disk {
     /// Keeps the file system from using the number of a known inode again.
     open: HashMap<u64, File>,
     promised: u64,
+    /// Whether only the end is of interest.
+    cuts_at_end: bool,
     cuts: Vec<Cut>,
     seen: HashSet<Image>,
 }
@@ -61,10 +66,15 @@ struct Disk {
 #[unsafe(no_mangle)]
 extern "C" fn fsync(descriptor: c_int) -> c_int {
     // That thread only shortens later syncs. Nothing may depend on it.
-    if std::thread::current().name() != Some("write-back")
-        && let Some(disk) = &mut *DISK.lock()
-    {
-        disk.sync(Path::new(&format!("/proc/self/fd/{descriptor}")));
+    if std::thread::current().name() == Some("write-back") {
+        return 0;
+    }
+    if fault::fails(Call::Sync, descriptor) {
+        return -1;
+    }
+    let descriptor = PathBuf::from(format!("/proc/self/fd/{descriptor}"));
+    if let Some(disk) = fs::read_link(&descriptor).ok().and_then(|path| disk_of(&path)) {
+        disk.lock().sync(&descriptor);
     }
     0
 }
@@ -77,16 +87,39 @@ extern "C" fn fdatasync(descriptor: c_int) -> c_int {
 
 /// Runs `work` in an empty directory, and returns the distinct images of all crashes.
 pub(crate) fn record(root: &Path, work: impl FnOnce()) -> Vec<Cut> {
-    *DISK.lock() = Some(Disk { root: root.canonicalize().unwrap(), ..Disk::default() });
-    work();
-    let mut disk = DISK.lock().take().unwrap();
+    let ((), disk) = run_on(Disk { root: root.canonicalize().unwrap(), ..Disk::default() }, work);
+    let mut disk = disk.lock();
     disk.cut(root);
-    disk.cuts
+    std::mem::take(&mut disk.cuts)
+}
+
+/// Runs `work` on a durable copy of an image. Returns what a power cut and a kill leave at its end, before its result is dropped.
+pub(crate) fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> T) -> (T, [Image; 2]) {
+    write(image, root);
+    let mut disk = Disk { root: root.canonicalize().unwrap(), cuts_at_end: true, ..Disk::default() };
+    for path in image.keys().map(PathBuf::as_path).chain([Path::new("")]) {
+        let file = File::open(root.join(path)).unwrap();
+        disk.sync(Path::new(&format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))));
+    }
+    let (outcome, disk) = run_on(disk, work);
+    let mut disk = disk.lock();
+    (outcome, [Crash::PowerCut, Crash::Kill].map(|crash| disk.image(crash)))
+}
+
+fn run_on<T>(disk: Disk, work: impl FnOnce() -> T) -> (T, Arc<Mutex<Disk>>) {
+    let root = disk.root.clone();
+    DISKS.lock().insert(root.clone(), Arc::new(Mutex::new(disk)));
+    let outcome = work();
+    (outcome, DISKS.lock().remove(&root).unwrap())
+}
+
+fn disk_of(path: &Path) -> Option<Arc<Mutex<Disk>>> {
+    DISKS.lock().iter().find(|(root, _)| path.starts_with(root)).map(|(_, disk)| Arc::clone(disk))
 }
 
 /// Notes that no later crash may lose this entry.
-pub(crate) fn promise(index: u64) {
-    DISK.lock().as_mut().unwrap().promised = index;
+pub(crate) fn promise(root: &Path, index: u64) {
+    disk_of(&root.canonicalize().unwrap()).unwrap().lock().promised = index;
 }
 
 pub(crate) fn write(image: &Image, root: &Path) {
@@ -101,7 +134,9 @@ pub(crate) fn write(image: &Image, root: &Path) {
 impl Disk {
     fn sync(&mut self, descriptor: &Path) {
         let Some(path) = fs::read_link(descriptor).ok().filter(|path| path.starts_with(&self.root)) else { return };
-        self.cut(&path);
+        if !self.cuts_at_end {
+            self.cut(&path);
+        }
         let inode = self.inode(descriptor).unwrap();
         if inode.is_dir {
             let names = self.list(inode);
@@ -112,16 +147,20 @@ impl Disk {
     }
 
     fn cut(&mut self, before: &Path) {
-        let root = self.inode(&self.root.clone()).unwrap();
         for crash in [Crash::PowerCut, Crash::PowerCutAfterNames, Crash::Kill] {
-            let mut image = Image::new();
-            self.add(&mut image, crash, Path::new(""), root);
+            let image = self.image(crash);
             if self.seen.insert(image.clone()) {
                 self.cuts.push(Cut { image, crash, before: before.to_owned(), promised: self.promised });
             } else if let Some(same) = self.cuts.iter_mut().rev().find(|cut| cut.image == image) {
                 same.promised = self.promised;
             }
         }
+    }
+
+    fn image(&mut self, crash: Crash) -> Image {
+        let (root, mut image) = (self.inode(&self.root.clone()).unwrap(), Image::new());
+        self.add(&mut image, crash, Path::new(""), root);
+        image
     }
 
     fn add(&mut self, image: &mut Image, crash: Crash, path: &Path, dir: Inode) {

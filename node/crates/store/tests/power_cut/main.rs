@@ -2,22 +2,30 @@
 //!
 //! Each image must open at an entry that is no older than promised, with exactly that entry's data. It must then take the rest
 //! of the log and of the upkeep, and end like the store that never crashed.
+//!
+//! A second test fails each read, write and sync of such work in turn, with ENOSPC and with EIO, and then cuts the power.
 
 #![cfg(test)]
 
 mod disk;
+mod fault;
 
 use std::path::Path;
 
 use bytes::Bytes;
 use kuorum_base::position::{Index, Term};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::external_sort::ExternalSorter;
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_store::mvcc::record::rev_key;
 use kuorum_store::mvcc::{self, Conversion, HistoryLimit, LastApplied, MvccOptions, Store, StoreWriter};
-use kuorum_store::storage::Storage;
+use kuorum_store::storage::{Storage, StorageError};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+
+use self::disk::Image;
+use self::fault::Call;
 
 const ENTRIES: u64 = 60;
 const KEYS: u32 = 12;
@@ -62,24 +70,57 @@ impl Member {
         self.writer.commit(LastApplied { index: Index::new(self.applied), term: Term::new(1) }).unwrap();
     }
 
-    fn convert(&self) {
-        while self.store.convert_values().unwrap() != Conversion::Done {}
+    fn convert(&self) -> Result<(), StorageError> {
+        while self.store.convert_values()? != Conversion::Done {}
+        Ok(())
     }
 
     /// Returns the bytes that garbage collection has copied.
-    fn compact(&self) -> u64 {
-        self.store.compact_physically(self.store.compacted(), &mut || {}).unwrap();
-        self.store.collect_values().unwrap().copied_bytes
+    fn compact(&self) -> Result<u64, StorageError> {
+        self.store.compact_physically(self.store.compacted(), &mut || {})?;
+        Ok(self.store.collect_values()?.copied_bytes)
+    }
+
+    /// Reads and sorts the history, as a snapshot does.
+    fn snapshot(&self, dir: &Path) -> Result<(), StorageError> {
+        let failed = |source| StorageError::Io { path: dir.to_owned(), source };
+        let (export, mut sorter, mut count) = (self.store.export()?, ExternalSorter::new(dir), 0);
+        export.visit_versions(self.store.compacted(), &mut |version| {
+            count += 1;
+            sorter.push(&rev_key(version.id), &[version.value.map_or(&[], |record| record.value)]).map_err(failed)
+        })?;
+        let sorted = sorter.finish().map_err(failed)?;
+        let mut records = sorted.records().map_err(failed)?;
+        while records.next().map_err(failed)?.is_some() {
+            count -= 1;
+        }
+        assert_eq!(count, 0, "the snapshot lacks versions");
+        Ok(())
+    }
+
+    /// Builds a second store from this one's records, as a member does with a Raft snapshot.
+    fn install(&self, dir: &Path) -> Result<(), StorageError> {
+        let (mut records, dir) = (self.store.export()?.into_records(), tempfile::tempdir_in(dir).unwrap());
+        let options = MvccOptions { has_value_files: true, ..MvccOptions::new(dir.path().join("index"), 2) };
+        let own = (&b"own"[..], Vec::new());
+        let (store, ..) = mvcc::import(&dir.path().join("store"), own, options, &mut || records.next().transpose())?;
+        // The injected failure may hit these reads instead.
+        let [theirs, ours] = [&store, &self.store].map(|store| store.range(&all()).ok().map(|found| found.kvs));
+        assert!(theirs.zip(ours).is_none_or(|(theirs, ours)| theirs == ours), "the copy differs");
+        Ok(())
     }
 
     fn content(&self) -> Content {
         let store = &self.store;
-        let all = RangeQuery { key: "k".into(), range_end: "l".into(), ..RangeQuery::default() };
         let limit = HistoryLimit { revisions_max: usize::MAX, bytes_max: usize::MAX, records_max: usize::MAX };
         let history = store.history(store.compacted().next(), store.revision(), limit, &mut |_| true).unwrap();
         let events = history.changes.into_iter().map(|change| change.kv).collect();
-        (store.range(&all).unwrap().kvs, events, store.hash(0).unwrap().hash, store.sys_get(b"last").unwrap())
+        (store.range(&all()).unwrap().kvs, events, store.hash(0).unwrap().hash, store.sys_get(b"last").unwrap())
     }
+}
+
+fn all() -> RangeQuery {
+    RangeQuery { key: "k".into(), range_end: "l".into(), ..RangeQuery::default() }
 }
 
 /// Runs the whole log with its upkeep. Returns the content after each entry.
@@ -90,14 +131,21 @@ fn run(dir: &Path) -> Vec<Content> {
         member.apply();
         contents.push(member.content());
         match member.applied {
-            20 => member.convert(),
+            20 => member.convert().unwrap(),
             38 => member.store.checkpoint_index().unwrap(),
             50 => member.store.defragment().unwrap(),
-            15 | 32 | 45 | 60 => copied_bytes += member.compact(),
+            // The first merge of `kv` meets a full disk, so the tree is rewritten in steps.
+            34 => {
+                member.store.persist().unwrap();
+                let tables = dir.join("store/keyspaces/1/tables");
+                let (rewritten, failed) = fault::inject(&tables, libc::ENOSPC, 0, || member.store.defragment());
+                assert!(rewritten.is_ok() && failed.is_some(), "{rewritten:?} after {failed:?}");
+            }
+            15 | 32 | 45 | 60 => copied_bytes += member.compact().unwrap(),
             10 | 27 | 56 => member.store.persist().unwrap(),
             _ => {}
         }
-        disk::promise(member.store.durable_index().unwrap().get());
+        disk::promise(dir, member.store.durable_index().unwrap().get());
     }
     assert!(copied_bytes > 0, "garbage collection was not tested");
     contents
@@ -113,17 +161,107 @@ fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
     for (number, cut) in cuts.iter().enumerate() {
         println!("{number}: {:?} before a sync of {}", cut.crash, cut.before.display());
         let dir = tempfile::tempdir().unwrap();
-        disk::write(&cut.image, dir.path());
-        let mut member = Member::open(dir.path());
-        assert!(member.applied >= cut.promised, "entry {} was durable, and {} is left", cut.promised, member.applied);
-        assert!(member.content() == contents[usize::try_from(member.applied).unwrap()], "at entry {}", member.applied);
-        member.store.check_tables(&mut |_| ()).unwrap();
+        let mut member = open_image(&cut.image, dir.path(), cut.promised, &contents);
         while member.applied < ENTRIES {
             member.apply();
         }
-        member.convert();
-        member.compact();
+        member.convert().unwrap();
+        member.compact().unwrap();
         member.store.check_tables(&mut |_| ()).unwrap();
         assert!(Some(&member.content()) == contents.last(), "after the replay");
     }
+}
+
+/// Opens an image in `dir`, and checks it against the content after each entry.
+fn open_image(image: &Image, dir: &Path, promised: u64, contents: &[Content]) -> Member {
+    disk::write(image, dir);
+    let member = Member::open(dir);
+    assert!(member.applied >= promised, "entry {promised} was durable, and {} is left", member.applied);
+    assert!(member.content() == contents[usize::try_from(member.applied).unwrap()], "at entry {}", member.applied);
+    member.store.check_tables(&mut |_| ()).unwrap();
+    member
+}
+
+type Work = fn(&Member, &Path) -> Result<(), StorageError>;
+
+/// Fails each step of `work` in turn. The store is at entry 49 then, and was last flushed at entry 46.
+fn check_faults(is_converted: bool, work: Work) {
+    kuorum_base::files::raise_limit();
+    let (dir, mut contents) = (tempfile::tempdir().unwrap(), Vec::new());
+    let (mut member, [base, _]) = disk::crash_after(&Image::new(), dir.path(), || {
+        let mut member = Member::open(dir.path());
+        if is_converted {
+            member.convert().unwrap();
+        }
+        while member.applied < 46 {
+            contents.push(member.content());
+            member.apply();
+            if member.applied.is_multiple_of(23) {
+                member.store.persist().unwrap();
+            }
+        }
+        member
+    });
+    contents.push(member.content());
+    while member.applied < ENTRIES {
+        member.apply();
+        contents.push(member.content());
+    }
+    for errno in [libc::ENOSPC, libc::EIO] {
+        let steps = (0..).take_while(|skipped| check_fault((&base, &contents), (errno, *skipped), work)).count();
+        println!("{steps} calls failed with error {errno}");
+        assert!(steps > 5 || errno == libc::ENOSPC, "the calls were not intercepted");
+    }
+}
+
+/// Returns false if `work` took no more than `skipped` steps.
+fn check_fault((base, contents): (&Image, &[Content]), (errno, skipped): (i32, usize), work: Work) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let ((member, failed, promised), images) = disk::crash_after(base, dir.path(), || {
+        let mut member = Member::open(dir.path());
+        (0..3).for_each(|_| member.apply());
+        let (outcome, failed) = fault::inject(dir.path(), errno, skipped, || work(&member, dir.path()));
+        println!("error {errno} at {failed:?}: {outcome:?}");
+        assert!(failed.is_some() || outcome.is_ok());
+        assert!(member.content() == contents[49], "reads differ after the failure");
+        if errno == libc::ENOSPC && matches!(failed, Some((Call::Write, _))) {
+            // A full disk stops nothing: the next write is taken, and the work succeeds once there is space.
+            member.apply();
+            work(&member, dir.path()).and_then(|()| member.store.persist()).unwrap();
+        }
+        // After a failed sync, a later flush must not claim the same data to be durable.
+        let promised = if member.store.persist().is_ok() { member.applied } else { 46 };
+        (member, failed, promised)
+    });
+    drop(member);
+    for image in images {
+        let dir = tempfile::tempdir().unwrap();
+        drop(open_image(&image, dir.path(), promised, contents));
+    }
+    failed.is_some()
+}
+
+#[test]
+fn a_flush_survives_each_failed_call() {
+    check_faults(true, |member, _| member.store.persist());
+}
+
+#[test]
+fn a_compaction_and_a_collection_survive_each_failed_call() {
+    check_faults(true, |member, _| member.compact().map(drop));
+}
+
+#[test]
+fn the_merges_of_a_defragmentation_survive_each_failed_call() {
+    check_faults(true, |member, _| member.store.defragment());
+}
+
+#[test]
+fn a_conversion_survives_each_failed_call() {
+    check_faults(false, |member, _| member.convert());
+}
+
+#[test]
+fn a_snapshot_and_an_install_survive_each_failed_call() {
+    check_faults(true, |member, dir| member.snapshot(dir).and_then(|()| member.install(dir)));
 }

@@ -119,6 +119,7 @@ pub fn run(config: Config) -> Result<()> {
     } else {
         raft::wait_until_not_leader(&member.node, 2 * config.raft.election_timeout);
     }
+    background::exit_if_store_lacks_space(Arc::clone(&member.node));
     api_server.stop();
     member.stop()?;
     info!("stopped");

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
+use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
 use kuorum_maintenance::background::corruption::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, JobContext, Scheduler};
@@ -15,6 +17,9 @@ use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 use super::handles::SharedHandles;
 use super::hashes::PeerHashClient;
 use super::{join, millis};
+
+/// How long a stop waits for one commit of the store on a low disk.
+const STOP_COMMIT_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct BackgroundThreads {
     clock: JoinHandle<()>,
@@ -90,6 +95,24 @@ impl BackgroundThreads {
     pub(super) fn stop(self) {
         drop(self.scheduler);
         join(self.clock);
+    }
+}
+
+/// Ends a stopping process whose store waits for free disk space, which it might do forever. The next start replays the WAL.
+pub(super) fn exit_if_store_lacks_space(node: Arc<Node>) {
+    let watch = move || {
+        loop {
+            let commit = node.store.get().running_commit();
+            std::thread::sleep(STOP_COMMIT_WAIT);
+            if commit.is_some() && commit == node.store.get().running_commit() && node.admitter.is_disk_low() {
+                warn!("stopped while the store waits for free disk space; acknowledged writes are in the WAL");
+                logging::flush();
+                std::process::exit(0);
+            }
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("stop-timeout".into()).spawn(watch) {
+        warn!("a thread can't be started; on a full disk the stop may hang", error = error.to_string());
     }
 }
 

@@ -227,9 +227,9 @@ impl ClockThread {
     }
 
     fn check_commit(&mut self, now_ms: u64) {
-        // A commit may wait for free disk space for any time. A restart would not help it.
+        // A commit may wait for free disk space for any time. A restart would not help it, so it is only reported.
         let is_disk_low = self.parts.admitter.is_disk_low();
-        let disk_responds = self.disk_responds.load(Ordering::Acquire) && !is_disk_low;
+        let disk_responds = self.disk_responds.load(Ordering::Acquire) && !(is_disk_low && self.commit.reported);
         let progress = self.commit.check(self.parts.store.get().running_commit(), disk_responds, now_ms);
         let (sequence, waited_ms) = (self.commit.sequence, now_ms - self.commit.since_ms);
         match progress {

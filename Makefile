@@ -24,6 +24,9 @@ KUORUM_FAULT_ROUNDS ?= 2
 # Bytes flipped in the data of members, each followed by a start: some three seconds.
 KUORUM_DAMAGE_ROUNDS ?= 5
 
+# Disks that another program fills, each followed by the steps of the manual: some three seconds.
+KUORUM_DISK_ROUNDS ?= 10
+
 # Revisions that are restored from a chain of backups, and a fifth as many times; some three a second.
 KUORUM_BACKUP_MOMENTS ?= 5
 
@@ -162,12 +165,13 @@ blackbox:
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_KILL_ROUNDS=$(KUORUM_KILL_ROUNDS) \
 		KUORUM_FAULT_ROUNDS=$(KUORUM_FAULT_ROUNDS) KUORUM_PLUGIN_RELOADS=$(KUORUM_PLUGIN_RELOADS) \
 		KUORUM_DAMAGE_ROUNDS=$(KUORUM_DAMAGE_ROUNDS) KUORUM_BACKUP_MOMENTS=$(KUORUM_BACKUP_MOMENTS) \
-		KUORUM_BACKUP_KILLS=$(KUORUM_BACKUP_KILLS) \
+		KUORUM_BACKUP_KILLS=$(KUORUM_BACKUP_KILLS) KUORUM_DISK_ROUNDS=$(KUORUM_DISK_ROUNDS) \
 		$(CARGO_TEST) $(SUITES:%=--test %) -- --test-threads=2
 
 blackbox-full: oracle
 	$(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
-		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000
+		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000 \
+		KUORUM_DISK_ROUNDS=200
 
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes. Never part of `make
 # test`. Shorter: make soak SOAK='--minutes 5'

@@ -1,30 +1,79 @@
-//! A full disk. When run as root, the test mounts a small file system. Otherwise the process gets a file size limit, which
-//! makes the same writes fail.
+//! A full disk. The tests mount a small file system, which needs root. Without that, two of them give the process a file size
+//! limit, which makes the same writes fail. No value here compresses, unless a test says so.
+
+mod recovery;
 
 use std::ffi::OsString;
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest};
+use bytes::Bytes;
+use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest, StatusRequest};
+use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::member::Member;
+use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
 
 use crate::block_on;
 
-/// The size of the disk. It fits one preallocated WAL segment of 64 MiB and some data.
+/// The size of the disk.
 const DISK_MIB: u64 = 150;
 /// The file size limit. It is below the size of any WAL segment, so the first write past it fails.
 const FILE_BYTES: u64 = 48 << 20;
 /// The number of writes after which the disk must be full.
-const WRITES: usize = 800;
+const WRITES: i64 = 800;
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The files that lie on the small disk.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum Small {
     DataDirectory,
     LogAlone,
+    StoreAlone,
+}
+
+impl Small {
+    /// Mounts a disk for these files of the member. `None` if mounting is refused.
+    fn mount(self, member: &mut Member, mebibytes: u64) -> Option<SmallDisk> {
+        let Some(disk) = SmallDisk::mount(member.home().join("disk"), mebibytes) else {
+            eprintln!("mounting is refused: no disk is filled");
+            return None;
+        };
+        let (data_dir, wal_dir) = match self {
+            Self::DataDirectory => (disk.path(), None),
+            Self::LogAlone => (member.home(), Some(disk.path())),
+            Self::StoreAlone => (disk.path(), Some(member.home())),
+        };
+        let (data_dir, wal_dir) = (data_dir.join("data"), wal_dir.map(|dir| dir.join("wal")));
+        member.flags.extend(wal_dir.map(|dir| format!("--wal-dir={}", dir.display())));
+        member.set_data_dir(data_dir);
+        Some(disk)
+    }
+}
+
+/// A source of values that do not compress.
+struct Noise {
+    random: Random,
+    /// Far longer than the window of a compressor.
+    pool: Bytes,
+}
+
+impl Noise {
+    fn new(seed: u64) -> Self {
+        let mut random = Random::new(seed);
+        let pool = (0..1 << 19).flat_map(|_| random.number().to_le_bytes()).collect();
+        Self { random, pool }
+    }
+
+    fn bytes(&mut self, length: u64) -> Bytes {
+        let start = self.random.below(self.pool.len() as u64 - length);
+        self.pool.slice(usize::try_from(start).unwrap()..usize::try_from(start + length).unwrap())
+    }
+
+    fn put(&mut self, key: impl Into<Bytes>, length: u64) -> PutRequest {
+        PutRequest { key: key.into(), value: self.bytes(length), ..PutRequest::default() }
+    }
 }
 
 #[test]
@@ -40,21 +89,13 @@ fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
 #[test]
 fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
     block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 4 * DISK_MIB) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
-        member.set_data_dir(disk.path().join("data"));
+        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+        let Some(disk) = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB) else { return };
         member.start();
         let mut client = member.ready().await;
-        let put = |number| PutRequest {
-            key: format!("f{number}").into(),
-            value: vec![b'z'; 100_000].into(),
-            ..PutRequest::default()
-        };
         // Just enough for one table.
         for number in 0..148 {
-            client.kv.put(put(number)).await.unwrap();
+            client.kv.put(noise.put(format!("f{number}"), 100_000)).await.unwrap();
         }
         member.signal("TERM");
         member.exited_within(ENDED_WITHIN).unwrap();
@@ -62,41 +103,30 @@ fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
         member.start();
         let mut client = member.ready().await;
         for _ in 0..20 {
-            let code = client.kv.put(put(0)).await.map(drop).map_err(|status| status.code());
+            let code = client.kv.put(noise.put("f0", 100_000)).await.map(drop).map_err(|status| status.code());
             assert_eq!(code, Err(tonic::Code::ResourceExhausted), "{}", member.log_tail());
-            tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        member.kill();
-        // The file system must be idle before it can be unmounted.
-        drop(member);
-        drop(disk);
     });
 }
 
-/// An operator who compacts history to free space must not lose the member by that.
+/// An operator who compacts history to free space must not lose the member by that, even if the ballast is used up.
 #[test]
 fn a_compaction_on_a_full_disk_waits_for_room() {
     block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
-        member.set_data_dir(disk.path().join("data"));
+        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
         member.start();
         let mut client = member.ready().await;
         for _ in 0..50 {
-            let put = PutRequest { key: "f".into(), value: vec![b'z'; 400_000].into(), ..PutRequest::default() };
-            client.kv.put(put).await.unwrap();
+            client.kv.put(noise.put("f", 400_000)).await.unwrap();
         }
         disk.fill(0);
+        std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
         client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
-        said(&mut member, "a compaction waits for free disk space").await;
+        said(&mut member, "waits for free disk space").await;
+        assert_eq!(count(&client, "f").await, 1);
         disk.clear();
-        said(&mut member, "finished scheduled compaction").await;
-        member.kill();
-        // The file system must be idle before it can be unmounted.
-        drop(member);
-        drop(disk);
+        until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
     });
 }
 
@@ -173,7 +203,7 @@ fn an_etcd_is_replaced_only_where_there_is_room() {
         let from = format!("--restore-from={}", member.data_dir().display());
         let mut heir = Member::new(&Subject::kuorum(), &[&from]);
         heir.start();
-        let range = kuorum_proto::etcdserverpb::RangeRequest { key: "a".into(), ..Default::default() };
+        let range = RangeRequest { key: "a".into(), ..Default::default() };
         assert_eq!(heir.ready().await.kv.range(range).await.unwrap().into_inner().kvs[0].value, "1");
         drop(heir);
         drop(member);
@@ -181,76 +211,85 @@ fn an_etcd_is_replaced_only_where_there_is_room() {
     });
 }
 
-/// Waits until the member, which must not exit, has logged `words`.
-async fn said(member: &mut Member, words: &str) {
+/// Waits until a condition holds. The member must not exit.
+async fn until(member: &mut Member, what: &str, mut holds: impl AsyncFnMut(&Member) -> bool) {
     let deadline = Deadline::after(ENDED_WITHIN);
-    while !member.log().contains(words) {
-        assert!(member.is_running() && !deadline.has_passed(), "never said: {words}\n{}", member.log_tail());
+    while !holds(member).await {
+        assert!(member.is_running(), "the member has exited before this: {what}");
+        assert!(!deadline.has_passed(), "this never happens: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Waits until the member has logged `words`.
+async fn said(member: &mut Member, words: &str) {
+    until(member, words, async |member| member.log().contains(words)).await;
+}
+
+/// The end of the range of keys with this prefix.
+fn prefix_end(prefix: &str) -> Bytes {
+    let mut end = prefix.as_bytes().to_vec();
+    *end.last_mut().unwrap() += 1;
+    end.into()
+}
+
+fn range(prefix: &'static str) -> RangeRequest {
+    RangeRequest { key: prefix.into(), range_end: prefix_end(prefix), ..RangeRequest::default() }
+}
+
+async fn count(client: &Client, prefix: &'static str) -> i64 {
+    client.kv.clone().range(RangeRequest { count_only: true, ..range(prefix) }).await.unwrap().into_inner().count
+}
+
+async fn db_bytes(client: &Client) -> u64 {
+    client.maintenance.clone().status(StatusRequest {}).await.unwrap().into_inner().db_size.cast_unsigned()
 }
 
 async fn fill_and_restart(small: Small) {
     let subject = Subject::kuorum();
     let mut member = Member::new(&subject, &["--quota-backend-bytes=8000000000"]);
-    let disk = SmallDisk::mount(member.home().join("disk"), DISK_MIB);
-    match (&disk, small) {
-        (Some(disk), Small::DataDirectory) => member.set_data_dir(disk.path().join("data")),
-        (Some(disk), Small::LogAlone) => {
-            member.flags.push(format!("--wal-dir={}", disk.path().join("wal").display()));
-        }
-        (None, Small::DataDirectory | Small::LogAlone) => {
-            eprintln!("mounting is refused: files are bounded to {FILE_BYTES} bytes instead");
-            member.wrapper = vec![OsString::from("prlimit"), format!("--fsize={FILE_BYTES}").into()];
-        }
+    let disk = small.mount(&mut member, DISK_MIB);
+    if disk.is_none() {
+        member.wrapper = vec![OsString::from("prlimit"), format!("--fsize={FILE_BYTES}").into()];
     }
     member.start();
     let acknowledged = fill(&mut member).await;
     eprintln!("{acknowledged} writes were acknowledged");
-    // Refusing and stopping are both right, as long as the member says so and keeps its promises.
-    if member.exited_within(Duration::ZERO).is_none() {
+    // A file size limit may end the member. A full disk must not.
+    if disk.is_some() && !subject.is_etcd {
+        assert_eq!(count(&member.client(), "f").await, acknowledged);
         member.signal("TERM");
-        if member.exited_within(ENDED_WITHIN).is_none() {
-            panic!("a member on a full disk hangs after SIGTERM\n{}", member.log_tail());
+        assert!(member.exited_within(ENDED_WITHIN).expect("it stops after SIGTERM").success());
+    }
+    if !subject.is_etcd {
+        // The line may be written after the client has its error.
+        let deadline = Deadline::after(ENDED_WITHIN);
+        let is_said =
+            |log: String| ["no space", "full", "file too large", "file size"].iter().any(|it| log.contains(it));
+        while !is_said(member.log().to_lowercase()) {
+            assert!(!deadline.has_passed(), "nobody says that the disk is full");
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    let log = member.log().to_lowercase();
-    let is_said = ["no space", "full", "file too large", "file size"].iter().any(|words| log.contains(words));
-    assert!(is_said || subject.is_etcd, "nobody says that the disk is full\n{}", member.log_tail());
+    member.kill();
     match &disk {
         Some(disk) => disk.resize(8 * DISK_MIB),
         None => member.wrapper.clear(),
     }
     member.start();
-    let mut client = member.ready().await;
-    let range = kuorum_proto::etcdserverpb::RangeRequest {
-        key: bytes::Bytes::from_static(b"f"),
-        range_end: bytes::Bytes::from_static(b"g"),
-        count_only: true,
-        ..Default::default()
-    };
-    let count = client.kv.range(range).await.unwrap().into_inner().count;
-    assert!(count >= i64::try_from(acknowledged).unwrap(), "{count} of {acknowledged} writes are left");
-    member.kill();
-    // The file system must be idle before it can be unmounted.
-    drop(member);
-    drop(disk);
+    let left = count(&member.ready().await, "f").await;
+    assert!(left >= acknowledged, "{left} of {acknowledged} writes are left");
 }
 
 /// Writes until a write fails. Returns the number of acknowledged writes. A member that does not even start has
 /// reported the disk.
-async fn fill(member: &mut Member) -> usize {
-    let Ok(client) = member.ready_within(ENDED_WITHIN).await else {
+async fn fill(member: &mut Member) -> i64 {
+    let Ok(mut client) = member.ready_within(ENDED_WITHIN).await else {
         return 0;
     };
-    let mut kv = client.kv.clone();
+    let mut noise = Noise::new(1);
     for number in 0..WRITES {
-        let put = kuorum_proto::etcdserverpb::PutRequest {
-            key: format!("f{number}").into(),
-            value: vec![b'z'; 400_000].into(),
-            ..Default::default()
-        };
-        match tokio::time::timeout(ENDED_WITHIN, kv.put(put)).await {
+        match tokio::time::timeout(ENDED_WITHIN, client.kv.put(noise.put(format!("f{number}"), 400_000))).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return number,
             Err(_) => panic!("a write to a full disk hangs\n{}", member.log_tail()),

@@ -26,9 +26,10 @@ impl SmallDisk {
         &self.0
     }
 
-    /// Fills the disk except for `spared_bytes`.
+    /// Fills the disk except for `spared_bytes`. A second call takes the space that was freed meanwhile.
     pub fn fill(&self, spared_bytes: u64) {
-        let mut filler = std::fs::File::create(self.filler()).expect("the disk takes one more file");
+        let filler = std::fs::File::options().create(true).append(true).open(self.filler());
+        let mut filler = filler.expect("the disk takes one more file");
         // The loop ends when there is no free space for a page.
         while filler.write_all(&[0; 4_096]).is_ok() {}
         let bytes = filler.metadata().expect("an open file has a length").len();

@@ -101,19 +101,15 @@ async fn db_bytes(member: &Member) -> u64 {
     member.client().maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().db_size.unsigned_abs()
 }
 
-/// Starts a member, and writes more than its volume holds, in values that compress a hundredfold.
-async fn start_with_compressible_values(member: &mut Member) -> Option<SmallDisk> {
-    // Until the volume shrinks, no burst of writes is refused.
-    let disk = on_small_disk(member, 1_000)?;
+/// Starts a member on a volume for its quota, and writes values of 1 MB that compress a hundredfold.
+async fn start_with_compressible_values(member: &mut Member, count: u8) -> Option<SmallDisk> {
+    let disk = on_small_disk(member, VOLUME_MIB)?;
     member.start();
     let (client, mut random) = (member.ready().await, Random::new(1));
-    for key in 0..80_u8 {
-        put_all(&client, [(vec![key], noise(&mut random, 5_000).repeat(200))]).await;
-    }
-    let deadline = Deadline::after(DONE_WITHIN);
-    disk.resize(VOLUME_MIB);
-    while quota(member, &["show"]).json()["members"][0]["disk_free_bytes"].as_u64() > Some(VOLUME_MIB << 20) {
-        assert!(!deadline.has_passed(), "the member does not measure its disk");
+    for key in 0..count {
+        let (key, value) = (vec![key].into(), noise(&mut random, 5_000).repeat(200).into());
+        // A small disk refuses a burst of writes until it is measured again.
+        client.put_for_sure(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await;
     }
     Some(disk)
 }
@@ -130,7 +126,7 @@ fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
         let backups = tempfile::tempdir().unwrap();
         let flags = [QUOTA, SHORT_LOG[0], SHORT_LOG[1], &format!("--backup-dir={}", backups.path().display())];
         let mut first = Member::new(&Subject::kuorum(), &flags);
-        let Some(disk) = start_with_compressible_values(&mut first).await else { return };
+        let Some(disk) = start_with_compressible_values(&mut first, 80).await else { return };
         let file = saved(&first);
         let beside = disk.path().join("saved.db").display().to_string();
         let refused = run_with(&[], &["snapshot", "save", &beside, "--endpoints", &first.endpoint()]);
@@ -162,7 +158,7 @@ fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
     block_on(async {
         let credentials = format!("--plugin-credentials={}", server.credentials().display());
         let mut member = Member::new(&Subject::kuorum(), &[QUOTA, &credentials]);
-        let Some(_disk) = start_with_compressible_values(&mut member).await else { return };
+        let Some(_disk) = start_with_compressible_values(&mut member, 5).await else { return };
         let grant = format!("store={}/backups", server.url());
         let setup = ["--config-json", r#"{"folder": "a"}"#, "--http", &grant, "--credentials", "store=dav"];
         ask(&member, &[&["load", "builtin:backup-webdav"], &setup[..]].concat()).json();

@@ -45,7 +45,7 @@ pub struct UnreadableRange {
     pub first: Option<Vec<u8>>,
     pub last: Option<Vec<u8>>,
     pub cause: String,
-    /// What may be missing in the range without a stand-in.
+    /// The versions that may be missing in the range without a stand-in.
     pub unnamed: Unnamed,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current` then names
 //! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
-//! does so. Stores that `current` does not name are removed at startup.
+//! does so. A start removes the other stores, once it has found that the named one fits the WAL. The file may be stale.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -78,13 +78,6 @@ pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io:
     ballast::retry_if_full(files::is_no_space, || replace_file(member_dir, FILE, TEMPORARY, &content))
 }
 
-/// Finds the store in use, and removes the others.
-pub(super) fn find(member_dir: &Path) -> Result<StoreInUse> {
-    let current = read(member_dir)?;
-    remove_others(member_dir, &current.store).with_context(|| member_dir.display().to_string())?;
-    Ok(current)
-}
-
 /// Finds the store in use, and changes nothing.
 pub(super) fn read(member_dir: &Path) -> Result<StoreInUse> {
     let path = member_dir.join(FILE);
@@ -99,6 +92,9 @@ pub(super) fn read(member_dir: &Path) -> Result<StoreInUse> {
                 return Err(corrupt("does not name the store in use"));
             };
             let CurrentFile { store, index, term, voters, learners, .. } = content;
+            if !member_dir.join(&store).exists() && has_stores(member_dir)? {
+                return Err(corrupt(&format!("names {store}, which is not there; another store is")));
+            }
             let (index, term) = (Index::new(index), Term::new(term));
             StoreInUse { store, mark: Some(SnapshotMark { index, term, voters, learners }) }
         }
@@ -139,7 +135,8 @@ pub(super) fn has_stores(member_dir: &Path) -> io::Result<bool> {
     Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name().to_str().is_some_and(is_store))))
 }
 
-fn remove_others(member_dir: &Path, current: &str) -> io::Result<()> {
+/// Removes all stores but this one.
+pub(super) fn remove_others(member_dir: &Path, current: &str) -> io::Result<()> {
     for entry in fs::read_dir(member_dir)? {
         let entry = entry?;
         let Some(name) = entry.file_name().to_str().map(str::to_owned) else { continue };
@@ -169,20 +166,23 @@ mod tests {
         }
         let mark = SnapshotMark { index: Index::new(31), term: Term::new(2), voters: vec![1], learners: vec![2] };
         switch(dir.path(), "store-1f", &mark).unwrap();
-        let found = find(dir.path()).unwrap();
-        assert_eq!((found.store.as_str(), found.mark), ("store-1f", Some(mark)));
+        let found = read(dir.path()).unwrap();
+        assert_eq!((found.store.as_str(), found.mark), ("store-1f", Some(mark.clone())));
+        remove_others(dir.path(), &found.store).unwrap();
         let mut left: Vec<String> =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         left.sort();
         assert_eq!(left, ["current", "lock", "store-1f", "storeroom"]);
 
+        switch(dir.path(), "store-a", &mark).unwrap();
+        assert!(read(dir.path()).is_err(), "the file is stale");
         fs::write(dir.path().join("current"), "{").unwrap();
-        assert!(find(dir.path()).is_err());
+        assert!(read(dir.path()).is_err());
         fs::remove_file(dir.path().join("current")).unwrap();
-        assert!(find(dir.path()).is_err(), "the only store may be the one in use");
+        assert!(read(dir.path()).is_err(), "the only store may be the one in use");
         assert!(dir.path().join("store-1f").exists());
         fs::create_dir(dir.path().join("store")).unwrap();
-        let found = find(dir.path()).unwrap();
+        let found = read(dir.path()).unwrap();
         assert_eq!((found.store.as_str(), found.mark), ("store", None));
     }
 
@@ -193,7 +193,7 @@ mod tests {
         let written = fs::read_to_string(dir.path().join(FILE)).unwrap();
         let refusal = |from, to| {
             fs::write(dir.path().join(FILE), written.replace(from, to)).unwrap();
-            find(dir.path()).err().unwrap()
+            read(dir.path()).err().unwrap()
         };
         let newer = refusal("{", r#"{"engine":{"format":2},"#);
         assert!(!newer.is::<CorruptionError>() && newer.to_string().contains(r#"has the field "engine", which"#));

@@ -136,7 +136,7 @@ impl DataDir {
         warn_of_unknown_files(&path, &|name| ["member", SELF_SIGNED_DIR].contains(&name))?;
         warn_of_unknown_files(&member_dir, &is_known)?;
 
-        let StoreInUse { store: store_name, mark } = current::find(&member_dir)?;
+        let StoreInUse { store: store_name, mark } = current::read(&member_dir)?;
         let store_dir = member_dir.join(&store_name);
         let store_exists = storage::has_entries(&store_dir).with_context(|| store_dir.display().to_string())?;
         let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(&store_name)))?;
@@ -174,6 +174,7 @@ impl DataDir {
         }
         check_own_urls(config, wal_identity, &members)?;
         check_wal_covers_store(&recovered, applied, &store_dir)?;
+        current::remove_others(&member_dir, &store_name).with_context(|| member_dir.display().to_string())?;
         if config.cluster.force_new {
             drop_applied_entries(&mut log, &mut recovered, members.snapshot_mark(applied.index, applied.term))?;
             second_cluster::forget(&member_dir, wal_identity).with_context(|| member_dir.display().to_string())?;

@@ -24,7 +24,7 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_state::cluster::{MemberId, MemberIdentity};
-use kuorum_wal::{FileDisk, Log, LogOptions};
+use kuorum_wal::{FileDisk, HardState, Log, LogOptions};
 use rustix::process::geteuid;
 
 use super::{corruption, data_dir, discovery, join, replace_file, restore, second_cluster, takeover};
@@ -58,7 +58,7 @@ pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
     data_dir::make_dir(&member_dir)?;
     let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
     let config = &discovery::with_members(config, &member_dir)?;
-    let identity = match read_progress(&member_dir)? {
+    let identity = match unfinished(config, &member_dir)? {
         Some(RebuildProgress::Added(identity)) => identity,
         begun => {
             let mut marker = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
@@ -110,7 +110,7 @@ pub(super) fn forget(config: &Config) {
 /// Completes an interrupted rebuild, if the others have agreed to it.
 pub(super) fn finish(config: &Config) -> Result<()> {
     let member_dir = config.member.data_dir.join("member");
-    match read_progress(&member_dir)? {
+    match unfinished(config, &member_dir)? {
         Some(RebuildProgress::Added(identity)) => {
             let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
             reset_data(config, &member_dir, identity)
@@ -123,6 +123,22 @@ pub(super) fn finish(config: &Config) -> Result<()> {
 enum RebuildProgress {
     Requested,
     Added(MemberIdentity),
+}
+
+/// The progress of a rebuild, unless the member has run under the new id since. The file is stale then, and is removed. Emptying
+/// the WAL again would forget the votes of that id.
+fn unfinished(config: &Config, member_dir: &Path) -> Result<Option<RebuildProgress>> {
+    let progress = read_progress(member_dir)?;
+    if let Some(RebuildProgress::Added(identity)) = progress
+        && let Some(log) = FileDisk::open(&config.member.wal_dir()).ok().and_then(|disk| Log::read(&disk).ok())
+        && log.metadata.node_id == identity.member_id.0
+        && log.hard_state != HardState::default()
+    {
+        warn!("ignored the record of a rebuild that is finished", path = member_dir.join(PROGRESS_FILE));
+        forget(config);
+        return Ok(None);
+    }
+    Ok(progress)
 }
 
 fn read_progress(member_dir: &Path) -> Result<Option<RebuildProgress>> {
@@ -227,6 +243,15 @@ mod tests {
             assert!(left.iter().all(|name| !member_dir.join(name).exists()));
             assert!(read_progress(&member_dir).unwrap().is_none());
         }
+        // A stale record does not empty a member that has voted under the new id.
+        let (mut log, _) = Log::open(Arc::new(FileDisk::open(&wal_dir).unwrap()), LogOptions::default()).unwrap();
+        log.append(&[], Some(&HardState { term: kuorum_wal::Term::new(3), vote: 8, ..HardState::default() }), true)
+            .unwrap();
+        drop(log);
+        fs::write(member_dir.join("store"), "").unwrap();
+        write_progress(&member_dir, &RebuildProgress::Added(identity)).unwrap();
+        finish(&config).unwrap();
+        assert!(member_dir.join("store").exists() && read_progress(&member_dir).unwrap().is_none());
         // While the others have not agreed, the data stays.
         write_progress(&member_dir, &RebuildProgress::Requested).unwrap();
         fs::write(member_dir.join(CORRUPTION_MARKER), "").unwrap();

@@ -81,6 +81,7 @@ impl InitialRaftState {
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
 pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
     check_is_new(config)?;
+    check_marker_is_current(config)?;
     let source = open_snapshot(from)?;
     let data_dir = &config.member.data_dir;
     let existed = data_dir.exists();
@@ -150,6 +151,7 @@ pub(crate) fn store_alone(config: &Config, source: RestoreInput<'_>, dir: &Path)
 /// can always be started with the same flags.
 pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
     let marker = member_dir.join(MARKER);
+    check_marker_is_current(config)?;
     let Some(from) = &config.restore else {
         if marker.exists() {
             bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
@@ -160,7 +162,7 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
     if marker.exists() {
         clear(member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
     }
-    let has_store = storage::has_entries(&member_dir.join(current::find(member_dir)?.store))?;
+    let has_store = storage::has_entries(&member_dir.join(current::read(member_dir)?.store))?;
     let has_data = has_store || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?);
     let is_used = |log: &Recovered| !log.entries.is_empty() || log.snapshot.index > Index::new(0);
     if has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
@@ -173,6 +175,24 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> Result<()> {
         return restore_initial_data(config, from, member_dir);
     }
     info!("the data directory is in use already; the snapshot is ignored", "restore-from" = from.file);
+    Ok(())
+}
+
+/// Refuses to take a member that has served for a restore that was cut short. A careless copy may have left the marker.
+fn check_marker_is_current(config: &Config) -> Result<()> {
+    let member_dir = config.member.data_dir.join("member");
+    let marker = member_dir.join(MARKER);
+    let has_served = || {
+        let log = FileDisk::open(&config.member.wal_dir()).ok().and_then(|disk| Log::read(&disk).ok());
+        log.is_some_and(|log| log.hard_state.term > RESTORED_TERM)
+    };
+    if marker.exists() && current::has_stores(&member_dir)? && has_served() {
+        bail!(
+            "{}: this marks a restore that was cut short, but the member has run since. To keep its data, delete this file. To \
+             restore again, move the data directory away",
+            marker.display()
+        );
+    }
     Ok(())
 }
 
@@ -384,6 +404,23 @@ mod tests {
         fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();
         clear_after(7);
         assert!(!wal_dir.exists());
+    }
+
+    #[test]
+    fn a_stale_marker_clears_no_member_that_has_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            crate::server::tests::config(&["--data-dir", dir.path().to_str().unwrap(), "--restore-from", "gone.db"]);
+        let member_dir = dir.path().join("member");
+        fs::create_dir_all(member_dir.join(current::FIRST)).unwrap();
+        let (metadata, initial) =
+            (Metadata { node_id: 1, cluster_id: 1, data_dir: 7 }, InitialRaftState::of_new_cluster(&config));
+        let mut log = make_wal(&config.member.wal_dir(), metadata, LogOptions::default(), &initial).unwrap();
+        log.append(&[], Some(&HardState { term: kuorum_wal::Term::new(9), ..initial.hard_state }), true).unwrap();
+        drop(log);
+        write_marker(&member_dir, 7).unwrap();
+        let refusal = at_first_start(&config, &member_dir).unwrap_err().to_string();
+        assert!(refusal.contains("the member has run since") && member_dir.join(current::FIRST).exists(), "{refusal}");
     }
 
     #[test]

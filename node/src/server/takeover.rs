@@ -175,7 +175,8 @@ pub(super) fn has_follower_files(staged: &Config) -> bool {
 
 /// Removes the staging directory, after the store that a follower has in `member`.
 pub(super) fn remove_staged(staged: &Config, member_dir: &Path) -> Result<()> {
-    if has_follower_files(staged) {
+    // After a takeover `snap` is a file. The marker is stale then, and the store is the member's only one.
+    if has_follower_files(staged) && !member_dir.join("snap").is_file() {
         let removed = restore::remove_stores(member_dir, &[]).and_then(|()| File::open(member_dir)?.sync_all());
         removed.with_context(|| member_dir.display().to_string())?;
     }

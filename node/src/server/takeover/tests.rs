@@ -165,3 +165,11 @@ fn a_fingerprint_may_lack_its_checksum() {
     assert!(is_same("7", "7 0a") && is_same("7 0a", "7") && is_same("7 0a", "7 0a"));
     assert!(!is_same("7", "8 0a") && !is_same("7 0a", "7 0b"));
 }
+
+#[test]
+fn a_stale_marker_of_a_follower_removes_no_store_after_a_takeover() {
+    let dir = tempfile::tempdir().unwrap();
+    lay_out(&dir.path().join("d/member"), &[("snap", ""), ("store/table", "rows"), ("takeover/member/following", "")]);
+    find(&flags(dir.path(), None)).unwrap();
+    assert_eq!(files(dir.path(), "d").into_keys().collect::<Vec<_>>(), ["d/member/snap", "d/member/store/table"]);
+}

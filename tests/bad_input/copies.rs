@@ -123,9 +123,7 @@ fn hashed_keys(count: usize) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
 #[test]
 fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
     block_on(async {
-        let backups = tempfile::tempdir().unwrap();
-        let flags = [QUOTA, SHORT_LOG[0], SHORT_LOG[1], &format!("--backup-dir={}", backups.path().display())];
-        let mut first = Member::new(&Subject::kuorum(), &flags);
+        let mut first = Member::new(&Subject::kuorum(), &[QUOTA, SHORT_LOG[0], SHORT_LOG[1]]);
         let Some(disk) = start_with_compressible_values(&mut first, 80).await else { return };
         let file = saved(&first);
         let beside = disk.path().join("saved.db").display().to_string();
@@ -143,12 +141,12 @@ fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
         restore(&mut restored, &file).await;
         assert_eq!(hash(&restored).await, hash(&first).await);
 
-        let deadline = Deadline::after(DONE_WITHIN);
-        // Verifications are spaced out, so not every backup gets one.
-        while !first.log().lines().any(|line| line.contains("verified backup") && line.contains("\"revision\":81")) {
-            assert!(!deadline.has_passed() && !first.log().contains("is not verified"));
-            kuorum(&["backup", "now", "--full", "--endpoints", &first.endpoint()]);
-        }
+        let backups = tempfile::tempdir().unwrap();
+        first.kill();
+        first.flags.push(format!("--backup-dir={}", backups.path().display()));
+        first.start();
+        let line = logged(&mut first, "verified").await;
+        assert!(line.contains("verified backup") && line.contains("\"revision\":81"), "{line}");
     });
 }
 

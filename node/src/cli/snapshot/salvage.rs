@@ -48,6 +48,9 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
         save::check_fits(&out, salvaged.snapshot.file_bytes())?;
         let report = report(&salvaged);
         let (revision, lost) = (salvaged.snapshot.revision, salvaged.left_out.len());
+        let has_unnamed =
+            salvaged.wal.fault.is_some() || salvaged.ranges.iter().any(|range| range.unnamed != Unnamed::Nothing);
+        let lost = if has_unnamed { format!("at least {lost}") } else { lost.to_string() };
         let (mut out, hash) = salvaged.snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
         let written = out.write_all(&hash).and_then(|()| out.flush()).and_then(|()| out.get_ref().sync_all());
         written.context("the file can't be written")?;

@@ -28,7 +28,7 @@ const LOW_DISKS: u64 = 0xd15c;
 /// A disk with a reserve of 32 MiB, of which the ballast holds 16.
 const DISK_MIB: u64 = 96;
 /// The bytes to delete that do not compress. They make room on such a disk, even if it has no free byte.
-const DELETED_BYTES: u64 = 30 << 20;
+const DELETED_BYTES: u64 = 36 << 20;
 /// Rounds that run at once. Each spends half of its time waiting for the alarm to clear.
 const LANES: usize = 3;
 
@@ -52,12 +52,16 @@ fn the_steps_of_the_manual_make_room_on_any_full_disk() {
 async fn recover_by_the_manual(seed: u64) {
     let (mut member, mut random) = (Member::new(&Subject::kuorum(), &[]), Random::new(seed));
     // With the WAL elsewhere, the store alone has to make the room.
-    let (small, scale) = *random.pick(&[(Small::DataDirectory, 2), (Small::StoreAlone, 1)]);
-    let Some(disk) = small.mount(&mut member, scale * DISK_MIB) else { return };
+    let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 216), (Small::StoreAlone, DISK_MIB)]);
+    let Some(disk) = small.mount(&mut member, mebibytes) else { return };
     member.start();
     let puts = mixed_puts(&mut random);
-    write(&mut member, &puts).await;
-    let levels = [0, random.below(1 << 20), random.below((scale * 12) << 20)];
+    // Only what is on the disk can make room. A compaction flushes it, and the rest may stay in the write buffer.
+    let (flushed, rest) = puts.split_at(puts.len() * usize::try_from(random.between(85, 100)).unwrap() / 100);
+    write(&mut member, flushed).await;
+    compact(&member.client()).await;
+    write(&mut member, rest).await;
+    let levels = [0, random.below(1 << 20), random.below((mebibytes << 20) / 8)];
     let free_bytes = *random.pick(&levels);
     let restart = *random.pick(&[None, None, Some("TERM"), Some("KILL")]);
     eprintln!("seed {seed}: {} keys, {small:?}, {free_bytes} bytes free, restart by {restart:?}", puts.len());

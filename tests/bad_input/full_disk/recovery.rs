@@ -55,11 +55,16 @@ async fn recover_by_the_manual(seed: u64) {
     let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 216), (Small::StoreAlone, DISK_MIB)]);
     let Some(disk) = small.mount(&mut member, mebibytes) else { return };
     member.start();
+    // Values from before this would be converted, which takes their space twice.
+    until(&mut member, "it has value files", async |member| member.data_dir().join("member/store/values").exists())
+        .await;
     let puts = mixed_puts(&mut random);
-    // Only what is on the disk can make room. A compaction flushes it, and the rest may stay in the write buffer.
+    // Only what is on the disk can make room. Without the WAL there, a compaction flushes that, and the rest may stay in the write buffer.
     let (flushed, rest) = puts.split_at(puts.len() * usize::try_from(random.between(85, 100)).unwrap() / 100);
     write(&mut member, flushed).await;
-    compact(&member.client()).await;
+    if matches!(small, Small::StoreAlone) {
+        compact(&member.client()).await;
+    }
     write(&mut member, rest).await;
     let levels = [0, random.below(1 << 20), random.below((mebibytes << 20) / 8)];
     let free_bytes = *random.pick(&levels);

@@ -36,7 +36,7 @@ struct BallastState {
     last_claim: Option<Stopwatch>,
 }
 
-/// Marks work that needs disk space to free some. While the disk is low, the work has the ballast's space.
+/// Marks work that needs disk space to free some. If the disk is nearly full, the work has the ballast's space.
 pub struct Claim(());
 
 impl Drop for Claim {
@@ -52,16 +52,21 @@ pub fn register(dirs: Vec<PathBuf>) {
     STATE.lock().dirs = dirs;
 }
 
-/// Begins work that frees space. Releases the ballast if the store's disk has no free space beyond the reserve.
+/// Begins work that frees space. Releases the ballast if the store's disk has less free space than it holds.
 pub fn claim() -> Claim {
     let mut state = STATE.lock();
     state.claims += 1;
     let store_dir = state.dirs.first().cloned();
     drop(state);
-    if store_dir.is_some_and(|dir| disk_reserve::available_bytes(&dir) == 0) {
-        release();
+    if store_dir.is_some_and(|dir| disk_reserve::free_bytes(&dir) < held_bytes(&dir)) {
+        release_for_store();
     }
     Claim(())
+}
+
+/// Whether work has a claim now.
+pub fn is_needed() -> bool {
+    STATE.lock().claims > 0
 }
 
 /// Whether work has a claim, or had one a moment ago.
@@ -83,9 +88,18 @@ pub fn retry_if_full<T, E>(is_no_space: fn(&E) -> bool, mut write: impl FnMut() 
 }
 
 /// Frees the space of the ballast, on all disks.
-pub fn release() {
+fn release() {
     let dirs = STATE.lock().dirs.clone();
     dirs.iter().for_each(|dir| remove(dir));
+    disk_reserve::set_ballast_bytes(0);
+}
+
+/// Frees the space of the ballast on the store's disk.
+pub fn release_for_store() {
+    let store_dir = STATE.lock().dirs.first().cloned();
+    if let Some(dir) = store_dir {
+        remove(&dir);
+    }
     disk_reserve::set_ballast_bytes(0);
 }
 

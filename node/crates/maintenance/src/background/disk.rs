@@ -150,7 +150,9 @@ impl Reclaimer<'_> {
     }
 
     fn run(&mut self, extent: Reclaim) -> Result<(), Refusal> {
-        let (started, _claim) = (Stopwatch::start(), ballast::claim());
+        // Work that nobody has asked for leaves the ballast alone: the program that fills the disk may still run.
+        let is_requested = self.compaction.is_some() || extent == Reclaim::All;
+        let (started, _claim) = (Stopwatch::start(), is_requested.then(ballast::claim));
         let outcome = self.reclaim(extent);
         // The quota check sees the freed space before the operator gets the response.
         self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
@@ -158,6 +160,9 @@ impl Reclaimer<'_> {
         let Err(error) = outcome else { return Ok(()) };
         let (needed_bytes, pause) = match error {
             StorageError::NoSpace { needed_bytes, free_bytes } => {
+                if self.compaction.is_some() {
+                    ballast::release_for_store();
+                }
                 match (was_waiting, self.compaction) {
                     (true, _) => {}
                     (false, Some(_)) => warn!("a compaction waits for free disk space", error = error.to_string()),

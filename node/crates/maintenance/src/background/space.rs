@@ -1,7 +1,7 @@
 //! The space thread. Ten times a second it measures the free space on the disks of the store and of the WAL.
 //!
-//! It also keeps their [`ballast`], which counts as a part of the reserve. While work has a claim on a low disk, it releases the
-//! ballast, and has the WAL shrink. It is a thread of its own because `statvfs` can hang.
+//! It also keeps their [`ballast`], which counts as a part of the reserve. While work has a claim on a low disk, it has the WAL
+//! shrink, and releases the ballast if little else is free. It is a thread of its own because `statvfs` can hang.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -102,9 +102,13 @@ impl SpaceThread {
         if is_low && before.is_some() && before == self.commit {
             // The commit waits for a flush that does not fit, and all deletes wait behind it.
             drop(ballast::claim());
+            ballast::release_for_store();
         }
         if is_low && ballast::is_claimed() {
-            ballast::release();
+            // A released ballast is lost to a program that fills the disk, so the free space is used first.
+            if ballast::is_needed() && spaces[0].is_some_and(|space| space.free_bytes < space.ballast_bytes) {
+                ballast::release_for_store();
+            }
             if spaces.last().copied().flatten().is_some_and(DiskSpace::is_low) {
                 self.shrink_wal();
             }

@@ -73,8 +73,8 @@ struct SpaceThread {
     disks: Vec<WatchedDisk>,
     /// The store's commit that was running at the last tick.
     commit: Option<u64>,
-    /// The applied index and the time of the last request to shrink the WAL.
-    shrunk: Option<(Index, Stopwatch)>,
+    /// The last request to shrink the WAL: the applied index, whether work had a claim, and the time.
+    shrunk: Option<((Index, bool), Stopwatch)>,
 }
 
 struct WatchedDisk {
@@ -136,11 +136,12 @@ impl SpaceThread {
 
     /// Has the WAL release all that the store has. Under load that takes two requests: the first ends the last segment.
     fn shrink_wal(&mut self) {
-        let applied = self.parts.consensus.status().applied;
-        let is_due = self.shrunk.is_none_or(|(index, at)| index != applied || at.elapsed() > RETRY_PAUSE);
+        // The flush for an earlier request may not have fitted. So the start and the end of work each repeat it.
+        let state = (self.parts.consensus.status().applied, ballast::is_needed());
+        let is_due = self.shrunk.is_none_or(|(before, at)| before != state || at.elapsed() > RETRY_PAUSE);
         // If the channel is full, the next tick tries again.
         if is_due && self.parts.wal.wal_bytes() > SHRUNK_BYTES_MAX && self.parts.durability.try_send(()).is_ok() {
-            self.shrunk = Some((applied, Stopwatch::start()));
+            self.shrunk = Some((state, Stopwatch::start()));
         }
     }
 }

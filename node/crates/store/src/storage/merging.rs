@@ -39,7 +39,7 @@ pub(super) struct MergeState {
     is_blocked: [AtomicBool; 3],
 }
 
-/// What the merge thread remembers of one tree.
+/// The state of the merge thread for one tree.
 #[derive(Default)]
 struct TreeMerges {
     /// Whether the last merge has left the tree as it was. Otherwise another one may be due below L0.

@@ -165,7 +165,7 @@ impl FjallEngine {
         Ok((old.bytes() > 0 && range.1.len() < RECORD_KEY_BYTES_MAX).then(|| size.bytes()))
     }
 
-    /// What the tree would lack without these tables: the present state of their keys, less obsolete records. Their removals stay,
+    /// The records that the tree would lack without these tables: the present state of their keys, less obsolete records. Their removals stay,
     /// since a table that reaches beyond the range may have the removed record.
     fn contribution(
         &self,

@@ -17,7 +17,6 @@ use super::buffer::{FULL_BYTES, WriteBuffer};
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
 use super::space::{SPARE_BYTES, table_space};
-use super::trees::UNUSED_KEY;
 use super::values::UnsyncedFiles;
 use super::{Keyspace, ScanOrder, StorageError};
 
@@ -121,9 +120,8 @@ impl FjallEngine {
         pacer.set_unpaced(self.sources().trees.l0_runs >= L0_RUNS_MANY);
         let all = (Bound::Unbounded, Bound::Unbounded);
         let mut writes = frozen.scan((keyspace, frozen.last_commit()), all, ScanOrder::Forward);
-        // The tables of `rev` do not overlap, so fjall would never merge them, however small they are. This removal makes one
-        // of them overlap the next.
-        let overlaps = keyspace == Keyspace::Rev && self.trees.l0_runs(keyspace) < 2 && writes.peek().is_some();
+        let overlap =
+            writes.peek().filter(|_| keyspace == Keyspace::Rev).and_then(|first| self.overlap_before(first.key()));
         let writes = writes.map(|write| {
             // Stops pacing in time for the next flush.
             if active.weight_bytes() < FULL_BYTES / 2 {
@@ -131,6 +129,13 @@ impl FjallEngine {
             }
             write.split()
         });
-        self.trees.ingest(keyspace, writes.chain(overlaps.then_some((Bytes::from_static(UNUSED_KEY), None))).map(Ok))
+        self.trees.ingest(keyspace, overlap.map(|key| (key, None)).into_iter().chain(writes).map(Ok))
+    }
+
+    /// The tables of `rev` do not overlap, so fjall would never merge them, however small they are. The removal of this key makes
+    /// a new table overlap the last one. No record has it, and it keeps neither table from being dropped as a whole.
+    fn overlap_before(&self, first: &[u8]) -> Option<Bytes> {
+        let last = self.trees.last_l0_key(Keyspace::Rev).filter(|_| self.trees.l0_runs(Keyspace::Rev) == 1)?;
+        (last.len() == first.len() && last.len() > 1 && *last < *first).then(|| last.slice(..last.len() - 1))
     }
 }

@@ -193,6 +193,18 @@ fn small_flushes_leave_few_files_and_merges_go_round_a_corrupt_table() {
     assert!(storage.take_corruption_flag());
 }
 
+#[test]
+fn old_changes_are_dropped_without_free_space_for_a_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    for number in 1..=3_u32 {
+        put(&storage, Keyspace::Rev, number.to_be_bytes(), "change");
+        storage.persist().unwrap();
+    }
+    storage.drop_changes(&3_u32.to_be_bytes()).unwrap();
+    assert_eq!(storage.fjall().unwrap().trees.table_count(Keyspace::Rev, 0), 1);
+}
+
 /// A filter that blocks the second merge of its thread, which in a rewrite is the long one.
 struct BlockingFilter(Option<crossbeam_channel::Receiver<()>>);
 

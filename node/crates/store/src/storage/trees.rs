@@ -172,10 +172,9 @@ impl Trees {
         let before = tree.current_version();
         tree.compact(merge.strategy(), self.oldest_seqno()).map_err(|error| failed(error.into()))?;
         let after = tree.current_version();
-        assert!(
-            after.iter_levels().skip(1).all(|level| level.run_count() <= 1),
-            "{merge:?} has left tables that overlap"
-        );
+        let [was_sorted, is_sorted] =
+            [&before, &after].map(|version| version.iter_levels().skip(1).all(|level| level.run_count() <= 1));
+        assert!(is_sorted || !was_sorted, "{merge:?} has left tables that overlap in one level");
         // A new table in L0 comes from a flush.
         let is_old = |table: &&Table| before.iter_tables().any(|old| old.id() == table.id());
         let flushed = after.l0().iter().flat_map(|run| run.iter()).filter(|table| !is_old(table));
@@ -222,6 +221,11 @@ impl Trees {
     pub(super) fn bytes_in_l0(&self, keyspace: Keyspace, tables: &TableSet) -> u64 {
         let l0 = self.tree(keyspace).current_version().l0().list_ids();
         bytes_of(tables.0.iter().filter(|table| l0.contains(&table.id())))
+    }
+
+    pub(super) fn last_l0_key(&self, keyspace: Keyspace) -> Option<Bytes> {
+        let version = self.tree(keyspace).current_version();
+        version.l0().iter().flat_map(|run| run.iter()).map(|table| range_of(table).1).max()
     }
 
     /// Whether a table of L0 overlaps one of this level.

@@ -133,6 +133,40 @@ fn follow_the_manual(member: &Member) {
 }
 
 #[test]
+fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
+    block_on(async {
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+        member.start();
+        // Long keys that do not compress: their tombstones take more than the ballast.
+        let (mut noise, parts) = (Noise::new(1), 9);
+        let puts: Vec<_> = (0..parts * 200)
+            .map(|number| {
+                let key = [format!("{DELETED}{}/", number % parts).as_bytes(), &noise.put("", 2_000).value].concat();
+                PutRequest { key: key.into(), ..PutRequest::default() }
+            })
+            .collect();
+        write(&mut member, &puts).await;
+        fill_until_refused(&mut member, &disk, 0).await;
+        let mut client = member.ready().await;
+        let delete = |prefix: &str| pb::DeleteRangeRequest {
+            key: prefix.to_owned().into(),
+            range_end: prefix_end(prefix),
+            prev_kv: false,
+        };
+        let refusal = client.kv.delete_range(delete(DELETED)).await.unwrap_err();
+        assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("of 1800 keys"), "{refusal}");
+        for part in 0..parts {
+            let deleted = client.kv.delete_range(delete(&format!("{DELETED}{part}/"))).await.unwrap().into_inner();
+            let revision = deleted.header.unwrap().revision;
+            client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+            client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+        }
+        assert_eq!(count(&client, DELETED).await, 0);
+    });
+}
+
+#[test]
 fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_stay() {
     block_on(async {
         let mut member = Member::new(&Subject::kuorum(), &[]);

@@ -312,6 +312,11 @@ impl Admitter {
         self.disk_usage.disk_free_bytes()
     }
 
+    /// Like [`Admitter::disk_free_bytes`], with the ballast.
+    pub fn disk_unused_bytes(&self) -> u64 {
+        self.disk_usage.disk_unused_bytes()
+    }
+
     /// Whether the WAL can take an alarm entry at all.
     pub fn can_raise_alarms(&self) -> bool {
         !self.free_space.is_wal_blocked()

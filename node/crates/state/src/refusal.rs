@@ -40,6 +40,11 @@ pub enum Refusal {
     NoSpace,
     /// The disk of the member that got the request is nearly full.
     DiskFull,
+    /// The tombstones of a delete do not fit on the disk of the member that got the request.
+    DeleteTooLarge {
+        keys: u64,
+        keys_max: u64,
+    },
     /// Revisions are nearly exhausted.
     NoRevisions,
     /// A write would exceed a prefix limit that a quota plugin set.

@@ -43,7 +43,7 @@ pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
-pub(crate) use self::garbage::Census;
+pub(crate) use self::garbage::{Census, TableSize};
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};

@@ -10,10 +10,13 @@ use std::time::Duration;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
-use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use kuorum_proto::etcdserverpb::request_op::Request;
+use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest};
+use kuorum_state::admission::{WriteRequest, visit_operations};
 use kuorum_state::alarm::LOW_DISKS;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::key_range::KeyRange;
 
 use super::{Node, Result, member_space};
 
@@ -27,6 +30,42 @@ const RECOVERED_CHECKS_MIN: u32 = 3;
 const TRANSFER_PAUSE: Duration = Duration::from_mins(10);
 /// Pause after a failed leadership transfer. Each attempt stalls writes.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
+/// A delete whose tombstones take this much is admitted on any disk, so that there is always a first step.
+const DELETE_BYTES_MIN: u64 = 1 << 20;
+/// A delete of this many keys is admitted without an estimate.
+const DELETED_KEYS_MIN: u64 = 64;
+/// A flush asks for the size of its records before compression. That is at most this, and at most N times their size on disk.
+const FLUSH_BYTES: u64 = 10 << 20;
+const SPARE_DIVISOR: u64 = 3;
+
+/// Refuses a delete whose tombstones do not fit on this member's disk. Apply would wait for space, and so would the compaction
+/// that frees it.
+pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
+    let mut deletes: Vec<&DeleteRangeRequest> = Vec::new();
+    match write {
+        WriteRequest::DeleteRange(delete) => deletes.extend((!delete.range_end.is_empty()).then_some(delete)),
+        WriteRequest::Txn(txn) => visit_operations(txn, &mut false, &mut |operation| match operation {
+            Request::RequestDeleteRange(delete) if !delete.range_end.is_empty() => deletes.push(delete),
+            _ => {}
+        }),
+        WriteRequest::Put(_) | WriteRequest::LeaseGrant { .. } => {}
+    }
+    let unused_bytes = node.admitter.disk_unused_bytes();
+    // 0 is a disk that reports no sizes.
+    if deletes.is_empty() || unused_bytes == 0 {
+        return Ok(());
+    }
+    let ranges: Vec<_> = deletes.iter().map(|delete| KeyRange::from_wire(&delete.key, &delete.range_end)).collect();
+    let store = node.store.get();
+    let keys = store.usage_of(&ranges).keys;
+    if keys <= DELETED_KEYS_MIN {
+        return Ok(());
+    }
+    let spare_bytes = unused_bytes.saturating_sub(FLUSH_BYTES).max(unused_bytes / SPARE_DIVISOR).max(DELETE_BYTES_MIN);
+    let largest = ranges.iter().max_by_key(|range| store.usage_of(&[**range]).keys).expect("there is a delete");
+    let keys_max = DELETED_KEYS_MIN.max(spare_bytes / store.bytes_per_delete(*largest).max(1));
+    if keys > keys_max { Err(Refusal::DeleteTooLarge { keys, keys_max }) } else { Ok(()) }
+}
 
 /// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that the
 /// refused client finds it raised.

@@ -35,6 +35,14 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::Level(refused) => (Code::FailedPrecondition, format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
         Refusal::PinLost(loss) => (Code::ResourceExhausted, format!("kuorum: {loss}").into()),
+        Refusal::DeleteTooLarge { keys, keys_max } => (
+            Code::ResourceExhausted,
+            format!(
+                "kuorum: this member's disk has no space for the tombstones of {keys} keys; delete at most {keys_max} of them, \
+                 then compact and defragment, and repeat that"
+            )
+            .into(),
+        ),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
         Refusal::NoVerdict(no_verdict) => (Code::Unavailable, no_verdict_text(no_verdict).into()),
         // etcd implements locks and elections through an internal client, which loses the code.
@@ -137,6 +145,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         | Refusal::Invalid(_)
         | Refusal::OverLimit(_)
         | Refusal::PinLost(_)
+        | Refusal::DeleteTooLarge { .. }
         | Refusal::Level(_)
         | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)

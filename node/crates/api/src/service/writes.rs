@@ -125,6 +125,7 @@ async fn propose_once(
     let checked = full_disk::alarm_if_full(node, checked).await?;
     let permit = users::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
+    full_disk::check_deletes(node, write)?;
     super::repair::admission::check(node, caller, write).await?;
     let named = permit.named(caller);
     let named = named.as_ref().unwrap_or(caller);

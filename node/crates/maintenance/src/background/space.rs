@@ -125,6 +125,7 @@ impl SpaceThread {
         if let Some(space) = spaces[0] {
             // 0 means "not measured yet".
             self.parts.sizes.set_disk_free_bytes(space.free_bytes.max(1));
+            self.parts.sizes.set_disk_unused_bytes(space.unused_bytes().max(1));
             disk_reserve::reserve(&self.disks[0].dir, space.reserve_bytes);
             disk_reserve::set_ballast_bytes(space.ballast_bytes);
         }

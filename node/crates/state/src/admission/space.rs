@@ -21,6 +21,8 @@ struct DiskUsageState {
     /// The part of `allocated_bytes` that a running defragmentation frees.
     reclaimable_bytes: AtomicU64,
     disk_free_bytes: AtomicU64,
+    /// The free bytes and the ballast, of one measurement.
+    disk_unused_bytes: AtomicU64,
 }
 
 impl DiskUsage {
@@ -35,6 +37,14 @@ impl DiskUsage {
 
     pub fn set_disk_free_bytes(&self, bytes: u64) {
         self.0.disk_free_bytes.store(bytes, Ordering::Release);
+    }
+
+    pub fn set_disk_unused_bytes(&self, bytes: u64) {
+        self.0.disk_unused_bytes.store(bytes, Ordering::Release);
+    }
+
+    pub(crate) fn disk_unused_bytes(&self) -> u64 {
+        self.0.disk_unused_bytes.load(Ordering::Acquire)
     }
 
     pub(crate) fn disk_free_bytes(&self) -> u64 {

@@ -2,12 +2,20 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::mvcc::store::Store;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::record;
+use crate::mvcc::revision::ChangeId;
+use crate::mvcc::store::{KeyStates, Store};
+use crate::storage::TableSize;
 
 /// The fixed size assumed for the `sys` keyspace before compression: a few hundred bytes, in one block.
 const SYS_RECORDS_BYTES: u64 = 4_096;
 /// Up to this size, live records count however well they compress. So a small quota holds as much as in etcd.
 const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
+/// The keys from which the cost of a delete is estimated.
+const SAMPLED_KEYS_MAX: usize = 512;
+/// The records with a deleted key: its tombstone, its change, and a compaction's removals of the tombstone and of a version.
+const RECORDS_PER_DELETE: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
 pub struct StoreSizes {
@@ -39,6 +47,19 @@ impl Store {
     /// The bytes of live records, before compression. They are the same on all members.
     pub fn in_use_bytes(&self) -> u64 {
         self.0.written_bytes.load(Ordering::Acquire).saturating_sub(self.freed_bytes()) + SYS_RECORDS_BYTES
+    }
+
+    /// Estimates the disk space that each deleted key of this range takes, until a compaction and a defragmentation free it.
+    pub fn bytes_per_delete(&self, range: KeyRange<'_>) -> u64 {
+        let published = self.0.published.read();
+        let (sample, main) = (KeyStates::collect(&published.index, range, SAMPLED_KEYS_MAX), published.revision);
+        drop(published);
+        let (mut size, mut keys) = (TableSize::default(), 0);
+        for ((key, _), sub) in sample.iter().zip(0..) {
+            size.add(&record::kv_key(key, ChangeId { main, sub }), &record::encode_head(None));
+            keys += 1;
+        }
+        RECORDS_PER_DELETE * size.bytes_with_index().div_ceil(keys.max(1))
     }
 
     /// Total bytes of records that compactions made obsolete.

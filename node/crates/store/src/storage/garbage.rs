@@ -31,8 +31,10 @@ struct GarbageCounts {
 
 /// The size that sorted records would have in a table.
 #[derive(Default)]
-pub(super) struct TableSize {
+pub(crate) struct TableSize {
     bytes: u64,
+    /// The last key of each block.
+    index_bytes: u64,
     records: u64,
     block: Vec<u8>,
     block_records: usize,
@@ -53,7 +55,7 @@ struct TreeCensus {
 }
 
 impl TableSize {
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
         let shared = match self.block_records.is_multiple_of(RESTART_INTERVAL) {
             true => {
                 key.clone_into(&mut self.restart_key);
@@ -70,13 +72,19 @@ impl TableSize {
         self.block_bytes += key.len() + value.len();
         if self.block_bytes >= BLOCK_BYTES {
             self.bytes += lz4_flex::block::compress(&self.block).len() as u64 + BLOCK_OVERHEAD_BYTES;
+            self.index_bytes += key.len() as u64;
             self.block.clear();
             (self.block_records, self.block_bytes) = (0, 0);
         }
     }
 
+    /// The size of the blocks with records, which is all that fjall counts.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes + self.block.len() as u64
+    }
+
+    pub(crate) fn bytes_with_index(&self) -> u64 {
+        self.bytes() + self.index_bytes
     }
 }
 

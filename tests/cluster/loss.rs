@@ -8,6 +8,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
+use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use tonic::Code;
 
@@ -256,7 +257,10 @@ fn a_member_at_its_quota_stops_writes_that_go_to_others() {
         cluster.members[2].flags.push("--quota-backend-bytes=16777216".to_owned());
         cluster.start().await;
         let mut client = cluster.client(0);
-        let (deadline, value) = (Deadline::after(GIVES_UP_WITHIN), "v".repeat(1 << 20));
+        // The quota counts bytes on disk, so the value must not compress.
+        let mut random = Random::new(1);
+        let value: String = (0..1 << 16).map(|_| format!("{:016x}", random.number())).collect();
+        let deadline = Deadline::after(GIVES_UP_WITHIN);
         let refused = loop {
             if let Err(refused) = put(&mut client, "k", &value).await {
                 break refused;

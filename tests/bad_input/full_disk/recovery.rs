@@ -157,8 +157,13 @@ fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
         let refusal = client.kv.delete_range(delete(DELETED)).await.unwrap_err();
         assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("of 1800 keys"), "{refusal}");
         for part in 0..parts {
-            let deleted = client.kv.delete_range(delete(&format!("{DELETED}{part}/"))).await.unwrap().into_inner();
-            let revision = deleted.header.unwrap().revision;
+            let (request, mut revision) = (delete(&format!("{DELETED}{part}/")), 0);
+            // The member measures its disk ten times a second.
+            until(&mut member, "a part is deleted", async |_| {
+                let deleted = client.kv.delete_range(request.clone()).await;
+                deleted.map(|deleted| revision = deleted.into_inner().header.unwrap().revision).is_ok()
+            })
+            .await;
             client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
             client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
         }

@@ -115,7 +115,11 @@ fn holds_for_each(
         let pair_bytes = txn.usage_of(&[KeyRange::One(&damaged.key)]).bytes;
         budget.charge_key()?;
         budget.charge_value(usize::try_from(pair_bytes).expect("it was in memory once") - damaged.key.len())?;
-        let is_equal = matches!(&compare.target_union, Some(TargetUnion::Value(value)) if damaged.matches(value));
+        let is_equal = match &compare.target_union {
+            Some(TargetUnion::Value(value)) => damaged.is_equal(value),
+            Some(_) | None => Some(false),
+        };
+        let Some(is_equal) = is_equal else { return Err(StorageError::DamagedValue(damaged).into()) };
         if !is_met(compare, if is_equal { Ordering::Equal } else { Ordering::Greater }) {
             return Ok(false);
         }
@@ -130,7 +134,7 @@ fn holds_for_each(
     }
 }
 
-/// Whether a compare orders values. For equality, the length and the checksum of a damaged value suffice.
+/// Whether a compare orders values. For equality, what is left of a damaged value usually suffices.
 pub fn needs_whole_value(compare: &Compare) -> bool {
     compare.target() == CompareTarget::Value && matches!(compare.result(), CompareResult::Greater | CompareResult::Less)
 }

@@ -17,12 +17,14 @@ mod file;
 mod synced;
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use kuorum_base::clock;
 use kuorum_base::files::removal;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
@@ -159,7 +161,8 @@ impl ValueDir {
             path,
             layout: RwLock::new(layout),
             open: Cache::new(files_max),
-            generation: AtomicU64::new(generation),
+            // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
+            generation: AtomicU64::new(generation.max(clock::unix_ms())),
             retired: Mutex::default(),
             damage: KnownDamage::default(),
             saw_corruption,
@@ -244,6 +247,20 @@ impl ValueDir {
         if is_intact { Ok(out) } else { Err(corrupt_file(&file.path, offset, "checksum mismatch")) }
     }
 
+    /// The bytes in the file, unverified.
+    fn read_stored(&self, files: &ValueFiles, pointer: Pointer) -> Option<Bytes> {
+        let ((file, offset), mut stored) = (files.locate(pointer)?, vec![0; pointer.stored_bytes as usize]);
+        self.open.peek(&file.path)?.read_exact_at(&mut stored, offset).ok().map(|()| stored.into())
+    }
+
+    /// Creates the directory again if another program has deleted it. Its open files can then be written anew.
+    fn restore_dir(&self) -> io::Result<()> {
+        match fs::create_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created.and_then(|()| self.path.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())),
+        }
+    }
+
     fn missing(&self, pointer: Pointer) -> StorageError {
         StorageError::MissingValue { path: self.path.clone(), address: pointer.address }
     }
@@ -312,7 +329,8 @@ impl ValueReader {
             if !cause.is_corruption() {
                 return cause;
             }
-            let damaged = DamagedValue::new(name, pointer, &cause);
+            let damaged =
+                DamagedValue { stored: dir.read_stored(files, pointer), ..DamagedValue::new(name, pointer, &cause) };
             dir.saw_corruption.fetch_or(dir.damage.note(&damaged), Ordering::Relaxed);
             StorageError::DamagedValue(damaged.into())
         })

@@ -61,6 +61,35 @@ fn damage_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
 }
 
 #[test]
+fn an_equal_checksum_alone_does_not_make_a_value_equal() {
+    // All of these have one CRC-32C.
+    let [own, other] = [1, 2].map(|seed| {
+        let content = Noise(seed).bytes(4_092);
+        Bytes::from([&content[..], &crc32c::crc32c(&content).to_le_bytes()].concat())
+    });
+    let mut test = TestStore::new(true);
+    test.put_value(7, own.clone());
+    let test = test.reopen(|dir| flip(dir, &own));
+    let Err(ReadError::Storage(StorageError::DamagedValue(damaged))) = get(&test.store, &"7".into()) else { panic!() };
+    assert!(damaged.matches(&other));
+    assert_eq!([&own, &other, &own.slice(1..)].map(|value| damaged.is_equal(value)), [Some(true), None, Some(false)]);
+}
+
+#[test]
+fn a_new_copy_does_not_take_the_name_of_a_lost_one() {
+    let copies = |dir: &Path| {
+        files(dir).into_iter().map(|(path, _)| path).filter(|path| path.to_string_lossy().contains("copy-"))
+    };
+    let mut test = TestStore::new(true);
+    test.churn(300);
+    let lost: Vec<_> = copies(test.dir.path()).collect();
+    let mut test = test.reopen(|_| lost.iter().for_each(|path| fs::remove_file(path).unwrap()));
+    test.churn(600);
+    let new: Vec<_> = copies(test.dir.path()).collect();
+    assert!(!lost.is_empty() && !new.is_empty() && new.iter().all(|path| !lost.contains(path)), "{new:?}");
+}
+
+#[test]
 fn reads_and_exports_use_the_source_but_never_a_wrong_copy() {
     let (test, value) = with_flipped_bit();
     test.store.set_value_source(Arc::new(move |_| Some(vec![0; value.len()].into())));
@@ -99,7 +128,7 @@ fn files_that_are_deleted_while_they_are_open_are_written_again() {
         if is_flushed {
             test.store.persist().unwrap();
         }
-        files(test.dir.path()).into_iter().for_each(|(path, _)| fs::remove_file(path).unwrap());
+        fs::remove_dir_all(test.dir.path().join("store/values")).unwrap();
         test.store.check_tables(&mut |_| ()).unwrap();
         let test = test.reopen(|_| ());
         assert!(read(&test.store).unwrap() == test.values);

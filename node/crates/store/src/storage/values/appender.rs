@@ -137,6 +137,7 @@ impl UnsyncedFiles {
         file.set_damaged();
         let (temporary, bytes) = (self.dir.path.join(RESTORED_NAME), file.bytes());
         let copy = || {
+            self.dir.restore_dir()?;
             let (out, mut chunk) = (File::create(&temporary)?, vec![0; CHUNK_BYTES]);
             for offset in (0..bytes).step_by(CHUNK_BYTES) {
                 chunk.truncate(usize::try_from(bytes - offset).unwrap_or(usize::MAX));

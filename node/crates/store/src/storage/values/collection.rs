@@ -131,7 +131,8 @@ impl FjallEngine {
     /// The values are not verified here. Their checksums are in their pointers, so a read or a scrub still finds corruption.
     fn write_copy(&self, group: &[MarkedFile]) -> Result<ValueFile, StorageError> {
         let temporary = self.values.path.join(TEMPORARY_NAME);
-        let mut out = File::create(&temporary).map_err(io_error(&temporary))?;
+        let mut out =
+            self.values.restore_dir().and_then(|()| File::create(&temporary)).map_err(io_error(&temporary))?;
         let mut write =
             |bytes: &[u8]| out.write_all(bytes).and_then(|()| out.sync_data()).map_err(io_error(&temporary));
         let (mut chunk, mut filled, mut extents, mut offset) = (vec![0; CHUNK_BYTES], 0, Vec::new(), 0);

@@ -1,5 +1,6 @@
 //! The damaged values that reads and scrubs have met, and the source of good copies.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub struct DamagedValue {
     /// The file, and what is wrong with it.
     pub cause: String,
     pub(crate) pointer: Pointer,
+    /// The damaged bytes in the file, if they can be read. Only the error of a read has them.
+    pub(super) stored: Option<Bytes>,
 }
 
 // Locks, since any thread reads values. They are held for map operations only.
@@ -50,10 +53,27 @@ pub(crate) struct KnownDamage {
 impl DamagedValue {
     pub(crate) fn new(name: VersionName<'_>, pointer: Pointer, cause: &StorageError) -> Self {
         let VersionName { key, revision, sub } = name;
-        Self { key: Bytes::copy_from_slice(key), revision, sub, cause: cause.to_string(), pointer }
+        Self { key: Bytes::copy_from_slice(key), revision, sub, cause: cause.to_string(), pointer, stored: None }
     }
 
-    /// Whether these bytes have the length and the checksum of the lost value.
+    /// Whether these bytes are the lost value. `None` if that can't be known.
+    ///
+    /// A different checksum proves that they are not. An equal one proves nothing: all records that end in their own CRC-32C have
+    /// the same. But two values with one checksum differ in more than 32 consecutive bits. So bytes that differ from the damaged
+    /// ones only within such a run are the value.
+    pub fn is_equal(&self, value: &[u8]) -> Option<bool> {
+        if !self.matches(value) {
+            return Some(false);
+        }
+        let is_compressed = self.pointer.stored_bytes != self.pointer.value_bytes;
+        let encoded = if is_compressed { Cow::Owned(lz4_flex::block::compress(value)) } else { Cow::Borrowed(value) };
+        let stored = self.stored.as_ref().filter(|stored| stored.len() == encoded.len())?;
+        let mut differences = (0..encoded.len()).filter(|at| encoded[*at] != stored[*at]);
+        let (first, last) = (differences.next()?, differences.next_back());
+        (last.unwrap_or(first) - first < size_of_val(&self.pointer.crc)).then_some(true)
+    }
+
+    /// Whether a copy of this version has the length and the checksum that it must have.
     pub fn matches(&self, value: &[u8]) -> bool {
         value.len() == self.pointer.value_bytes as usize && crc32c::crc32c(value) == self.pointer.crc
     }
@@ -78,7 +98,7 @@ impl KnownDamage {
             self.has_overflowed.store(true, Ordering::Relaxed);
             return false;
         }
-        values.insert(damaged.pointer, (damaged.clone(), None));
+        values.insert(damaged.pointer, (DamagedValue { stored: None, ..damaged.clone() }, None));
         true
     }
 

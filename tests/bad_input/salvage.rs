@@ -144,7 +144,7 @@ fn a_corrupt_block_costs_only_its_own_versions() {
 }
 
 #[test]
-fn a_running_member_and_a_missing_wal_are_refused() {
+fn a_running_member_a_missing_wal_and_an_existing_file_are_refused() {
     block_on(async {
         let mut member = Member::new(&Subject::kuorum(), &[]);
         member.flags.push(format!("--wal-dir={}", member.home().join("wal").display()));
@@ -153,5 +153,7 @@ fn a_running_member_and_a_missing_wal_are_refused() {
         assert!(salvage(&member).refusal().contains("stop it first"));
         member.kill();
         assert!(salvage(&member).refusal().contains("--wal-dir"));
+        std::fs::write(member.home().join("salvaged.db"), "a good snapshot").unwrap();
+        assert!(salvage(&member).refusal().contains("name a new file"));
     });
 }

@@ -26,8 +26,8 @@ use super::hashes;
 use super::rebuild::{self, CORRUPTION_MARKER};
 use super::takeover::{self, DataLocation};
 
-pub(super) const RESTORE_ADVICE: &str =
-    "--initial-cluster names no other member that may have the data: name them, or restore a backup";
+pub(super) const RESTORE_ADVICE: &str = "--initial-cluster names no other member that may have the data: name them, or restore a backup, \
+     or save what is intact with `kuorum snapshot salvage`";
 const REBUILD_ADVICE: &str = "to give this member the data of the others, run `kuorum member rebuild` with the flags \
     that it is started with, and start it again";
 

@@ -110,6 +110,13 @@ pub(super) fn read(member_dir: &Path) -> Result<StoreInUse> {
     Ok(current)
 }
 
+/// The directory's store, if it has only one. That needs no file `current`.
+pub(super) fn only(member_dir: &Path) -> Option<StoreInUse> {
+    let names = fs::read_dir(member_dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let [store] = names.filter(|name| is_store(name)).collect::<Vec<_>>().try_into().ok()?;
+    Some(StoreInUse { store, mark: None })
+}
+
 /// Whether a name is that of a store's directory.
 pub(super) fn is_store(name: &str) -> bool {
     name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
@@ -180,7 +187,7 @@ mod tests {
         assert!(read(dir.path()).is_err());
         fs::remove_file(dir.path().join("current")).unwrap();
         assert!(read(dir.path()).is_err(), "the only store may be the one in use");
-        assert!(dir.path().join("store-1f").exists());
+        assert_eq!(only(dir.path()).unwrap().store, "store-1f");
         fs::create_dir(dir.path().join("store")).unwrap();
         let found = read(dir.path()).unwrap();
         assert_eq!((found.store.as_str(), found.mark), ("store", None));

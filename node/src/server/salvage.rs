@@ -98,7 +98,8 @@ pub(crate) fn salvage(config: &Config, work_dir: &Path) -> Result<Salvage> {
 }
 
 fn salvage_locked(config: &Config, member_dir: &Path, work_dir: &Path) -> Result<Salvage> {
-    let StoreInUse { store: name, mark } = current::read(member_dir)?;
+    let StoreInUse { store: name, mark } =
+        current::read(member_dir).or_else(|error| current::only(member_dir).ok_or(error))?;
     let (source, copy) = (member_dir.join(&name), work_dir.join("copy"));
     let (needed_mib, free_mib) =
         ((2 * files::tree_bytes(&source)).div_ceil(1 << 20), disk_reserve::free_bytes(work_dir) >> 20);
@@ -119,7 +120,8 @@ fn salvage_locked(config: &Config, member_dir: &Path, work_dir: &Path) -> Result
         entries.iter().filter_map(txn_of).flat_map(|txn| value_compares(&txn)).map(|(_, value)| value).collect();
     // A transaction that compares with the lost value has it.
     let stand_in = |bytes: usize, damaged: Option<&DamagedValue>| {
-        let found = damaged.and_then(|damaged| compared.iter().find(|value| damaged.matches(value))).cloned();
+        let found =
+            damaged.and_then(|damaged| compared.iter().find(|value| damaged.is_equal(value) == Some(true))).cloned();
         found.unwrap_or_else(|| [&placeholder[..], &vec![0; bytes.saturating_sub(placeholder.len())]].concat().into())
     };
     let options = MvccOptions::new(work_dir.join("index"), config.compaction.batch_revisions_max);

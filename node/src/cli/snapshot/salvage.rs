@@ -32,6 +32,9 @@ pub(in crate::cli) struct SalvageArgs {
 
 /// Writes the snapshot. Returns the report.
 pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: SalvageArgs) -> Result<String> {
+    if file.exists() {
+        bail!("{} exists, and may be a better snapshot than this one: name a new file", file.display());
+    }
     let mut flags = vec![OsString::from("--data-dir"), data_dir.into()];
     flags.extend(wal_dir.into_iter().flat_map(|dir| [OsString::from("--wal-dir"), dir.into()]));
     let (config, absolute) = (parse_server_flags(flags)?, std::path::absolute(&file)?);

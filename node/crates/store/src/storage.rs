@@ -210,6 +210,13 @@ impl Storage {
         }
     }
 
+    /// Counts a record as garbage, without a census. A failed read only leaves that to the next one.
+    pub(crate) fn count_removed(&self, keyspace: Keyspace, key: &[u8]) {
+        if let (Some(engine), Ok(Some(value))) = (self.fjall(), self.get(keyspace, key)) {
+            engine.garbage.count_removed(keyspace, &value);
+        }
+    }
+
     /// The part of [`Storage::allocated_bytes`] that a defragmentation would free, as of the last census and collection.
     pub(crate) fn garbage_bytes(&self) -> u64 {
         self.fjall().map_or(0, |engine| engine.garbage_bytes())

@@ -25,6 +25,9 @@ impl Applier {
         self.plugins_changed |= !changed.records.is_empty();
         self.drop_stale_decision()?;
         for record in changed.records {
+            if let (name, None) = &record {
+                self.store().count_sys_removal(name);
+            }
             self.save_record(record);
         }
         // Set after the plugins. Admission reads the epoch first, so an old plugin's verdict never gets the new epoch.

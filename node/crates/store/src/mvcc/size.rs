@@ -6,7 +6,7 @@ use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::record;
 use crate::mvcc::revision::ChangeId;
 use crate::mvcc::store::{KeyStates, Store};
-use crate::storage::TableSize;
+use crate::storage::{Keyspace, TableSize};
 
 /// The fixed size assumed for the `sys` keyspace before compression: a few hundred bytes, in one block.
 const SYS_RECORDS_BYTES: u64 = 4_096;
@@ -60,6 +60,11 @@ impl Store {
             keys += 1;
         }
         RECORDS_PER_DELETE * size.bytes_with_index().div_ceil(keys.max(1))
+    }
+
+    /// Takes a large record of `sys` out of the bytes in use. Call it before the removal, which no compaction follows.
+    pub fn count_sys_removal(&self, name: &[u8]) {
+        self.0.storage.count_removed(Keyspace::Sys, name);
     }
 
     /// Total bytes of records that compactions made obsolete.

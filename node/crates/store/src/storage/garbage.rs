@@ -101,6 +101,13 @@ impl TableGarbage {
         found_bytes.load(Ordering::Relaxed).saturating_sub(freed_bytes.load(Ordering::Relaxed))
     }
 
+    /// Counts a record that has become garbage since the last census.
+    pub(super) fn count_removed(&self, keyspace: Keyspace, value: &[u8]) {
+        let GarbageCounts { found_bytes, freed_bytes } = &self.0[keyspace as usize];
+        found_bytes.fetch_max(freed_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
+        found_bytes.fetch_add(lz4_flex::block::compress(value).len() as u64, Ordering::Relaxed);
+    }
+
     pub(super) fn count_freed(&self, keyspace: Keyspace, bytes: u64) {
         self.0[keyspace as usize].freed_bytes.fetch_add(bytes, Ordering::Relaxed);
     }

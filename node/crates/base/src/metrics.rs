@@ -220,6 +220,11 @@ impl Metrics {
         set("kuorum_feature_level_max", "The highest feature level that this member accepts.", level_max);
     }
 
+    pub fn set_etcd_size_estimate(&self, bytes: f64) {
+        let help = "Estimated size of the same data in etcd.";
+        self.registrar.labelled_gauge("kuorum_etcd_db_size_estimate_bytes", help, []).set(bytes);
+    }
+
     /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.
     pub fn peer(&self, local: &str, remote: &str) -> PeerMetrics {
         PeerMetrics::register(&self.registrar, local, remote)

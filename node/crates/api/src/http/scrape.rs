@@ -71,7 +71,7 @@ fn sample(node: &Node) {
     let sizes = node.sizes();
     mvcc.db_bytes.set(sizes.allocated_bytes as f64);
     mvcc.db_in_use_bytes.set(sizes.in_use_bytes as f64);
-    mvcc.etcd_bytes.set(crate::service::quota::etcd_bytes(node) as f64);
+    metrics.set_etcd_size_estimate(crate::service::quota::etcd_bytes(node) as f64);
     mvcc.keys.set(node.store.get().key_count() as f64);
     mvcc.current_revision.set(node.store.get().revision().0 as f64);
     let compacted = node.store.get().compacted().0;

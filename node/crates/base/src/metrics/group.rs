@@ -80,8 +80,6 @@ pub struct MvccMetrics {
     pub db_bytes: Gauge,
     /// Set by the scrape.
     pub db_in_use_bytes: Gauge,
-    /// Set by the scrape.
-    pub etcd_bytes: Gauge,
     pub compacted_keys: Counter,
     pub compaction_last_seconds: Gauge,
     pub compaction_pause_ms: Histogram,
@@ -107,7 +105,6 @@ impl MvccMetrics {
             db_bytes: r.gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes that the database occupies on disk."),
             db_in_use_bytes: r
                 .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database that hold live records."),
-            etcd_bytes: r.gauge("kuorum_etcd_db_size_estimate_bytes", "Estimated size of the same data in etcd."),
             compacted_keys: r.counter("etcd_debugging_mvcc_db_compaction_keys_total", "Records removed by compaction."),
             compaction_last_seconds: r
                 .gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction in seconds."),

@@ -49,6 +49,7 @@ fn full_scrape() -> String {
     metrics.count_learner_refused("a");
     metrics.set_build("a", "a");
     metrics.set_feature_levels(0, 0);
+    metrics.set_etcd_size_estimate(0.0);
     metrics.count_quota_decision("a", "a", "a");
     metrics.count_health_check("a", "a", true);
     metrics.set_feature_gate("a", "a", true);

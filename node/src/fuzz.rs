@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use kuorum_api::{http, rpc};
-use kuorum_maintenance::{backup, snapshot};
+use kuorum_backup::{backup, snapshot};
 use kuorum_raft::transport::frame::FrameKind;
 use kuorum_raft::{consensus, snapshot_transfer, transport};
 use kuorum_state::command;

@@ -178,7 +178,7 @@ struct RunningMember {
     node: Arc<Node>,
     store: store::RunningStore,
     raft: raft::RunningRaft,
-    backups: kuorum_maintenance::backup::BackupThreads,
+    backups: kuorum_backup::backup::BackupThreads,
     background: background::BackgroundThreads,
     /// Notified when this member is removed from the cluster.
     removed: Arc<Notify>,

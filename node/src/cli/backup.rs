@@ -10,8 +10,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_maintenance::backup::{self, CHILD_FLAG, CopyForm};
-use kuorum_maintenance::encryption::DecryptionKeys;
+use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm};
+use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;

@@ -12,10 +12,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use kuorum_backup::backup::{CopyForm, RestoreRequest};
+use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
-use kuorum_maintenance::backup::{CopyForm, RestoreRequest};
-use kuorum_maintenance::encryption::DecryptionKeys;
-use kuorum_maintenance::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 
 use super::UsageError;
 use super::access::MemberFlags;

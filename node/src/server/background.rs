@@ -10,8 +10,9 @@ use kuorum_base::clock::now_ms;
 use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
 use kuorum_maintenance::background::corruption::{self, CheckIntervals};
-use kuorum_maintenance::background::scheduler::{self, JobContext, Scheduler};
-use kuorum_maintenance::background::{clock, compaction_plan, quota, space};
+use kuorum_maintenance::background::scheduler::{self, Scheduler};
+use kuorum_maintenance::background::{clock, space};
+use kuorum_policy::jobs::{JobContext, compaction_plan, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
@@ -75,7 +76,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         alarms: node.alarms.clone(),
         registry: node.plugins.clone(),
         loaded_plugins: node.loaded_plugins.clone(),
-        disk: node.background.clone(),
+        compacted: node.background.compacted(),
         started: handles.started,
     });
     let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.tls.peers.clone());

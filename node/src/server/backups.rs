@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use kuorum_backup::backup::{self, BackupParts, BackupTargets, BackupThreads};
 use kuorum_config::{BackupConfig, Config};
-use kuorum_maintenance::backup::{self, BackupParts, BackupTargets, BackupThreads};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
 use super::handles::SharedHandles;

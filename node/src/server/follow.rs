@@ -24,11 +24,11 @@ use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::{self, BoundListeners};
+use kuorum_backup::snapshot::{self, EtcdDataDir, RestoreError};
 use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
 use kuorum_config::{Config, FollowMode, MetricsDetail};
-use kuorum_maintenance::snapshot::{self, EtcdDataDir, RestoreError};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::cluster::Member;
 use kuorum_state::command::TXN_STACK_BYTES;

@@ -7,14 +7,13 @@
 //! The store has each key twice until its change is compacted, so long keys with small values take up to twice the space. The
 //! raised quota is the replicated one of `kuorum quota set`. It is set only in a cluster that has never had one.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use kuorum_api::service::Node;
+use kuorum_backup::snapshot;
 use kuorum_base::warn;
-use kuorum_maintenance::snapshot;
 use kuorum_proto::kuorum::v1::{QuotaSize, quota_command};
 use kuorum_state::admission::Admitter;
 use kuorum_state::policy::quota;

@@ -17,10 +17,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::ClientOpener;
 use kuorum_api::service::Node;
+use kuorum_backup::snapshot::DATABASE_FILE;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
 use kuorum_config::{Config, MetricsDetail};
-use kuorum_maintenance::snapshot::DATABASE_FILE;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 

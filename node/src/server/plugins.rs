@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_config::PluginConfig;
-use kuorum_maintenance::background::preparation;
-use kuorum_maintenance::loaded_plugins::reader::StoreKvReader;
 use kuorum_plugin_host::ExternalConfig;
+use kuorum_policy::jobs::preparation;
+use kuorum_policy::loaded_plugins::reader::StoreKvReader;
 use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
 

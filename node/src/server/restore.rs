@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_backup::backup::{self, RestorePoint, RestoreRequest};
+use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_base::clock::date;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
-use kuorum_maintenance::backup::{self, RestorePoint, RestoreRequest};
-use kuorum_maintenance::encryption::DecryptionKeys;
-use kuorum_maintenance::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::{LastApplied, MvccOptions};
 use kuorum_store::{external_sort, storage};

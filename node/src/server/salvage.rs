@@ -10,9 +10,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use kuorum_backup::snapshot::PreparedSnapshot;
 use kuorum_base::files::{self, disk_reserve};
 use kuorum_config::Config;
-use kuorum_maintenance::snapshot::PreparedSnapshot;
 use kuorum_proto::etcdserverpb::compare::TargetUnion;
 use kuorum_proto::etcdserverpb::{AlarmType, Compare, TxnRequest, request_op};
 use kuorum_raft::snapshot_transfer::checkpoint_name;

@@ -22,9 +22,9 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_backup::snapshot::{self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
-use kuorum_maintenance::snapshot::{self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{HardState, Recovered, Term};

@@ -58,8 +58,8 @@ use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
 use kuorum_maintenance::background::DiskHandle;
-use kuorum_maintenance::loaded_plugins::LoadedPlugins;
 use kuorum_net::tls::MemberTls;
+use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::kuorum::v1::BackupTarget;
 use kuorum_raft::consensus;
@@ -74,12 +74,13 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchHub;
 use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
+use self::stream_slots::StreamSlots;
+
 pub use self::cluster::MembershipRules;
 pub(crate) use self::cluster::{ReplaceError, replace_member};
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
 pub use self::snapshot::Snapshots;
-use self::stream_slots::StreamSlots;
 pub use self::thread_pool::ThreadPools;
 pub(crate) use self::wait_queue::wait_for_cleanups;
 pub use self::writes::AdmissionPool;
@@ -105,7 +106,7 @@ pub struct Node {
     pub peers: Peers,
     pub peer_rpcs: peer_rpc::PeerRpcs,
     pub plugins: PluginRegistry,
-    pub backups: kuorum_maintenance::backup::BackupHandle,
+    pub backups: kuorum_backup::backup::BackupHandle,
     /// The target that the flags name. A plugin may replace its directory.
     pub backup_target: BackupTarget,
     pub activity: activity::Activity,

@@ -1,22 +1,16 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
 //! - Threads: [`clock`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
-//!   [`disk`] (physical compaction and defragmentation),
-//!   `checkpoint` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
-//!   plugins) and [`scrub`] (verifies this member's tables).
-//! - Jobs on the [`scheduler`]: [`compaction_plan`] (executes the plans of compaction plugins), [`quota`] (proposes the decisions of
-//!   quota plugins) and [`corruption`] (compares the members' hashes).
+//!   [`disk`] (physical compaction and defragmentation), `checkpoint` (syncs the store, and checkpoints the key index) and
+//!   [`scrub`] (verifies this member's tables).
+//! - Jobs on the [`scheduler`]: [`corruption`] (compares the members' hashes), and those of [`kuorum_policy::jobs`].
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 
 mod checkpoint;
 pub mod clock;
-pub mod compaction_plan;
 pub mod corruption;
 pub mod disk;
-pub(crate) mod periodic_plugins;
-pub mod preparation;
-pub mod quota;
 pub mod scheduler;
 pub mod scrub;
 pub mod space;
@@ -83,8 +77,8 @@ impl DiskHandle {
     }
 
     /// The revision up to which the store is physically compacted.
-    pub(crate) fn compacted_to(&self) -> Revision {
-        Revision(*self.compacted.borrow())
+    pub fn compacted(&self) -> watch::Receiver<i64> {
+        self.compacted.clone()
     }
 
     /// Resolves once the store is physically compacted to this revision or a later one.

@@ -1,14 +1,7 @@
-//! What a member does besides serving requests.
+//! The upkeep of a member's store.
 //!
-//! Owns the background jobs (compaction, lease expiry, checkpoints, corruption checks), snapshots in etcd's format, backups, and the
-//! set of loaded plugins. It also simulates the jobs that plugins decide.
+//! Owns the background jobs that no plugin decides: physical compaction, lease expiry, checkpoints, disk space and corruption checks.
 //!
-//! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
+//! Changes replicated state only through proposals. Knows nothing of backups, connections or the gRPC services.
 
 pub mod background;
-pub mod backup;
-mod compression;
-pub mod encryption;
-pub mod loaded_plugins;
-pub mod simulation;
-pub mod snapshot;

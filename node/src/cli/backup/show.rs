@@ -1,8 +1,8 @@
 //! Backups as a table or as JSON.
 
+use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem};
+use kuorum_backup::snapshot::RestoreSummary;
 use kuorum_base::clock::date;
-use kuorum_maintenance::backup::{BackupGap, BackupId, Inventory, InventoryItem};
-use kuorum_maintenance::snapshot::RestoreSummary;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
 use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};

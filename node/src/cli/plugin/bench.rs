@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
-use kuorum_maintenance::loaded_plugins::recorded;
 use kuorum_plugin_host::{CallCost, MemoryKv, PluginFailure, PolicyKind, PreparedPlugin, TestInstance};
+use kuorum_policy::loaded_plugins::recorded;
 use kuorum_proto::kuorum::v1::PluginRecordedRequest;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};

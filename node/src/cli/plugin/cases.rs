@@ -17,17 +17,17 @@
 mod quota;
 
 use bytes::Bytes;
-use serde::Deserialize;
-
-pub(super) use self::quota::QuotaCase;
-use kuorum_maintenance::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv,
     Op, OpKind, PolicyKind, Space, backups,
 };
+use kuorum_policy::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_store::mvcc::key_range::prefix_end;
+use serde::Deserialize;
 
 use super::output::key_text;
+
+pub(super) use self::quota::QuotaCase;
 
 const QUOTA_BYTES: u64 = 2 << 30;
 const MINUTE_MS: u64 = 60_000;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
 use kuorum_base::logging::Level;
-use kuorum_maintenance::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;

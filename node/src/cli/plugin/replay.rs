@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_maintenance::loaded_plugins::recorded;
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
 };
+use kuorum_policy::loaded_plugins::recorded;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,

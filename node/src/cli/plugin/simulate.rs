@@ -1,4 +1,4 @@
-//! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_maintenance::simulation`] does the work.
+//! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_policy::simulation`] does the work.
 
 mod description;
 mod recorded;
@@ -13,8 +13,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
-use kuorum_maintenance::simulation::{self, Report};
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
+use kuorum_policy::simulation::{self, Report};
 use kuorum_proto::kuorum::v1::PluginOutside;
 use parking_lot::Mutex;
 use serde::Serialize;

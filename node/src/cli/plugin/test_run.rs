@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
-use kuorum_base::files;
-use kuorum_base::files::removal;
+use kuorum_backup::backup::CopyForm;
+use kuorum_base::files::{self, removal};
 use kuorum_base::logging::{self, Level};
-use kuorum_maintenance::backup::CopyForm;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,

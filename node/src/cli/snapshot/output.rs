@@ -1,7 +1,7 @@
 //! The output of the snapshot commands, in etcdutl's formats.
 
+use kuorum_backup::snapshot::{RestoreSummary, SnapshotStatus};
 use kuorum_base::clock::date;
-use kuorum_maintenance::snapshot::{RestoreSummary, SnapshotStatus};
 use serde_json::json;
 
 use super::SnapshotFormat;
@@ -114,7 +114,7 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_maintenance::snapshot::{PolicyReport, PolicyState};
+    use kuorum_backup::snapshot::{PolicyReport, PolicyState};
     use kuorum_store::mvcc::revision::Revision;
 
     use super::*;

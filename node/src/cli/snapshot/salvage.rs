@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kuorum_maintenance::snapshot::HashingWriter;
+use kuorum_backup::snapshot::HashingWriter;
 use kuorum_store::mvcc::salvage::{Unnamed, UnreadableRange};
 
 use super::{parse_server_flags, save};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kuorum_backup::snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
-use kuorum_maintenance::snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_state::apply::{Applier, EntryOrigin};
 use kuorum_state::cluster::{Level, MemberIdentity, Members};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kuorum_base::clock::now_ms;
 use kuorum_base::method::Method;
 use kuorum_base::metrics;
-use kuorum_maintenance::loaded_plugins::refusals::{RefusalLog, caller_name};
+use kuorum_policy::loaded_plugins::refusals::{RefusalLog, caller_name};
 use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest};

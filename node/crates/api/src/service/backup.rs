@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kuorum_backup::backup::{BackupId, BackupRequest, Inventory, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
-use kuorum_maintenance::backup::{BackupId, BackupRequest, Inventory, TakenBackup};
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
     BackupTarget,
@@ -50,7 +50,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     // A list may have 50,000 backups.
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
-        let gap = |gap: kuorum_maintenance::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
+        let gap = |gap: kuorum_backup::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
         let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
         BackupListResponse {
             backups: status.backups.iter().map(message).collect(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_maintenance::background::compaction_plan::MemberRpcs;
+use kuorum_policy::jobs::compaction_plan::MemberRpcs;
 use kuorum_proto::etcdserverpb::{DefragmentRequest, DefragmentResponse};
 use kuorum_proto::kuorum::v1::{SpaceRequest, SpaceResponse};
 use kuorum_state::cluster::MemberId;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::metrics;
-use kuorum_maintenance::loaded_plugins::refusals::caller_name;
+use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
     CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse, IdentityRequest, IdentityResponse,

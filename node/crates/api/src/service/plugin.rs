@@ -10,9 +10,9 @@ use bytes::{Bytes, BytesMut};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
-use kuorum_maintenance::loaded_plugins::recorder::Recording;
-use kuorum_maintenance::loaded_plugins::tail::TailListener;
 use kuorum_plugin_host::{Manifest, PluginScope, RequestedLimits};
+use kuorum_policy::loaded_plugins::recorder::Recording;
+use kuorum_policy::loaded_plugins::tail::TailListener;
 use kuorum_proto::kuorum::v1::plugin_command::Change;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{

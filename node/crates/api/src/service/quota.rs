@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_backup::snapshot;
 use kuorum_base::{info, metrics};
-use kuorum_maintenance::loaded_plugins::Readiness;
-use kuorum_maintenance::snapshot;
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy::loaded_plugins::Readiness;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{
     PrefixUsage, QuotaMember, QuotaSetRequest, QuotaSetResponse, QuotaShowRequest, QuotaShowResponse, QuotaSize,

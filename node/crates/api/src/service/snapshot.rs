@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_base::clock::throttle;
 use kuorum_base::{info, metrics, warn};
-use kuorum_maintenance::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kuorum_state::auth::{AuthError, AuthState, Author};
 use kuorum_state::refusal::Refusal;

@@ -10,13 +10,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_maintenance::loaded_plugins::admission::{
+use kuorum_plugin_host::{AdmissionInput, Op, Space};
+use kuorum_policy::loaded_plugins::admission::{
     AdmissionCaller, CallSite, Premises, RetainedValues, op_of_delete, op_of_put, ops_of_txn, retaining_puts_of_txn,
     retains,
 };
-use kuorum_maintenance::loaded_plugins::recorder::PendingRecord;
-use kuorum_maintenance::loaded_plugins::{self, PluginTable};
-use kuorum_plugin_host::{AdmissionInput, Op, Space};
+use kuorum_policy::loaded_plugins::recorder::PendingRecord;
+use kuorum_policy::loaded_plugins::{self, PluginTable};
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::WriteRequest;
 use kuorum_state::apply::ProposalResult;

@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn a_caller_names_its_top_module() {
         let paths = [
-            "node/crates/maintenance/src/backup/host/losses.rs",
+            "node/crates/backup/src/backup/host/losses.rs",
             "node/crates/wal/src/tail.rs",
             "node/src/server.rs",
             "raft-0.7.0/src/raft.rs",

@@ -11,6 +11,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{error, fatal, info, metrics, warn};
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
@@ -26,8 +27,6 @@ use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_wal::Index;
-
-use crate::loaded_plugins::LoadedPlugins;
 
 /// The tick interval. A lease expires at most this late, which is a twentieth of the shortest TTL.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,12 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::{error, info, warn};
+use kuorum_policy::jobs::{JobContext, blocking};
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
 use kuorum_state::cluster::MemberId;
 use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::revision::Revision;
-
-use super::scheduler::{JobContext, blocking};
 
 /// The member id in an alarm when the corrupt member is unknown.
 const UNKNOWN_MEMBER: MemberId = MemberId(0);

@@ -1,43 +1,11 @@
 //! The scheduler: one low-priority thread that runs periodic jobs as futures.
 //!
 //! A job may await other members for minutes without delaying another job. It must never block the thread, so plugin calls
-//! and disk reads go through [`blocking`].
+//! and disk reads go through [`kuorum_policy::jobs::blocking`].
 
-use std::time::Instant;
-
-use kuorum_base::clock::{now_ms, throttle};
-use kuorum_raft::consensus::RaftHandle;
-use kuorum_state::admission::Admitter;
-use kuorum_state::alarm::Alarms;
-use kuorum_state::cluster::{MemberId, Members};
-use kuorum_state::policy::plugins::PluginRegistry;
-use kuorum_store::mvcc::CurrentStore;
+use kuorum_base::clock::throttle;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
-
-use super::DiskHandle;
-use crate::loaded_plugins::LoadedPlugins;
-
-/// The handles that all scheduled jobs share.
-pub struct JobContext {
-    pub store: CurrentStore,
-    pub consensus: RaftHandle,
-    pub admitter: Admitter,
-    pub member: MemberId,
-    pub members: Members,
-    pub alarms: Alarms,
-    pub registry: PluginRegistry,
-    pub loaded_plugins: LoadedPlugins,
-    pub disk: DiskHandle,
-    /// The origin of monotonic time in this process.
-    pub started: Instant,
-}
-
-impl JobContext {
-    pub(super) fn now_ms(&self) -> u64 {
-        now_ms(self.started)
-    }
-}
 
 /// Dropping this cancels all jobs at their next await. It does not wait for them.
 pub struct Scheduler {
@@ -62,16 +30,13 @@ pub fn start(jobs: impl AsyncFnOnce() + Send + 'static) -> std::io::Result<Sched
     Ok(Scheduler { _stop: stop })
 }
 
-/// Runs `work` on a temporary thread. A job awaits the result, so it occupies one such thread at most.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("a panic ends the process")
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use crossbeam_channel::{RecvTimeoutError, bounded};
+
+    use kuorum_policy::jobs::blocking;
 
     use super::*;
 

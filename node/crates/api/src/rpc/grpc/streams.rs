@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use hyper::Response;
 use kuorum_base::metrics;
-use kuorum_maintenance::loaded_plugins::recorder::Recording;
+use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{RangeRequest, WatchRequest};
 use kuorum_proto::kuorum::v1::{PluginUploadRequest, PluginUploadResponse};

@@ -6,12 +6,12 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
+use kuorum_policy::backup_id::BackupKind;
 use kuorum_proto::kuorum::v1::BackupHealthResponse;
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
 use super::health::BackupHealth;
-use super::id::BackupKind;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;

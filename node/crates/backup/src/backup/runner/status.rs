@@ -2,10 +2,14 @@
 
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info, metrics};
+use kuorum_policy::backup_id::BackupKind;
+use kuorum_policy::jobs::backup_plan::Backoff;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::{BACKOFF_MS, BACKOFF_MS_MAX, BackupRunner};
-use crate::backup::{BackupRequest, TakenBackup, id::BackupKind, selection::ChosenTarget, writer::BackupError};
+use super::BackupRunner;
+use crate::backup::selection::ChosenTarget;
+use crate::backup::writer::BackupError;
+use crate::backup::{BackupRequest, TakenBackup};
 
 /// A backup younger than this satisfies an operator's request, if nothing has changed since.
 const FRESH_MS: u64 = 10_000;
@@ -115,36 +119,5 @@ impl BackupRunner {
         let due_ms = self.due_since_ms?;
         let last = self.newest.as_ref().map_or("there is none".to_owned(), |last| date::exact(last.taken_ms));
         (now_ms - due_ms > OVERDUE_MS).then(|| format!("a backup is overdue, the last one: {last}"))
-    }
-}
-
-/// The exponential backoff of consecutive failures.
-pub(crate) struct Backoff(u64);
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self(BACKOFF_MS)
-    }
-}
-
-impl Backoff {
-    /// The delay after one more failure. The hint comes from a plugin or a server, so it is capped.
-    pub(crate) fn next_ms(&mut self, hint_ms: u32) -> u64 {
-        let delay_ms = self.0.max(hint_ms.into()).min(BACKOFF_MS_MAX);
-        self.0 = (2 * self.0).min(BACKOFF_MS_MAX);
-        delay_ms
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_retry_hint_is_capped() {
-        assert_eq!(
-            [0, 30_000, u32::MAX].map(|hint_ms| Backoff::default().next_ms(hint_ms)),
-            [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]
-        );
     }
 }

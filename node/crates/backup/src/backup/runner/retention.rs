@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::{info, warn};
+use kuorum_policy::backup_id::BackupId;
+use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
 use kuorum_state::policy::backup::{BackupPlan, deletable};
 
-use super::{BACKOFF_MS_MAX, BackupRunner};
-use crate::backup::id::BackupId;
+use super::BackupRunner;
 use crate::backup::restore;
 use crate::backup::target::{ListedObject, Target, TargetError};
 

@@ -12,8 +12,8 @@ use kuorum_state::policy::backup::{
 
 use super::store::whole;
 use super::{Cluster, Event, EventKind, SimulatedBackup};
-use crate::backup::planning::{CachedPlan, PlanInput, plan_of};
-use crate::backup::{Backoff, BackupId, BackupKind, POLL_INTERVAL, SPOOL_BYTES_MAX, URGENT_BYTES};
+use crate::backup_id::{BackupId, BackupKind};
+use crate::jobs::backup_plan::{Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, URGENT_BYTES, plan_of};
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
 const BACKUP_FUEL: u64 = 60;

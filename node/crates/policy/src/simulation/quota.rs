@@ -1,4 +1,4 @@
-//! The quota job on the virtual clock. [`crate::background::quota`] is the real one.
+//! The quota job on the virtual clock. [`crate::jobs::quota`] is the real one.
 
 use kuorum_plugin_host::Manifest;
 use kuorum_plugin_host::quota::{Input, MemberUsage, PrefixUsage};
@@ -8,8 +8,8 @@ use kuorum_state::policy::plan;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind};
-use crate::background::periodic_plugins::{POLL_INTERVAL, retry_ms};
-use crate::background::quota::{AlarmHold, alarm_text, raised_alarm};
+use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
+use crate::jobs::quota::{AlarmHold, alarm_text, raised_alarm};
 
 pub(super) struct QuotaJob<'a> {
     plugin: SimulatedPlugin<'a>,

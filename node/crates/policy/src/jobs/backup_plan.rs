@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
@@ -22,17 +23,26 @@ use kuorum_store::mvcc::CurrentStore;
 
 use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey, tail};
 
+/// How often the backup thread checks whether anything is due.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The backoff after the first failure. It doubles with each further failure, up to the bound.
+const BACKOFF_MS: u64 = 2_000;
+pub const BACKOFF_MS_MAX: u64 = 300_000;
+/// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
+pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
+/// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
+pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// The ids of deleted backups in one line of `plugin tail`.
 const SHOWN_IDS_MAX: usize = 64;
 
-pub(super) struct BackupPlanner {
-    pub(super) schedule: BuiltinBackupSchedule,
-    pub(super) plugins: LoadedPlugins,
-    pub(super) registry: PluginRegistry,
-    pub(super) member: MemberId,
-    pub(super) consensus: consensus::RaftHandle,
-    pub(super) store: CurrentStore,
-    pub(super) plans: BTreeMap<ScheduleKey, CachedPlan>,
+pub struct BackupPlanner {
+    pub schedule: BuiltinBackupSchedule,
+    pub plugins: LoadedPlugins,
+    pub registry: PluginRegistry,
+    pub member: MemberId,
+    pub consensus: consensus::RaftHandle,
+    pub store: CurrentStore,
+    pub plans: BTreeMap<ScheduleKey, CachedPlan>,
 }
 
 /// A plugin's plan and its cost, or why there is none.
@@ -40,7 +50,7 @@ type Answer = Result<(BackupPlan, CallCost), String>;
 
 /// A plugin's last answer.
 #[derive(Default)]
-pub(crate) struct CachedPlan {
+pub struct CachedPlan {
     /// `None` if the call failed.
     pub(crate) plan: Option<BackupPlan>,
     /// When to call the plugin again.
@@ -65,14 +75,14 @@ impl CachedPlan {
 
 /// The state that a plan is made for.
 #[derive(Clone, Copy)]
-pub(crate) struct PlanInput<'a> {
-    pub(crate) now_ms: u64,
-    pub(crate) retention: &'a RetentionClock,
-    pub(crate) ages: BackupAges,
-    pub(crate) has_changes: bool,
+pub struct PlanInput<'a> {
+    pub now_ms: u64,
+    pub retention: &'a RetentionClock,
+    pub ages: BackupAges,
+    pub has_changes: bool,
     /// True if restore points would be lost by waiting for the interval.
-    pub(crate) is_urgent: bool,
-    pub(crate) backups: &'a [ExistingBackup],
+    pub is_urgent: bool,
+    pub backups: &'a [ExistingBackup],
 }
 
 impl PlanInput<'_> {
@@ -110,7 +120,7 @@ impl PlanInput<'_> {
 }
 
 impl BackupPlanner {
-    pub(super) fn plan(&mut self, state: PlanInput<'_>) -> BackupPlan {
+    pub fn plan(&mut self, state: PlanInput<'_>) -> BackupPlan {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule);
         let shadow = table.in_mode(PolicyKind::BackupSchedule, Enforcement::Shadow);
@@ -125,7 +135,7 @@ impl BackupPlanner {
     }
 
     /// The name of the enforced plugin, if its last call failed.
-    pub(super) fn failing_plugin(&self) -> Option<String> {
+    pub fn failing_plugin(&self) -> Option<String> {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule)?;
         let cached = self.plans.get(&decider.schedule_key())?;
@@ -133,7 +143,7 @@ impl BackupPlanner {
     }
 
     /// Expires the plans that call for a backup, since the set of backups has changed.
-    pub(super) fn expire_plans(&mut self) {
+    pub fn expire_plans(&mut self) {
         for cached in self.plans.values_mut() {
             cached.expire();
         }
@@ -194,6 +204,24 @@ impl BackupPlanner {
             self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, input, answer);
             outcome.map(|(plan, spent)| (plan_of(plan), spent)).map_err(|failure| failure.to_string())
         })
+    }
+}
+
+/// The exponential backoff of consecutive failures.
+pub struct Backoff(u64);
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self(BACKOFF_MS)
+    }
+}
+
+impl Backoff {
+    /// The delay after one more failure. The hint comes from a plugin or a server, so it is capped.
+    pub fn next_ms(&mut self, hint_ms: u32) -> u64 {
+        let delay_ms = self.0.max(hint_ms.into()).min(BACKOFF_MS_MAX);
+        self.0 = (2 * self.0).min(BACKOFF_MS_MAX);
+        delay_ms
     }
 }
 
@@ -266,5 +294,13 @@ mod tests {
         let delete = vec!["b".to_owned(), "\x1b no such".to_owned()];
         let plan = BackupPlan { action: BackupAction::Nothing, delete, next_call_in_ms: 0, reason: "old".to_owned() };
         assert!(describe(&plan, &[full("a"), full("b")]).ends_with("delete 2: old; deletes b"));
+    }
+
+    #[test]
+    fn a_retry_hint_is_capped() {
+        assert_eq!(
+            [0, 30_000, u32::MAX].map(|hint_ms| Backoff::default().next_ms(hint_ms)),
+            [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]
+        );
     }
 }

@@ -22,7 +22,7 @@ use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
-use super::scheduler::{JobContext, blocking};
+use super::{JobContext, blocking};
 use crate::loaded_plugins::{ActivePlugin, Enforcement, Readiness, ScheduleKey, call_context};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.

@@ -17,9 +17,9 @@ use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
+use super::JobContext;
 use super::compaction_plan::MemberRpcs;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
-use super::scheduler::JobContext;
 use crate::loaded_plugins::{ActivePlugin, tail};
 
 /// The shortest time for which an alarm stays raised. Without it, the alarm would flap near a plugin's threshold.

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kuorum_base::files::unsynced::UnsyncedBytes;
+use kuorum_policy::jobs::backup_plan::SPOOL_BYTES_MAX;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
@@ -27,8 +28,6 @@ use super::ignore_not_found;
 
 /// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
-pub(crate) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
 /// The file of [`kuorum_wal::RefusedEntries`]. A release that does not maintain it takes it for a torn segment, and removes it.
 pub(super) const REFUSED_FILE: &str = "refused.spool";

@@ -6,11 +6,11 @@ use std::path::Path;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, warn};
+use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
 use kuorum_store::mvcc::revision::Revision;
 
 use super::BackupRunner;
-use crate::backup::id::{BackupId, BackupKind};
 use crate::backup::increment::MemberHash;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};

@@ -22,7 +22,7 @@ pub enum BackupKind {
 pub struct BackupId {
     /// The time at which the backup ends.
     pub taken_ms: u64,
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     pub kind: BackupKind,
 }
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_until};
 
 use super::gap::{self, BackupGap};
-use super::id::{BackupId, BackupKind};
 use super::restore::{RestorePoint, complete_backups, markers};
 use super::target::ListedObject;
 

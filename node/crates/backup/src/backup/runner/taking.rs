@@ -3,16 +3,19 @@
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use kuorum_base::{clock::unix_ms, info, warn};
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{info, warn};
+use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
-use crate::backup::id::{BackupId, BackupKind};
+use crate::backup::TakenBackup;
 use crate::backup::increment::{IncrementHeader, MemberHash};
+use crate::backup::spool::SpoolRun;
+use crate::backup::state::BackupRef;
 use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
-use crate::backup::{TakenBackup, spool::SpoolRun, state::BackupRef};
 use crate::snapshot::PreparedSnapshot;
 
 /// How long an increment waits for the entries up to the revision that it was hashed at.

@@ -25,29 +25,29 @@ use crossbeam_channel::{Receiver, select};
 use kuorum_base::clock::{now_ms, throttle, unix_ms};
 use kuorum_base::warn;
 use kuorum_config::age::Recipient;
+use kuorum_policy::jobs::backup_plan::{Backoff, BackupPlanner, POLL_INTERVAL};
+use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_raft::consensus;
 use kuorum_state::cluster::{HeaderFields, Members};
 use kuorum_state::policy::backup::{
     BackupAge, BuiltinBackupSchedule, ExistingBackup, RetentionClock, newest_full, tip,
 };
 use kuorum_state::policy::plugins::PluginRegistry;
-use kuorum_store::mvcc::{CurrentStore, revision::Revision};
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-pub(crate) use self::scheduling::URGENT_BYTES;
-pub(crate) use self::status::Backoff;
 use self::verifying::ChainDownload;
+use super::BackupHandle;
+use super::collector::Collector;
+use super::increment::MemberHash;
 use super::selection::{BackupTargets, ChosenTarget};
+use super::state::BackupState;
 use super::target::{ListedObject, find};
 use super::verification::{WORK_DIR, remove_work_dir};
-use super::{
-    BackupHandle, collector::Collector, increment::MemberHash, planning::BackupPlanner, state::BackupState,
-    writer::BackupError,
-};
-use crate::{encryption::FileKey, loaded_plugins::LoadedPlugins};
+use super::writer::BackupError;
+use crate::encryption::FileKey;
 
-/// How often the thread checks whether anything is due.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
 /// 1/`LIST_TIME_DIVISOR` of the time.
 const LIST_INTERVAL_MS_MIN: u64 = 5_000;
@@ -57,9 +57,6 @@ const LIST_TIME_DIVISOR: u64 = 100;
 const OPERATOR_LIST_DIVISOR: u64 = 4;
 /// How long a backup waits for a read index, which confirms that this member has all committed entries.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-/// The backoff after the first failure. It doubles with each further failure, up to the bound.
-const BACKOFF_MS: u64 = 2_000;
-const BACKOFF_MS_MAX: u64 = 300_000;
 
 pub struct BackupParts {
     pub store: CurrentStore,

@@ -1,4 +1,4 @@
-//! The compaction job on the virtual clock. [`crate::background::compaction_plan`] is the real one.
+//! The compaction job on the virtual clock. [`crate::jobs::compaction_plan`] is the real one.
 
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan};
@@ -10,8 +10,8 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind, LEADER};
-use crate::background::compaction_plan::{defrag_round, held_back, versions};
-use crate::background::periodic_plugins::{POLL_INTERVAL, retry_ms};
+use crate::jobs::compaction_plan::{defrag_round, held_back, versions};
+use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
 
 /// The speed of compactions and defragmentations: 100 MB a second.
 const DISK_BYTES_PER_MS: u64 = 100_000;

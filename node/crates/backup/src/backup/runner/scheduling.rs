@@ -1,18 +1,17 @@
 //! Decides whether a backup is due, and whether it is this member's turn to take it.
 
 use kuorum_base::clock::unix_ms;
+use kuorum_policy::jobs::backup_plan::{PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{BackupAction, BackupAges, BackupPlan};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
-use crate::backup::{
-    planning::PlanInput, selection::ChosenTarget, spool::SPOOL_BYTES_MAX, turn, verification::verify_backoff_ms,
-    writer::BackupError,
-};
+use crate::backup::selection::ChosenTarget;
+use crate::backup::turn;
+use crate::backup::verification::verify_backoff_ms;
+use crate::backup::writer::BackupError;
 
-/// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
-pub(crate) const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// A listing younger than this is not repeated before a backup.
 const LIST_FRESH_MS: u64 = 1_000;
 /// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the store's size,

@@ -88,14 +88,14 @@ pub enum Readiness<'a> {
 
 /// An active plugin, with its local state.
 pub struct ActivePlugin {
-    pub(crate) name: String,
-    pub(crate) revision: u64,
+    pub name: String,
+    pub revision: u64,
     pub(crate) enforcement: Enforcement,
     state: RevisionState,
 }
 
 /// A plugin's name, its revision, and whether it is enforced. A change of any of them makes the plugin due at once.
-pub(crate) type ScheduleKey = (String, u64, bool);
+pub type ScheduleKey = (String, u64, bool);
 
 impl ActivePlugin {
     pub(crate) fn is_enforced(&self) -> bool {
@@ -159,11 +159,11 @@ impl PluginTable {
     }
 
     /// The enforced plugin that alone decides for its kind: the first by name.
-    pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&Arc<ActivePlugin>> {
+    pub fn decider(&self, kind: PolicyKind) -> Option<&Arc<ActivePlugin>> {
         self.of(kind).first().filter(|plugin| plugin.is_enforced())
     }
 
-    pub(crate) fn in_mode(&self, kind: PolicyKind, mode: Enforcement) -> impl Iterator<Item = &Arc<ActivePlugin>> {
+    pub fn in_mode(&self, kind: PolicyKind, mode: Enforcement) -> impl Iterator<Item = &Arc<ActivePlugin>> {
         self.of(kind).iter().filter(move |plugin| plugin.enforcement == mode)
     }
 

@@ -10,7 +10,7 @@ use kuorum_proto::kuorum::v1::{QuotaAlarm, QuotaDecision};
 use kuorum_store::mvcc::revision::Revision;
 
 use super::load::{Demand, Load};
-use crate::background::quota::raised_alarm;
+use crate::jobs::quota::raised_alarm;
 
 /// The length of a key, and what the store adds to a version for its revisions and lease.
 const KEY_BYTES: u64 = 32;

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy::loaded_plugins::{LoadedPlugins, Readiness};
 
 use super::directory::DirectoryTarget;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
-use crate::loaded_plugins::{LoadedPlugins, Readiness};
 
 pub(super) struct ChosenTarget {
     pub(super) target: Box<dyn Target>,

@@ -26,11 +26,9 @@ mod directory;
 mod encrypted;
 mod gap;
 mod health;
-mod id;
 mod increment;
 mod inventory;
 mod origin;
-pub(crate) mod planning;
 mod plugin_target;
 mod restore;
 mod runner;
@@ -61,13 +59,9 @@ use self::collector::Collector;
 use self::runner::BackupRunner;
 use self::spool::Spool;
 
-pub(crate) use self::id::BackupKind;
-pub(crate) use self::runner::{Backoff, POLL_INTERVAL, URGENT_BYTES};
-pub(crate) use self::spool::SPOOL_BYTES_MAX;
-
 pub use gap::BackupGap;
-pub use id::BackupId;
 pub use inventory::{Inventory, InventoryItem};
+pub use kuorum_policy::backup_id::BackupId;
 pub use plugin_target::PluginTarget;
 pub use restore::{CopyForm, RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
 pub use runner::BackupParts;

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{self, disk_reserve, removal};
+use kuorum_policy::backup_id::BackupId;
 use serde::{Deserialize, Serialize};
 
-use super::id::BackupId;
 use super::ignore_not_found;
 use super::target::{
     Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn a_backup_without_metadata_is_listed_as_corrupt() {
-        use crate::backup::id::BackupKind;
+        use kuorum_policy::backup_id::BackupKind;
         use kuorum_store::mvcc::revision::Revision;
         let dir = tempfile::tempdir().unwrap();
         let id = BackupId { taken_ms: 1_000, revision: Revision(4), kind: BackupKind::Full }.to_string();

@@ -106,7 +106,8 @@ fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::id::BackupKind;
+    use kuorum_policy::backup_id::BackupKind;
+
     use super::super::restore::complete_backups;
     use super::super::restore::tests::{name, object};
     use super::*;

@@ -22,8 +22,8 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
+use super::JobContext;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
-use super::scheduler::JobContext;
 use crate::loaded_plugins::{ActivePlugin, tail};
 
 /// A member is defragmented only if at least 1/N of its store is free.
@@ -223,7 +223,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
         let now_ms = self.context.now_ms();
         let freed = self.context.store.get().freed_bytes();
         let Some(last) = self.last.as_mut().filter(|last| !last.is_done) else { return };
-        if self.context.disk.compacted_to() >= Revision(last.run.to) {
+        if *self.context.compacted.borrow() >= last.run.to {
             last.is_done = true;
             last.run.took_ms = u32::try_from(now_ms - last.started_ms).unwrap_or(u32::MAX);
             last.run.freed_bytes = freed.saturating_sub(last.freed_before);

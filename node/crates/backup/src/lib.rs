@@ -1,0 +1,10 @@
+//! Copies of the store.
+//!
+//! Owns snapshots in etcd's format, scheduled backups, their encryption, and the replay that restores them.
+//!
+//! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
+
+pub mod backup;
+mod compression;
+pub mod encryption;
+pub mod snapshot;

@@ -9,10 +9,10 @@ mod access;
 pub mod backup;
 mod check;
 mod console;
-mod login;
 mod manual;
 pub mod member;
 pub mod plugin;
+pub mod quota;
 pub mod snapshot;
 mod status;
 mod syntax;
@@ -31,11 +31,12 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::{FromArgMatches as _, Parser};
 use kuorum_base::progress::{self, LineOutput};
-use tokio::runtime::Builder;
 
-use self::plugin::output;
 use self::usage::UsageError;
+use crate::client::output;
+
 pub use self::usage::server_flag_hint;
+pub use crate::client::say;
 
 /// A replicated key-value store that speaks the etcd v3.7 API.
 ///
@@ -66,7 +67,7 @@ enum Cli {
     /// The commands from new to replay run locally and need no cluster.
     Plugin(Box<plugin::arguments::PluginArgs>),
     /// Show and set the storage quota of a running cluster.
-    Quota(Box<plugin::quota::QuotaArgs>),
+    Quota(Box<quota::QuotaArgs>),
     /// Save, inspect, verify and restore snapshots in etcd's format.
     #[command(subcommand)]
     Snapshot(Box<snapshot::SnapshotCommand>),
@@ -164,7 +165,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Console(arguments) => console::execute(*arguments)?,
         Cli::Check(command) => return check::execute(command),
         Cli::Plugin(arguments) => return plugin::execute(*arguments),
-        Cli::Quota(arguments) => plugin::quota::execute(*arguments)?,
+        Cli::Quota(arguments) => quota::execute(*arguments)?,
         Cli::Snapshot(command) => snapshot::execute(*command)?,
         Cli::Backup(command) => backup::execute(*command)?,
         Cli::Member(command) => member::execute(command, environment)?,
@@ -193,15 +194,4 @@ fn print(text: &str) -> Result<()> {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
         Ok(()) | Err(_) => Ok(()),
     }
-}
-
-/// Writes a line to standard error, with control characters escaped. Ignores write errors.
-pub fn say(line: &str) {
-    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(line)).ok();
-}
-
-/// Runs a command's network I/O on a runtime of its own.
-fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = Builder::new_current_thread().enable_all().build().context("the async runtime can't be started")?;
-    runtime.block_on(work)
 }

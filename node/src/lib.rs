@@ -5,6 +5,8 @@
 //! internal and may change in any release. `ARCHITECTURE.md` has the map.
 
 pub mod cli;
+mod client;
+mod policy_file;
 pub mod server;
 
 #[cfg(feature = "bench")]

@@ -21,13 +21,9 @@ const OWNERS: [(&str, &str); 5] = [
 const LIGHT: [&str; 5] = ["base", "config", "wal", "store", "state"];
 const HEAVY: [&str; 3] = ["wasmtime", "rustls", "hyper"];
 
-/// Imports that close a cycle on purpose. Two modules report their results to the Raft thread, which gives them their work. A
-/// founding member runs the code of `plugin apply` against itself.
-const CYCLES: [(&str, &str); 3] = [
-    ("raft/apply_thread", "raft/consensus"),
-    ("raft/snapshot_transfer", "raft/consensus"),
-    ("node/server", "node/cli"),
-];
+/// Imports that close a cycle on purpose. Two modules report their results to the Raft thread, which gives them their work.
+const CYCLES: [(&str, &str); 2] =
+    [("raft/apply_thread", "raft/consensus"), ("raft/snapshot_transfer", "raft/consensus")];
 
 /// Crates that are one component. Their files share the types of `lib.rs` and may import each other.
 const FLAT: [&str; 3] = ["config", "wal", "plugin-host"];

@@ -24,11 +24,11 @@ struct Edge {
 
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
-    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "api/rpc", "api/service/status"] },
+    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "node/client", "api/rpc", "api/service/status"] },
     Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server", "node/cli/console"] },
     Edge {
         name: "hyper",
-        allowed: &["api/rpc", "api/http", "node/server", "node/cli/console", "node/cli/plugin/registry"],
+        allowed: &["api/rpc", "api/http", "node/server", "node/cli/console", "node/policy_file/registry"],
     },
     // The state machine, the Raft driver and the services reach the disk only through the store and the WAL.
     Edge {
@@ -52,6 +52,8 @@ const EDGES: [Edge; 8] = [
             "maintenance/background",
             "api/audit/writer",
             "node/cli",
+            "node/client",
+            "node/policy_file",
             "node/server",
         ],
     },
@@ -70,6 +72,8 @@ const EDGES: [Edge; 8] = [
             "api/service",
             "api/http",
             "node/cli",
+            "node/client",
+            "node/policy_file",
             "node/server",
         ],
     },
@@ -103,6 +107,7 @@ const EDGES: [Edge; 8] = [
             "node/cli/check",
             "node/cli/console",
             "node/cli/plugin",
+            "node/client/scratch_dir",
         ],
     },
 ];

@@ -3,16 +3,18 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_config::{CertificateFiles, SecurityConfig};
-use kuorum_net::channel::{self, Channel, Endpoint, TokenInterceptor};
+use kuorum_net::channel::AuthChannel;
+use tonic::{Code, Response, Status};
 
-use super::{UsageError, login};
-
-/// How long each endpoint may take to accept a connection.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a silent member is pinged during a backup or a snapshot.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+use super::UsageError;
+use super::usage::redact;
+use crate::client::block_on;
+use crate::client::connection::{ClusterEndpoints, MemberConnection};
+use crate::client::tls::ClientTls;
+use crate::client::units::seconds;
 
 #[derive(Args, Debug)]
 pub(super) struct TlsFlags {
@@ -86,41 +88,75 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
 }
 
-pub(super) struct ClientTls {
-    tls: SecurityConfig,
-    /// Whether endpoints without a scheme use TLS.
-    uses_tls: bool,
+#[derive(Args, Debug)]
+#[command(next_help_heading = CONNECTION_HEADING)]
+pub(super) struct ClusterFlags {
+    /// Members as host:port, comma-separated. The first that responds is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
+    #[arg(long, value_name = "LIST")]
+    endpoints: Option<String>,
+    /// The time to wait for a response: seconds, or a duration such as 2m.
+    #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = seconds)]
+    timeout: Duration,
+    #[command(flatten)]
+    tls: TlsFlags,
 }
 
-impl ClientTls {
-    /// The URL of an endpoint. Adds the scheme if it is missing.
-    pub(super) fn url(&self, endpoint: &str) -> String {
-        match (endpoint.contains("://"), self.uses_tls) {
-            (true, _) => endpoint.to_owned(),
-            (false, true) => format!("https://{endpoint}"),
-            (false, false) => format!("http://{endpoint}"),
-        }
+impl ClusterFlags {
+    pub(super) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
+        let access = self.tls.resolve()?;
+        let url = |text: &str| {
+            let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
+            let (host, port) = bare.rsplit_once(':').unwrap_or_default();
+            match !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0) {
+                true => Ok(access.url(text)),
+                false => Err(UsageError(format!("endpoint '{}' is not host:port", redact(bare)))),
+            }
+        };
+        let endpoints = endpoints(self.endpoints.as_deref()).split(',').map(url).collect::<Result<_, _>>()?;
+        Ok(ClusterEndpoints { endpoints, access, timeout: self.timeout })
     }
 
-    /// Connects to the member at a URL. Fails also if a certificate can't be used.
-    pub(super) async fn connect(&self, url: &str, settings: impl Fn(Endpoint) -> Endpoint) -> anyhow::Result<Channel> {
-        channel::connect(url, &self.tls, settings).await
+    /// Runs a command over a connection to the first member that responds.
+    pub(super) fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
+        let members = self.resolve()?;
+        block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
 
-    /// Connects for a long call, and logs in if the environment names a user.
-    pub(super) async fn log_in(&self, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
-        let settings =
-            |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
-        let channel = self.connect(url, settings).await?;
-        let login = login::from_environment(&channel).await?;
-        Ok((channel, login))
+    /// Calls the first member that responds and has the service. During an upgrade, some lack it. `feature` names it in the error.
+    pub(super) fn call_upgraded<T>(
+        &self,
+        feature: &str,
+        call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let mut members = self.resolve()?;
+        block_on(async {
+            loop {
+                let mut connection = MemberConnection::open(&members).await?;
+                let service = connection.service.clone();
+                let answer = connection.call(async |_| match call(service).await {
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                    answer => answer.map(|response| response.map(Some)),
+                });
+                if let Some(answer) = answer.await.map_err(with_advice)? {
+                    return Ok(answer);
+                }
+                let old = connection.endpoint;
+                members.endpoints.retain(|endpoint| *endpoint != old);
+                if members.endpoints.is_empty() {
+                    bail!("{old} runs a build without {feature}: upgrade it, or name an upgraded member");
+                }
+            }
+        })
     }
 }
 
-/// A hint for the error of a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
-pub(super) fn certificate_hint(url: &str) -> &'static str {
-    match url.starts_with("https://") {
-        true => ". Or the member has refused the client certificate (--cert, --key): its log says why",
-        false => "",
-    }
+/// Adds what to do to those of etcd's errors that do not say it.
+fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    let advice = match error.to_string().trim_start_matches("etcdserver: ") {
+        "user name is empty" => "authentication is on, so set KUORUM_USER to NAME:PASSWORD",
+        "permission denied" => "set KUORUM_USER to a user who has the right, such as root",
+        "rpc not supported for learner" => "name a voter with --endpoints",
+        _ => return error,
+    };
+    anyhow!("{error}: {advice}")
 }

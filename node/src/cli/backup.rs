@@ -18,9 +18,9 @@ use super::UsageError;
 use super::access::MemberFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
-use super::plugin::output;
-use super::plugin::test_run::ScratchDir;
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
+use crate::client::output;
+use crate::client::scratch_dir::ScratchDir;
 use crate::server::RestoreInput;
 
 /// The most faults of backups that an error names.

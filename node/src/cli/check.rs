@@ -12,9 +12,9 @@ use kuorum_wal::{Disk as _, FileDisk, ZERO_FILL_BYTES};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::plugin::arguments::{self, OutputFormat};
-use super::plugin::output::{self, millis_text};
-use super::plugin::test_run::ScratchDir;
+use crate::client::output::{self, OutputFormat, millis_text};
+use crate::client::scratch_dir::ScratchDir;
+use crate::client::units;
 
 /// etcd's advice for the p99 of the WAL's fsyncs.
 const P99_MAX: Duration = Duration::from_millis(10);
@@ -40,7 +40,7 @@ pub(super) struct DiskArgs {
     /// An existing directory on the disk that will hold the WAL.
     dir: PathBuf,
     /// How long to measure: seconds, or a duration such as 2m.
-    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = arguments::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = units::seconds)]
     duration: Duration,
     /// The output format.
     #[arg(long, value_name = "FORMAT", default_value = "table")]
@@ -54,7 +54,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
     }
     let kind = rustix::fs::statfs(&dir).with_context(|| dir.display().to_string())?.f_type;
     let is_in_memory = u32::try_from(kind).is_ok_and(|kind| IN_MEMORY.contains(&kind));
-    let syncs = super::block_on(measure_until_signal(dir.clone(), duration))?;
+    let syncs = crate::client::block_on(measure_until_signal(dir.clone(), duration))?;
     let [p50, p99, longest] = percentiles(syncs.clone());
     let problem = judge(p99, is_in_memory);
     let [p50_us, p99_us, max_us] = [p50, p99, longest].map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));

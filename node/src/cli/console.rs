@@ -28,8 +28,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;
 
 use self::upstream::Upstream;
-use super::plugin::arguments::{ClusterFlags, OutputFormat};
-use super::plugin::output;
+use super::access::ClusterFlags;
+use crate::client::output::{self, OutputFormat};
 
 /// A browser opens six. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
@@ -59,7 +59,7 @@ struct Proxy {
 
 pub(super) fn execute(ConsoleArgs { port, output, cluster }: ConsoleArgs) -> Result<()> {
     let members = cluster.resolve()?;
-    super::block_on(async {
+    crate::client::block_on(async {
         let upstream = Upstream::open(members).await?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("port {port} can't be used; choose another with --port"))?;

@@ -6,9 +6,9 @@ mod apply;
 pub(super) mod arguments;
 mod bench;
 mod build;
-mod builtin;
+mod builtins;
 mod cases;
-pub(super) mod connection;
+mod configure;
 mod export;
 mod grants;
 mod load;
@@ -16,30 +16,29 @@ mod local_host;
 pub(super) mod local_target;
 mod mode;
 mod new;
-pub(super) mod output;
-pub mod quota;
 mod record;
 mod recording;
-mod registry;
 mod replay;
 mod sdk;
 mod show;
 mod simulate;
 mod tail;
 mod target_test;
-pub(super) mod test_run;
+mod test_run;
 mod toolchain;
-mod unasked;
-mod wildcard;
+mod view;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kuorum_proto::kuorum::v1::PluginMode;
 
-pub(crate) use self::apply::initial::InitialPolicies;
-use self::arguments::{ChangeArgs, ClusterFlags, PluginArgs, PluginCommand, SetModeArgs};
-use super::block_on;
+use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
+use super::access::ClusterFlags;
+use crate::client::block_on;
+use crate::policy_file::builtin;
+
+pub use super::quota;
 
 /// Runs `kuorum plugin` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
@@ -55,7 +54,7 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
         PluginCommand::Sdk(sdk) => sdk::update(output, &sdk),
-        PluginCommand::Builtins(builtins) => builtin::show(output, builtins.name.as_deref()),
+        PluginCommand::Builtins(builtins) => builtins::show(output, builtins.name.as_deref()),
         PluginCommand::Push(push) => block_on(load::push(output, &push)),
         PluginCommand::Test { test, target } => test_run::test(output, &test, &target),
         PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
@@ -70,10 +69,12 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
             let policies = on.args.read()?;
             on.cluster.run(async |member| apply::apply(member, output, &on.args, &policies).await)
         }
-        PluginCommand::Configure(on) => on.cluster.run(async |member| apply::configure(member, output, &on.args).await),
+        PluginCommand::Configure(on) => {
+            on.cluster.run(async |member| configure::configure(member, output, &on.args).await)
+        }
         PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),
         PluginCommand::Inspect(on) if on.args.name.starts_with(builtin::SCHEME) => {
-            builtin::show(output, Some(&on.args.name))
+            builtins::show(output, Some(&on.args.name))
         }
         PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
         PluginCommand::Export(on) => export::export(&on.cluster, output, &on.args),

@@ -21,7 +21,7 @@ use super::UsageError;
 use super::access::MemberFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget};
-use super::plugin::test_run::ScratchDir;
+use crate::client::scratch_dir::ScratchDir;
 use crate::server::{self, RestoreInput};
 
 #[derive(Subcommand, Debug)]

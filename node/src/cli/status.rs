@@ -10,9 +10,9 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 
-use super::plugin::arguments::{ClusterFlags, OutputFormat};
-use super::plugin::output;
-use super::plugin::quota::{size_text, time_text};
+use super::access::ClusterFlags;
+use crate::client::output::{self, OutputFormat};
+use crate::client::units::{size_text, time_text};
 
 #[derive(Args, Debug)]
 pub(super) struct StatusArgs {

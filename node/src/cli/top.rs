@@ -15,9 +15,10 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 use tonic::{Response, Status};
 
-use super::plugin::arguments::{self, ClusterFlags, OutputFormat};
-use super::plugin::output::{self, key_text};
-use super::plugin::quota::{size_text, time_text};
+use super::access::ClusterFlags;
+use super::usage;
+use crate::client::output::{self, OutputFormat, key_text};
+use crate::client::units::{self, size_text, time_text};
 
 const WINDOW_MAX: Duration = Duration::from_secs(300);
 /// Longer names are cut in tables, and whole in JSON.
@@ -26,7 +27,7 @@ const NAME_CHARS_MAX: usize = 200;
 #[derive(Args, Debug)]
 pub(super) struct TopArgs {
     /// Look only below this prefix. Write bytes as hex:00ff.
-    #[arg(value_parser = |text: &str| arguments::prefix("PREFIX", text))]
+    #[arg(value_parser = |text: &str| usage::prefix("PREFIX", text))]
     prefix: Option<Bytes>,
     /// How many levels below the prefix to show, up to 8. A level ends at a slash.
     #[arg(long, value_name = "LEVELS", default_value = "2", value_parser = clap::value_parser!(u32).range(1..=8))]
@@ -45,7 +46,7 @@ pub(super) struct TopArgs {
 }
 
 fn window(text: &str) -> Result<Duration, &'static str> {
-    Some(arguments::seconds(text)?).filter(|window| *window <= WINDOW_MAX).ok_or("expected at most 5m")
+    Some(units::seconds(text)?).filter(|window| *window <= WINDOW_MAX).ok_or("expected at most 5m")
 }
 
 pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }: TopArgs) -> Result<()> {

@@ -11,8 +11,8 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 use tonic::{Response, Status};
 
-use super::plugin::arguments::{ClusterFlags, OutputFormat};
-use super::plugin::output;
+use super::access::ClusterFlags;
+use crate::client::output::{self, OutputFormat};
 
 #[derive(Args, Debug)]
 pub(super) struct UpgradeArgs {

@@ -2,11 +2,14 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use kuorum_config::ConfigError;
+use kuorum_plugin_host::ManifestKey;
 
 use super::{manual, syntax};
+use crate::policy_file::wildcard;
 
 /// The most characters of an argument that an error repeats.
 const REPEATED_CHARS_MAX: usize = 40;
@@ -74,4 +77,10 @@ pub fn server_flag_hint(error: &ConfigError) -> Option<String> {
     let flag = format!("--{}", error.to_string().strip_prefix("flag provided but not defined: -")?);
     let server = Command::new("kuorum").args(manual::server_flags());
     Some(format!("did you mean '{}'?", suggestion(&server.try_get_matches_from(["kuorum", &flag]).err()?)?))
+}
+
+/// Parses a key prefix, and warns if it looks like a glob.
+pub(super) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
+    wildcard::check(flag, text.as_bytes());
+    Ok(ManifestKey::parse(text)?.0.into())
 }

@@ -26,7 +26,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::plugins::PluginSettings;
 use super::{current, data_dir, founding, new_runtime, rebuild, signals, takeover, write_synced};
-use crate::cli::plugin::InitialPolicies;
+use crate::policy_file::initial::InitialPolicies;
 
 pub(super) const MARKER: &str = "initial-policies";
 /// Failed attempts of a leader that reaches all founders. After that many, the member exits.

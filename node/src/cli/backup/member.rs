@@ -13,7 +13,7 @@ use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTake
 use tonic::Status;
 
 use crate::cli::access::MemberEndpoint;
-use crate::cli::block_on;
+use crate::client::block_on;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 

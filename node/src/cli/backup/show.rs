@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::BackupFormat;
 use super::member::MemberBackupLists;
-use crate::cli::plugin::output;
+use crate::client::output;
 
 /// The problems that members report.
 #[derive(Default)]

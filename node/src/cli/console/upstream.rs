@@ -21,8 +21,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status, Streaming};
 
-use crate::cli::plugin::arguments::ClusterEndpoints;
-use crate::cli::plugin::connection::{MemberConnection, is_transport_error};
+use crate::client::connection::{ClusterEndpoints, MemberConnection, is_transport_error};
 
 /// The largest request is a component in base64.
 #[expect(clippy::cast_possible_truncation, reason = "a component has some megabytes")]

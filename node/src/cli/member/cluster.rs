@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use super::plan::View;
-use crate::cli::access::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
-use crate::cli::login;
+use crate::client::login;
+use crate::client::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
 
 /// Longer than a member's default request timeout of 7 s, so that the member can say what is wrong.
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);

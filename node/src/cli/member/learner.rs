@@ -13,7 +13,7 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginListRequest, PluginMode};
 
 use super::cluster::{CallError, Cluster, LearnerStatus};
 use super::plan::View;
-use crate::cli::plugin::output;
+use crate::client::output;
 
 /// The entries by which a learner may trail and count as caught up. Under load it always trails a little.
 const LAG_ENTRIES_MAX: u64 = 1_000;

@@ -18,9 +18,10 @@ use super::cluster::{CallError, Cluster};
 use super::learner::{self, Lack, WaitProgress};
 use super::new_member::{NewMember, quoted};
 use super::plan::{Plan, Step, View, label, labels};
-use crate::cli::plugin::arguments::{ClusterEndpoints, ClusterFlags, OutputFormat};
-use crate::cli::plugin::output;
+use crate::cli::access::ClusterFlags;
 use crate::cli::usage::redact;
+use crate::client::connection::ClusterEndpoints;
+use crate::client::output::{self, OutputFormat};
 
 /// The pause between steps. It also lets the members apply a change: none takes over leadership before that.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
@@ -47,7 +48,7 @@ pub(in crate::cli) struct ReplaceArgs {
 
 pub(super) fn execute(ReplaceArgs { old, with, output, cluster }: ReplaceArgs) -> Result<()> {
     let ClusterEndpoints { endpoints, access, timeout } = cluster.resolve()?;
-    crate::cli::block_on(async {
+    crate::client::block_on(async {
         let mut cluster = Cluster::open(endpoints, access).await.map_err(|error| {
             let is_gone = error.text.contains("Connection refused");
             anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })

@@ -1,42 +1,19 @@
 //! `apply`: brings a cluster to what a policy file says.
-//!
-//! ```text
-//!   file --> policies (components fetched and checked) --+
-//!                                                        +--> plan --> diff
-//!   the cluster's plugins and quota ---------------------+         \-> rollout: load all, then change modes
-//! ```
-//!
-//! A plan depends only on the file and the cluster's state, so a run that was interrupted leaves nothing that the next does
-//! not see. `configure` and a founding member ([`initial`]) use the same plan and rollout.
-
-mod configure;
-mod diff;
-mod file;
-pub(crate) mod initial;
-mod plan;
-mod policies;
-mod rollout;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use kuorum_base::files;
 use kuorum_base::logging::Level;
-use kuorum_state::policy::plugins::PluginChangeError;
 
-pub(super) use self::configure::{ConfigureArgs, configure};
-use self::plan::{ClusterState, Plan, Unnamed};
-use self::policies::Policies;
-use self::rollout::Rollout;
-use super::arguments::{self, OutputFormat};
-use super::connection::MemberConnection;
 use super::local_host::init_logging;
-use super::output;
-
-const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there is space or a \
-                            higher quota, run `etcdctl alarm disarm`";
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat};
+use crate::policy_file::diff;
+use crate::policy_file::plan::{self, Plan, Unnamed};
+use crate::policy_file::policies::{self, Policies};
+use crate::policy_file::rollout::{Rollout, RolloutFlags};
 
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {
@@ -53,41 +30,13 @@ pub(super) struct ApplyArgs {
     rollout: RolloutFlags,
 }
 
-#[derive(Args, Clone, Copy, Debug)]
-struct RolloutFlags {
-    /// Refuse the change unless this policy epoch is active (default: the one that is active when the command starts).
-    #[arg(long, value_name = "N")]
-    expected_epoch: Option<u64>,
-    /// Proceed even if not every voter has prepared a revision, as long as one has.
-    #[arg(long)]
-    allow_missing_members: bool,
-    /// The time to wait for the members to prepare a revision, at most 600.
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = arguments::wait)]
-    wait: Duration,
-}
-
-impl RolloutFlags {
-    /// Reads the state that a command starts from.
-    async fn read_state(&self, connection: &mut MemberConnection) -> Result<ClusterState> {
-        let state = rollout::read_state(connection).await?;
-        match self.expected_epoch.filter(|expected| *expected != state.epoch) {
-            Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
-            None if state.is_full => {
-                output::say(ALARM_RAISED);
-                Ok(state)
-            }
-            None => Ok(state),
-        }
-    }
-}
-
 impl ApplyArgs {
     /// Reads the file and its components. It needs no cluster.
     pub(super) fn read(&self) -> Result<Policies> {
         let is_stdin = self.file == Path::new("-");
         let text = files::text::read(if is_stdin { Path::new("/dev/stdin") } else { &self.file });
         let text = text.with_context(|| format!("policy file {}", self.file.display()))?;
-        crate::cli::block_on(Policies::read(&self.file, &text))
+        crate::client::block_on(Policies::read(&self.file, &text))
     }
 }
 

@@ -1,23 +1,24 @@
 //! The command line of `kuorum plugin`.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand, ValueEnum};
-use kuorum_plugin_host::{ManifestKey, PolicyKind};
+use clap::{Args, Subcommand};
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::PluginLimits;
 
-use super::apply::{ApplyArgs, ConfigureArgs};
+use super::apply::ApplyArgs;
+use super::configure::ConfigureArgs;
 use super::grants::{GrantFlags, LocalGrants};
-use super::registry::Reference;
-use crate::cli::access::{self, CONNECTION_HEADING, ClientTls, TlsFlags};
-use crate::cli::usage::{UsageError, redact};
-
-/// The longest time that a member lets `load` wait.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+use crate::cli::access::ClusterFlags;
+use crate::cli::usage::{UsageError, prefix};
+use crate::client::output::OutputFormat;
+use crate::client::units::{duration, positive};
+use crate::policy_file::content::{ComponentLocation, ConfigFlags, location};
+use crate::policy_file::registry::Reference;
+use crate::policy_file::rollout::wait;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct PluginArgs {
@@ -26,12 +27,6 @@ pub(in crate::cli) struct PluginArgs {
     pub(super) output: OutputFormat,
     #[command(subcommand)]
     pub(super) command: PluginCommand,
-}
-
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::cli) enum OutputFormat {
-    Table,
-    Json,
 }
 
 #[derive(Subcommand, Debug)]
@@ -46,7 +41,7 @@ pub(super) enum PluginCommand {
     ///
     /// Every command that takes a component's file also takes builtin:NAME.
     #[command(alias = "builtin")]
-    Builtins(super::builtin::BuiltinsArgs),
+    Builtins(super::builtins::BuiltinsArgs),
     /// Push a component to an OCI registry, with the credentials of `docker login`.
     Push(PushArgs),
     /// Check that a component starts and answers deterministically.
@@ -194,16 +189,6 @@ impl PluginSetup {
     }
 }
 
-#[derive(Args, Clone, Default, PartialEq, Debug)]
-pub(super) struct ConfigFlags {
-    /// A file with the plugin's configuration (default: {}).
-    #[arg(long, value_name = "FILE")]
-    pub(super) config: Option<PathBuf>,
-    /// The plugin's configuration, inline.
-    #[arg(long, value_name = "TEXT", conflicts_with = "config")]
-    pub(super) config_json: Option<String>,
-}
-
 #[derive(Args, Clone, Copy, Default, PartialEq, Debug)]
 pub(super) struct LimitFlags {
     /// The fuel limit of one call (default: from the manifest).
@@ -294,43 +279,6 @@ pub(super) struct OnCluster<T: Args> {
 }
 
 #[derive(Args, Debug)]
-#[command(next_help_heading = CONNECTION_HEADING)]
-pub(in crate::cli) struct ClusterFlags {
-    /// Members as host:port, comma-separated. The first that responds is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
-    #[arg(long, value_name = "LIST")]
-    endpoints: Option<String>,
-    /// The time to wait for a response: seconds, or a duration such as 2m.
-    #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = seconds)]
-    timeout: Duration,
-    #[command(flatten)]
-    tls: TlsFlags,
-}
-
-/// The members to call, and how long to wait for them.
-pub(in crate::cli) struct ClusterEndpoints {
-    /// URLs.
-    pub(in crate::cli) endpoints: Vec<String>,
-    pub(in crate::cli) access: ClientTls,
-    pub(in crate::cli) timeout: Duration,
-}
-
-impl ClusterFlags {
-    pub(in crate::cli) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
-        let access = self.tls.resolve()?;
-        let url = |text: &str| {
-            let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
-            let (host, port) = bare.rsplit_once(':').unwrap_or_default();
-            match !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0) {
-                true => Ok(access.url(text)),
-                false => Err(UsageError(format!("endpoint '{}' is not host:port", redact(bare)))),
-            }
-        };
-        let endpoints = access::endpoints(self.endpoints.as_deref()).split(',').map(url).collect::<Result<_, _>>()?;
-        Ok(ClusterEndpoints { endpoints, access, timeout: self.timeout })
-    }
-}
-
-#[derive(Args, Debug)]
 pub(super) struct LoadArgs {
     /// A file, builtin:NAME, or oci://REGISTRY/NAME:TAG. Members need no access to the registry.
     #[arg(value_parser = location)]
@@ -353,22 +301,6 @@ pub(super) struct LoadArgs {
     /// The time to wait for the members to prepare it, at most 600.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub(super) wait: Duration,
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum ComponentLocation {
-    /// A path, or `builtin:NAME`.
-    File(PathBuf),
-    Registry(Reference),
-}
-
-impl fmt::Display for ComponentLocation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path) => path.display().fmt(f),
-            Self::Registry(reference) => reference.fmt(f),
-        }
-    }
 }
 
 #[derive(Args, Debug)]
@@ -427,35 +359,6 @@ fn kind() -> impl TypedValueParser<Value = PolicyKind> {
 
 fn reference(text: &str) -> Result<Reference, String> {
     Reference::parse(text).unwrap_or_else(|| Err("it is not oci://REGISTRY/NAME:TAG".to_owned()))
-}
-
-pub(super) fn location(text: &str) -> Result<ComponentLocation, String> {
-    let reference = Reference::parse(text).transpose()?;
-    Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
-}
-
-/// Parses a key prefix, and warns if it looks like a glob.
-pub(in crate::cli) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
-    super::wildcard::check(flag, text.as_bytes());
-    Ok(ManifestKey::parse(text)?.0.into())
-}
-
-pub(super) fn positive(text: &str) -> Result<u64, &'static str> {
-    text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
-}
-
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    let nanoseconds = kuorum_base::clock::duration::parse(text).ok().and_then(|time| u64::try_from(time).ok());
-    nanoseconds.filter(|time| *time > 0).map(Duration::from_nanos).ok_or("expected a duration such as 90s, 10m or 1h")
-}
-
-pub(in crate::cli) fn seconds(text: &str) -> Result<Duration, &'static str> {
-    let time = text.parse().map(Duration::from_secs).or_else(|_| duration(text)).ok();
-    time.filter(|time| time.as_secs() > 0).ok_or("expected seconds or a duration such as 2m, and at least 1s")
-}
-
-pub(super) fn wait(text: &str) -> Result<Duration, String> {
-    Some(seconds(text)?).filter(|time| *time <= WAIT_MAX).ok_or(format!("expected at most {}", WAIT_MAX.as_secs()))
 }
 
 #[cfg(test)]

@@ -12,12 +12,12 @@ use kuorum_proto::kuorum::v1::PluginRecordedRequest;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};
 
-use super::arguments::{BenchArgs, OutputFormat};
+use super::arguments::BenchArgs;
 use super::cases::{AdmissionCase, CompactionCase, TestCases};
 use super::local_host::LocalHost;
-use super::output;
 use super::recording::{self, RecordingReader};
 use super::test_run::micros;
+use crate::client::output::{self, OutputFormat};
 
 const CALLS_MAX: usize = 20_000;
 /// Seconds that the calls of one series may take together.

@@ -15,10 +15,11 @@ use kuorum_plugin_host::{Manifest, PolicyKind, describe_component, make_componen
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{BuildArgs, OutputFormat};
-use super::load::read;
-use super::output::{self, hex};
+use super::arguments::BuildArgs;
 use super::toolchain::{self, TARGET, Toolchain};
+use crate::client::output::{self, OutputFormat, hex};
+use crate::policy_file::content::read;
+use crate::policy_file::{unasked, wildcard};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
 
@@ -40,7 +41,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
         .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
     let (manifest, section) =
         Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
-    super::wildcard::check_manifest(&manifest);
+    wildcard::check_manifest(&manifest);
 
     let module = match &build.module {
         Some(module) => module.clone(),
@@ -51,7 +52,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
     let (_, kinds) = describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
-    super::unasked::warn(&component, &manifest, "");
+    unasked::warn(&component, &manifest, "");
 
     let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
     let sha256 = hex(&Sha256::digest(&component));

@@ -25,7 +25,7 @@ use kuorum_policy::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_store::mvcc::key_range::prefix_end;
 use serde::Deserialize;
 
-use super::output::key_text;
+use crate::client::output::key_text;
 
 pub(super) use self::quota::QuotaCase;
 

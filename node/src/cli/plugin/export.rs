@@ -13,10 +13,11 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginExportRequest, PluginInspectRequest
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{ClusterFlags, OutputFormat, positive};
-use super::builtin;
-use super::connection::MemberConnection;
-use super::output::{self, hex};
+use crate::cli::access::ClusterFlags;
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat, hex};
+use crate::client::units::positive;
+use crate::policy_file::builtin;
 
 /// The value of --out that stands for standard output.
 const STDOUT: &str = "-";

@@ -8,8 +8,8 @@ use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describ
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
-use super::load::read;
-use super::test_run::{ScratchDir, source};
+use crate::client::scratch_dir::ScratchDir;
+use crate::policy_file::content::{read, source};
 
 pub(super) struct LocalHost {
     host: PluginHost,

@@ -11,10 +11,10 @@ use kuorum_base::logging::Level;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
-use super::builtin;
-use super::load::read;
 use super::local_host::init_logging;
-use super::test_run::{ScratchDir, source};
+use crate::client::scratch_dir::ScratchDir;
+use crate::policy_file::builtin;
+use crate::policy_file::content::{read, source};
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
 pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";

@@ -1,16 +1,17 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginListRequest, PluginListResponse, PluginMode, PluginRemoveRequest,
     PluginRevision, PluginRollbackRequest, PluginSetModeRequest,
 };
 use serde_json::json;
 
-use super::arguments::{ChangeArgs, OutputFormat, SetModeArgs};
-use super::connection::MemberConnection;
-use super::output::{self, mode_text};
+use super::arguments::{ChangeArgs, SetModeArgs};
+use super::view;
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat, mode_text};
+use crate::policy_file::rollout::warn_of_native_retention;
 
 pub(super) async fn set(
     connection: &mut MemberConnection,
@@ -36,23 +37,6 @@ pub(super) async fn set(
         warn_of_native_retention(connection, name).await;
     }
     show(output, response)
-}
-
-/// Warns if the plugin that was switched off is a backup schedule, and no other takes its place.
-pub(super) async fn warn_of_native_retention(connection: &mut MemberConnection, name: &str) {
-    let request = PluginListRequest { serializable: true };
-    // The change is made, so a failure here is no error.
-    let Ok(list) = connection.call(async |client| client.list(request).await).await else { return };
-    let is_schedule = |name: &str| {
-        let mut standings = list.standings.iter().filter(|standing| standing.name == name);
-        standings.any(|standing| standing.kinds.iter().any(|kind| kind == PolicyKind::BackupSchedule.as_str()))
-    };
-    let is_enforced = |plugin: &Plugin| plugin.current.as_ref().is_some_and(|it| it.mode() == PluginMode::Enforce);
-    if is_schedule(name) && !list.plugins.iter().any(|plugin| is_enforced(plugin) && is_schedule(&plugin.name)) {
-        output::say(
-            "warning: no backup schedule is enforced, so members delete backups older than their --backup-keep",
-        );
-    }
 }
 
 pub(super) async fn roll_back(
@@ -107,7 +91,7 @@ async fn plugins(connection: &mut MemberConnection) -> Result<PluginListResponse
 fn show(output: OutputFormat, response: PluginChangeResponse) -> Result<bool> {
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
-    let value = json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) });
+    let value = json!({ "policy_epoch": policy_epoch, "plugin": view::plugin(&plugin, &[]) });
     output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
     Ok(true)
 }

@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_plugin_host::{PolicyKind, check_name};
 use serde_json::json;
 
-use super::arguments::{NewArgs, OutputFormat};
+use super::arguments::NewArgs;
 use super::build::MANIFEST;
-use super::output;
 use super::sdk::{self, SDK};
+use crate::client::output::{self, OutputFormat};
 
 const SDK_DIRECTORY: &str = "plugin-sdk";
 /// The path from a project in Kuorum's workspace to the SDK.

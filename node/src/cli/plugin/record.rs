@@ -18,10 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use super::arguments::{ClusterEndpoints, OutputFormat, RecordArgs};
-use super::connection::{MemberConnection, is_auth_error};
-use super::output;
+use super::arguments::RecordArgs;
 use super::recording::RecordingWriter;
+use crate::client::connection::{ClusterEndpoints, MemberConnection, is_auth_error};
+use crate::client::output::{self, OutputFormat};
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;

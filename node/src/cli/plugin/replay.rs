@@ -20,13 +20,13 @@ use kuorum_proto::kuorum::v1::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::arguments::{OutputFormat, ReplayArgs};
+use super::arguments::ReplayArgs;
 use super::cases::{BackupCase, CompactionCase, QuotaCase, op_text};
 use super::local_host::LocalHost;
-use super::output;
 use super::recording::{self, RecordingReader};
 use super::tail::time_of_day;
 use super::test_run::verdict_text;
+use crate::client::output::{self, OutputFormat};
 
 /// The most instances of a plugin. If a recording has more members, instances are evicted.
 const INSTANCES_MAX: usize = 16;

@@ -10,9 +10,8 @@ use clap::Args;
 use kuorum_base::files;
 use serde_json::json;
 
-use super::arguments::OutputFormat;
 use super::build::MANIFEST;
-use super::output;
+use crate::client::output::{self, OutputFormat};
 
 pub(super) const SDK: &str = "kuorum-plugin-sdk";
 /// The directory of the copy in a project.

@@ -8,11 +8,10 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::json;
 
-use super::arguments::OutputFormat;
-use super::connection::MemberConnection;
-use super::grants;
-use super::output::{self, hex, member_label, mode_text};
-use super::quota::{decision_json, decision_text};
+use super::{grants, view};
+use crate::cli::quota::{decision_json, decision_text};
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat, hex, member_label, mode_text};
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
@@ -23,7 +22,7 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
     match output {
         OutputFormat::Json => output::json(&json!({
             "policy_epoch": response.policy_epoch,
-            "plugins": response.plugins.iter().map(|plugin| output::plugin(plugin, &response.standings)).collect::<Vec<_>>(),
+            "plugins": response.plugins.iter().map(|plugin| view::plugin(plugin, &response.standings)).collect::<Vec<_>>(),
             "decision": response.decision.as_ref().map(decision_json),
         })),
         OutputFormat::Table => {
@@ -55,14 +54,14 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     }
     let changed = plugin.changes.last().map_or_else(
         || "-".to_owned(),
-        |last| format!("{} by {}, {}", last.change, output::author(last), date::text(last.at_ms)),
+        |last| format!("{} by {}, {}", last.change, view::author(last), date::text(last.at_ms)),
     );
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
 
 /// A revision's health, with the earliest failure of its backups.
 fn health_text(status: &PluginStanding) -> String {
-    let here = output::health_text(status.health());
+    let here = view::health_text(status.health());
     match status.backup_failures.first().map(backup_failure_text) {
         None => here.to_owned(),
         Some(failure) if status.health() == PluginHealth::Ok => failure,
@@ -89,7 +88,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
         let member = |member: &PluginMember| json!({ "id": format!("{:x}", member.id), "name": member.name, "is_learner": member.is_learner });
         output::json(&json!({
             "policy_epoch": policy_epoch,
-            "plugin": output::plugin(&plugin, &statuses),
+            "plugin": view::plugin(&plugin, &statuses),
             "members": members.iter().map(member).collect::<Vec<_>>(),
             "asked_member": format!("{member_id:x}"),
             "decision": decision.as_ref().map(decision_json),

@@ -21,10 +21,11 @@ use serde::Serialize;
 
 use self::description::LoadDescription;
 use self::units::{Span, span_text};
-use super::arguments::{LocalPlugin, OutputFormat};
+use super::arguments::LocalPlugin;
 use super::local_host::init_logging;
-use super::test_run::{ScratchDir, source};
-use super::{load, output};
+use crate::client::output::{self, OutputFormat};
+use crate::client::scratch_dir::ScratchDir;
+use crate::policy_file::content::{self, source};
 
 /// The number of the plugin's own error lines that are shown.
 const ERRORS_MAX: usize = 5;
@@ -68,7 +69,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
         bail!("JSON and SVG can't both go to standard output: name a file with --svg");
     }
     let shown = args.plugin.component.display();
-    let component = load::read(&args.plugin.component)?;
+    let component = content::read(&args.plugin.component)?;
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     let kinds = simulated_kinds(&kinds).with_context(|| manifest.name.clone())?;
     let mut recorded = args.recording.as_deref().map(recorded::read).transpose()?;

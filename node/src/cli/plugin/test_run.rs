@@ -4,32 +4,31 @@
 //! and drops them at any time, and each member has its own. So if the answers differ, a client's result is nondeterministic.
 //! Some plugins keep state on purpose, for example to limit a rate. Their authors have to write tests of their own.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use bytes::Bytes;
 use kuorum_backup::backup::CopyForm;
-use kuorum_base::files::{self, removal};
+use kuorum_base::files;
 use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PolicyKind,
-    PrepareError, PreparedPlugin, RequestedLimits, TestInstance, Urgency, Verdict, backups, describe_component,
+    CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PolicyKind, PrepareError,
+    PreparedPlugin, TestInstance, Verdict, backups, describe_component,
 };
-use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
+use kuorum_proto::kuorum::v1::PluginLimits;
 use serde_json::{Value, json};
 
-use super::arguments::{OutputFormat, TestArgs};
+use super::arguments::TestArgs;
 use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
-use super::load::read;
 use super::local_host::init_logging;
 use super::local_target::{LocalTarget, NEWEST_BACKUP};
-use super::output::{self, key_text};
 use super::target_test::{self, LargeBackup, TargetTestFlags};
+use crate::client::output::{self, OutputFormat, key_text};
+use crate::client::scratch_dir::ScratchDir;
+use crate::policy_file::content::{read, source};
+use crate::policy_file::{unasked, wildcard};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
@@ -57,7 +56,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
-    super::wildcard::check_manifest(&manifest);
+    wildcard::check_manifest(&manifest);
     if target.backup_bytes.is_some() && !kinds.contains(&PolicyKind::BackupTarget) {
         return Err(anyhow!("{shown} is no backup target: leave out --backup-bytes"));
     }
@@ -83,7 +82,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    super::unasked::warn(&component, &manifest, &source(limits).config);
+    unasked::warn(&component, &manifest, &source(limits).config);
     let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
     let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
     let target_result =
@@ -101,26 +100,6 @@ pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<
     Ok(true)
 }
 
-/// The plugin to prepare, with read access to all prefixes that it requests.
-pub(super) fn source(
-    manifest: &Manifest,
-    component: Bytes,
-    config: String,
-    external: PluginOutside,
-    limits: PluginLimits,
-) -> PluginSource {
-    PluginSource {
-        name: manifest.name.clone(),
-        number: 1,
-        component,
-        config: if config.is_empty() { "{}".to_owned() } else { config },
-        grants: manifest.kv_read.iter().map(|prefix| prefix.0.clone()).collect(),
-        external,
-        limits: RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms),
-        urgency: Urgency::Now,
-    }
-}
-
 /// Prints a line for each wrong field. Returns false, the result of the command.
 fn refuse_config(problems: &[FieldProblem]) -> bool {
     for FieldProblem { path, message } in problems {
@@ -128,31 +107,6 @@ fn refuse_config(problems: &[FieldProblem]) -> bool {
         output::say(&format!("kuorum plugin test: the plugin does not take its configuration: {field}: {message}"));
     }
     false
-}
-
-/// A temporary directory for compiled code or backups. It is removed on drop.
-pub(in crate::cli) struct ScratchDir(pub(in crate::cli) std::path::PathBuf);
-
-impl ScratchDir {
-    pub(super) fn new() -> Result<Self> {
-        Self::within(&std::env::temp_dir())
-    }
-
-    pub(in crate::cli) fn within(dir: &Path) -> Result<Self> {
-        fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-        // The name is random, because processes in different containers can have the same PID.
-        let path = dir.join(format!("kuorum-{:016x}", rand::random::<u64>()));
-        // Other users must not be able to put code there, because it would be run.
-        fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| path.display().to_string())?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for ScratchDir {
-    fn drop(&mut self) {
-        // If this fails, some temporary files stay.
-        removal::remove_dir_all(&self.0).ok();
-    }
 }
 
 enum Case<'a> {

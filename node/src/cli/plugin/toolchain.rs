@@ -12,7 +12,8 @@ use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::output::{self, hex};
+use crate::client::output::{self, hex};
+use crate::client::path_variable;
 
 pub(super) const TARGET: &str = "wasm32-unknown-unknown";
 
@@ -152,10 +153,6 @@ impl RustcFlags {
     fn set(&self, cargo: &mut Command) {
         cargo.env("CARGO_ENCODED_RUSTFLAGS", &self.0);
     }
-}
-
-pub(super) fn path_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// The output of the compiler that cargo starts in this directory.

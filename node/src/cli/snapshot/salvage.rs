@@ -11,8 +11,8 @@ use kuorum_backup::snapshot::HashingWriter;
 use kuorum_store::mvcc::salvage::{Unnamed, UnreadableRange};
 
 use super::{parse_server_flags, save};
-use crate::cli::plugin::output::key_text;
-use crate::cli::plugin::test_run::ScratchDir;
+use crate::client::output::key_text;
+use crate::client::scratch_dir::ScratchDir;
 use crate::server::salvage::{self, Doubt, LeftOut, Salvage, WalReplay};
 
 #[derive(Args, Debug)]

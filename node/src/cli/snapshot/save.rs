@@ -12,13 +12,13 @@ use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 
-use crate::cli::access::ClientTls;
+use crate::client::tls::ClientTls;
 
 const HASH_BYTES: usize = 32;
 
 /// Saves a snapshot. Returns etcdctl's message.
 pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> Result<String> {
-    let version = write_file(file, |out| crate::cli::block_on(receive(endpoint, access, out)))?;
+    let version = write_file(file, |out| crate::client::block_on(receive(endpoint, access, out)))?;
     Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
 }
 
@@ -52,7 +52,7 @@ async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> Result<St
     let (channel, login) = access.log_in(endpoint).await?;
     let mut client = MaintenanceClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
     let refused = |status: tonic::Status| {
-        let hint = std::error::Error::source(&status).map_or("", |_| crate::cli::access::certificate_hint(endpoint));
+        let hint = std::error::Error::source(&status).map_or("", |_| crate::client::tls::certificate_hint(endpoint));
         anyhow!("{endpoint}: {}{hint}", status.message())
     };
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();

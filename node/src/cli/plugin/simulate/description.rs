@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use super::recorded::RecordedLoad;
 use super::units::{DAY_MS, Moment, Rate, Size, Span, span_text};
-use crate::cli::plugin::quota::size_text;
+use crate::client::units::size_text;
 
 pub(super) const HEADING: &str = "Load";
 

@@ -7,8 +7,8 @@ use kuorum_policy::simulation::{AlarmLevel, EventKind, Report, Sample};
 use super::Outcome;
 use super::table::kind_text;
 use super::units::{DAY_MS, span_text, time_text};
-use crate::cli::plugin::output::sanitize;
-use crate::cli::plugin::quota::size_text;
+use crate::client::output::sanitize;
+use crate::client::units::size_text;
 
 /// The layout, in pixels: the image, the left edge and the size of a chart, and the height of a row of events.
 const IMAGE_WIDTH: u64 = 980;

@@ -4,8 +4,8 @@ use kuorum_policy::simulation::{AlarmLevel, EventKind, Report, Sample, Simulated
 
 use super::Outcome;
 use super::units::{span_text, time_text};
-use crate::cli::plugin::output;
-use crate::cli::plugin::quota::size_text;
+use crate::client::output;
+use crate::client::units::size_text;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// The characters of a sparkline. Over 30 days, each covers half a day.

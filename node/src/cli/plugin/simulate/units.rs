@@ -5,7 +5,7 @@ use std::str::FromStr;
 use kuorum_base::clock::{date, duration};
 use serde::Deserialize;
 
-use crate::cli::plugin::quota;
+use crate::client::units;
 
 pub(super) const DAY_MS: u64 = 86_400_000;
 const YEAR_MS: u64 = 365 * DAY_MS;
@@ -76,7 +76,7 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Ok(Self(quota::size(&text.replace(' ', ""))?))
+        Ok(Self(units::size(&text.replace(' ', ""))?))
     }
 }
 

@@ -9,8 +9,7 @@ use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginInspectRequest, PluginInspectResponse};
 
-use crate::cli::plugin::arguments::OutputFormat;
-use crate::cli::plugin::output::{self, member_label};
+use crate::client::output::{self, OutputFormat, member_label};
 
 /// How often the leader is looked up.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -2,33 +2,73 @@
 //! before it left.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use clap::Args;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    PluginListRequest, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation,
+    Plugin, PluginListRequest, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation,
     PluginRemoveRequest, PluginSetModeRequest, QuotaSetRequest, QuotaShowRequest, QuotaSize,
 };
 use kuorum_state::policy::plugins::PluginChangeError;
 
 use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
-use super::{RolloutFlags, diff};
-use crate::cli::plugin::arguments::OutputFormat;
-use crate::cli::plugin::connection::MemberConnection;
-use crate::cli::plugin::load;
-use crate::cli::plugin::mode::warn_of_native_retention;
+use super::{diff, loading};
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat};
+use crate::client::units::seconds;
 
 const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
 
-pub(super) struct Rollout<'a> {
-    pub(super) flags: RolloutFlags,
+const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there is space or a \
+                            higher quota, run `etcdctl alarm disarm`";
+
+/// The longest time that a member lets `load` wait.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct RolloutFlags {
+    /// Refuse the change unless this policy epoch is active (default: the one that is active when the command starts).
+    #[arg(long, value_name = "N")]
+    pub(crate) expected_epoch: Option<u64>,
+    /// Proceed even if not every voter has prepared a revision, as long as one has.
+    #[arg(long)]
+    pub(crate) allow_missing_members: bool,
+    /// The time to wait for the members to prepare a revision, at most 600.
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
+    pub(crate) wait: Duration,
+}
+
+impl RolloutFlags {
+    /// Reads the state that a command starts from.
+    pub(crate) async fn read_state(&self, connection: &mut MemberConnection) -> Result<ClusterState> {
+        let state = read_state(connection).await?;
+        match self.expected_epoch.filter(|expected| *expected != state.epoch) {
+            Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
+            None if state.is_full => {
+                output::say(ALARM_RAISED);
+                Ok(state)
+            }
+            None => Ok(state),
+        }
+    }
+}
+
+pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+    Some(seconds(text)?).filter(|time| *time <= WAIT_MAX).ok_or(format!("expected at most {}", WAIT_MAX.as_secs()))
+}
+
+pub(crate) struct Rollout<'a> {
+    pub(crate) flags: RolloutFlags,
     /// Called with a description of each change before it is made. An error stops the rollout.
-    pub(super) before_step: &'a dyn Fn(&str) -> Result<()>,
+    pub(crate) before_step: &'a dyn Fn(&str) -> Result<()>,
 }
 
 /// The error for a revision that is loaded, and that too few members have prepared.
 #[derive(Debug)]
-pub(super) struct NotPrepared(String);
+pub(crate) struct NotPrepared(String);
 
 impl fmt::Display for NotPrepared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,7 +76,7 @@ impl fmt::Display for NotPrepared {
     }
 }
 
-pub(super) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
+pub(crate) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
     let quota = connection.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await?;
     let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
     Ok(ClusterState {
@@ -53,7 +93,7 @@ pub(super) async fn read_state(connection: &mut MemberConnection) -> Result<Clus
 
 impl Rollout<'_> {
     /// Returns the policy epoch at which the cluster was seen to be as the policies say.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         connection: &mut MemberConnection,
         policies: &Policies,
@@ -98,19 +138,19 @@ impl Rollout<'_> {
         let failed = |error| anyhow!("{}: {error:#}; no mode was changed", wanted.place);
         if let (None, Some(component)) = (plugin.target, &wanted.component) {
             let uploaded =
-                load::upload(connection, OutputFormat::Json, component.clone(), &wanted.content.sha256).await;
+                loading::upload(connection, OutputFormat::Json, component.clone(), &wanted.content.sha256).await;
             uploaded.map_err(failed)?;
         }
         let content = plugin.target.map_or_else(|| wanted.content.clone(), |target| plan::content_of(name, target));
         let wait_ms = u64::try_from(self.flags.wait.as_millis()).unwrap_or(u64::MAX);
         let progress = load_content(connection, content, wait_ms).await.map_err(failed)?;
         let voters = progress.members.iter().filter(|member| !member.is_learner);
-        let (ready, unready): (Vec<&PluginPreparation>, Vec<_>) = voters.partition(|member| load::is_ready(member));
+        let (ready, unready): (Vec<&PluginPreparation>, Vec<_>) = voters.partition(|member| loading::is_ready(member));
         if unready.is_empty() || (self.flags.allow_missing_members && !ready.is_empty()) {
             return Ok(());
         }
         let states: Vec<_> =
-            unready.iter().map(|member| format!("{} {}", load::label(member), load::state(member))).collect();
+            unready.iter().map(|member| format!("{} {}", loading::label(member), loading::state(member))).collect();
         let is_absence = !ready.is_empty() && unready.iter().all(|member| !member.acknowledged);
         let advice = if is_absence { "; --allow-missing-members goes on without them" } else { "" };
         let (place, states) = (&wanted.place, states.join("; "));
@@ -168,5 +208,22 @@ async fn load_content(
 ) -> Result<PluginLoadProgress> {
     let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
     let request = PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside };
-    load::follow(connection, OutputFormat::Json, request).await
+    loading::follow(connection, OutputFormat::Json, request).await
+}
+
+/// Warns if the plugin that was switched off is a backup schedule, and no other takes its place.
+pub(crate) async fn warn_of_native_retention(connection: &mut MemberConnection, name: &str) {
+    let request = PluginListRequest { serializable: true };
+    // The change is made, so a failure here is no error.
+    let Ok(list) = connection.call(async |client| client.list(request).await).await else { return };
+    let is_schedule = |name: &str| {
+        let mut standings = list.standings.iter().filter(|standing| standing.name == name);
+        standings.any(|standing| standing.kinds.iter().any(|kind| kind == PolicyKind::BackupSchedule.as_str()))
+    };
+    let is_enforced = |plugin: &Plugin| plugin.current.as_ref().is_some_and(|it| it.mode() == PluginMode::Enforce);
+    if is_schedule(name) && !list.plugins.iter().any(|plugin| is_enforced(plugin) && is_schedule(&plugin.name)) {
+        output::say(
+            "warning: no backup schedule is enforced, so members delete backups older than their --backup-keep",
+        );
+    }
 }

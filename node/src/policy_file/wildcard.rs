@@ -3,9 +3,9 @@
 use kuorum_plugin_host::Manifest;
 use serde_json::Value;
 
-use super::output;
+use crate::client::output;
 
-pub(super) fn check(origin: &str, prefix: &[u8]) {
+pub(crate) fn check(origin: &str, prefix: &[u8]) {
     if prefix.contains(&b'*') {
         let text = String::from_utf8_lossy(prefix);
         let meant = text.split('*').next().unwrap_or_default();
@@ -15,7 +15,7 @@ pub(super) fn check(origin: &str, prefix: &[u8]) {
     }
 }
 
-pub(super) fn check_manifest(manifest: &Manifest) {
+pub(crate) fn check_manifest(manifest: &Manifest) {
     let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
     let prefixes =
         rules.filter_map(|rule| rule.prefix.as_ref()).chain(&manifest.kv_read).chain(manifest.quota_prefixes());
@@ -23,7 +23,7 @@ pub(super) fn check_manifest(manifest: &Manifest) {
 }
 
 /// Checks the strings whose field name contains "prefix", or that look like `/a/*`.
-pub(super) fn check_config(name: &str, config: &Value) {
+pub(crate) fn check_config(name: &str, config: &Value) {
     match config {
         Value::Object(fields) => fields.iter().for_each(|(name, value)| check_config(name, value)),
         Value::Array(items) => items.iter().for_each(|item| check_config(name, item)),

@@ -6,7 +6,7 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginLimits, PluginLoad, PluginMode, Plu
 use serde_json::{Map, Value, json};
 
 use super::plan::{self, Plan, PluginPlan, Unnamed};
-use crate::cli::plugin::{output, quota};
+use crate::client::{output, units};
 
 /// A field whose value changes. `None` means that it is absent.
 #[derive(PartialEq, Debug)]
@@ -46,7 +46,7 @@ impl Action {
     }
 }
 
-pub(super) fn lines(plan: &Plan<'_>) -> Vec<String> {
+pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for PluginDiff { name, action, changes } in plugins(plan) {
         let (sign, words, _) = action.texts();
@@ -63,7 +63,7 @@ pub(super) fn lines(plan: &Plan<'_>) -> Vec<String> {
     lines
 }
 
-pub(super) fn json(plan: &Plan<'_>) -> Value {
+pub(crate) fn json(plan: &Plan<'_>) -> Value {
     let change = |FieldChange { field, before, after }| {
         let sides = [("field", Some(field.into())), ("before", before), ("after", after)];
         Value::Object(sides.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
@@ -81,15 +81,15 @@ pub(super) fn json(plan: &Plan<'_>) -> Value {
 }
 
 /// The number of plugins that change, and the quota if it does.
-pub(super) fn count(plan: &Plan<'_>) -> String {
+pub(crate) fn count(plan: &Plan<'_>) -> String {
     match plan.changed_names().count() + usize::from(plan.quota.is_some()) {
         1 => "1 change".to_owned(),
         count => format!("{count} changes"),
     }
 }
 
-pub(super) fn quota_text(size: QuotaSize) -> String {
-    size.bytes.map_or_else(|| "each member's --quota-backend-bytes".to_owned(), quota::size_text)
+pub(crate) fn quota_text(size: QuotaSize) -> String {
+    size.bytes.map_or_else(|| "each member's --quota-backend-bytes".to_owned(), units::size_text)
 }
 
 fn plugins<'a>(plan: &Plan<'a>) -> Vec<PluginDiff<'a>> {

@@ -10,12 +10,11 @@ use kuorum_plugin_host::ExternalConfig;
 use kuorum_proto::kuorum::v1::{Plugin, QuotaSize};
 use kuorum_state::policy::plugins::TrustedKeys;
 
-use super::RolloutFlags;
 use super::plan::{self, ClusterState, Plan, Unnamed};
 use super::policies::{self, Policies};
-use super::rollout::{self, Rollout};
-use crate::cli::block_on;
-use crate::cli::plugin::connection::MemberConnection;
+use super::rollout::{self, Rollout, RolloutFlags};
+use crate::client::block_on;
+use crate::client::connection::MemberConnection;
 
 /// The time for the founders to prepare one plugin. All of them compile at once, maybe on one machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);

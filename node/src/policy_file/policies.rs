@@ -12,41 +12,42 @@ use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize}
 use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, check_load};
 use sha2::{Digest as _, Sha256};
 
+use super::content::{self, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
-use crate::cli::plugin::arguments::ConfigFlags;
-use crate::cli::plugin::test_run::{self, ScratchDir};
-use crate::cli::plugin::{load, output, unasked, wildcard};
+use super::{unasked, wildcard};
+use crate::client::output;
+use crate::client::scratch_dir::ScratchDir;
 
 /// A cache directory that can't exist. The host then compiles without a cache.
 const NO_CACHE: &str = "/dev/null/cache";
 
 /// The state that a cluster is to have.
 #[derive(Default)]
-pub(in crate::cli::plugin) struct Policies {
-    pub(super) plugins: Vec<WantedPlugin>,
+pub(crate) struct Policies {
+    pub(crate) plugins: Vec<WantedPlugin>,
     /// `None` leaves the quota as it is.
-    pub(super) quota: Option<QuotaSize>,
+    pub(crate) quota: Option<QuotaSize>,
     /// Why the file may have been cut off, if there is a sign of that.
-    pub(super) doubt: Option<String>,
+    pub(crate) doubt: Option<String>,
 }
 
 #[derive(Default)]
-pub(super) struct WantedPlugin {
+pub(crate) struct WantedPlugin {
     /// The start of each error about this plugin.
-    pub(super) place: String,
-    pub(super) content: PluginLoad,
-    pub(super) mode: PluginMode,
+    pub(crate) place: String,
+    pub(crate) content: PluginLoad,
+    pub(crate) mode: PluginMode,
     /// `None` if the cluster is known to have it.
-    pub(super) component: Option<Bytes>,
-    pub(super) kinds: Vec<PolicyKind>,
+    pub(crate) component: Option<Bytes>,
+    pub(crate) kinds: Vec<PolicyKind>,
     /// Whether the file gives a configuration, even an empty one.
-    pub(super) has_config: bool,
-    pub(super) warnings: Vec<String>,
+    pub(crate) has_config: bool,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Policies {
     /// Parses the text of the file at `path`, fetches the components, and checks each against its manifest.
-    pub(super) async fn read(path: &Path, text: &str) -> Result<Self> {
+    pub(crate) async fn read(path: &Path, text: &str) -> Result<Self> {
         let file = file::parse(path, text)?;
         let mut plugins = Vec::new();
         for entry in file.plugins {
@@ -56,7 +57,7 @@ impl Policies {
         Ok(Self { plugins, quota: file.quota, doubt: file.doubt })
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&WantedPlugin> {
+    pub(crate) fn get(&self, name: &str) -> Option<&WantedPlugin> {
         self.plugins.iter().find(|wanted| wanted.content.name == name)
     }
 }
@@ -64,7 +65,7 @@ impl Policies {
 impl WantedPlugin {
     async fn read(entry: PluginEntry) -> Result<Self> {
         let PluginEntry { name, place, component: location, mode, config, kv_read, outside, limits, signature } = entry;
-        let (component, source) = load::fetch(&location).await?;
+        let (component, source) = content::fetch(&location).await?;
         if component.len() as u64 > COMPONENT_BYTES_MAX {
             bail!(PluginChangeError::BadComponentSize(component.len() as u64));
         }
@@ -90,7 +91,7 @@ impl WantedPlugin {
             },
             kv_read,
             limits: Some(limits),
-            signature: signature.as_deref().map(load::read_signature).transpose()?.unwrap_or_default(),
+            signature: signature.as_deref().map(content::read_signature).transpose()?.unwrap_or_default(),
             source,
             outside: (outside != PluginOutside::default()).then_some(outside),
         };
@@ -102,7 +103,7 @@ impl WantedPlugin {
 }
 
 /// Reads a configuration that was given. An empty one is refused, since it would switch off a plugin's rules.
-pub(super) fn config_text(flags: &ConfigFlags) -> Result<String> {
+pub(crate) fn config_text(flags: &ConfigFlags) -> Result<String> {
     let text = flags.text()?;
     if text.is_empty() {
         let path = flags.config.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default();
@@ -129,7 +130,7 @@ fn missing_grants(manifest: &Manifest, kv_read: &[Bytes], outside: &PluginOutsid
 
 /// Compiles and configures plugins on this machine, as a member would. Grants of servers and directories are resolved only
 /// with a member's `external`.
-pub(super) fn try_out<'a>(
+pub(crate) fn try_out<'a>(
     plugins: impl Iterator<Item = &'a WantedPlugin>,
     external: Option<&ExternalConfig>,
 ) -> Result<()> {
@@ -147,7 +148,7 @@ pub(super) fn try_out<'a>(
         let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
         let granted = external.and(content.outside.clone()).unwrap_or_default();
         let limits = content.limits.unwrap_or_default();
-        match host.prepare(&test_run::source(&manifest, component, content.config.clone(), granted, limits)) {
+        match host.prepare(&content::source(&manifest, component, content.config.clone(), granted, limits)) {
             Ok(_) => {}
             Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
                 output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));

@@ -7,17 +7,19 @@ use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginRevision};
 use kuorum_state::policy::plugins::PluginChangeError;
 use serde_json::json;
 
-use super::plan::{self, Plan, Unnamed};
-use super::policies::{self, Policies, WantedPlugin};
-use super::rollout::{self, NotPrepared, Rollout};
-use super::{RolloutFlags, diff};
-use crate::cli::plugin::arguments::{ConfigFlags, OutputFormat};
-use crate::cli::plugin::connection::MemberConnection;
-use crate::cli::plugin::{export, output, unasked};
+use super::view;
+use crate::cli::plugin::export;
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat};
+use crate::policy_file::content::ConfigFlags;
+use crate::policy_file::plan::{self, Plan, Unnamed};
+use crate::policy_file::policies::{self, Policies, WantedPlugin};
+use crate::policy_file::rollout::{self, NotPrepared, Rollout, RolloutFlags};
+use crate::policy_file::{diff, unasked};
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("new").args(["config", "config_json"]).required(true)))]
-pub(in crate::cli::plugin) struct ConfigureArgs {
+pub(super) struct ConfigureArgs {
     /// The name of the plugin.
     name: String,
     /// A file with the whole new configuration, in JSON.
@@ -30,7 +32,7 @@ pub(in crate::cli::plugin) struct ConfigureArgs {
     rollout: RolloutFlags,
 }
 
-pub(in crate::cli::plugin) async fn configure(
+pub(super) async fn configure(
     connection: &mut MemberConnection,
     format: OutputFormat,
     ConfigureArgs { name, config, config_json, rollout: flags }: &ConfigureArgs,
@@ -79,7 +81,7 @@ pub(in crate::cli::plugin) async fn configure(
         "changes": changes,
         "revision": now.number,
         "policy_epoch": epoch,
-        "plugin": output::plugin(plugin, &state.standings),
+        "plugin": view::plugin(plugin, &state.standings),
     });
     output::json_or_line(format, &value, &format!("{name}: revision {} {outcome} (policy epoch {epoch})", now.number));
     Ok(true)

@@ -14,36 +14,37 @@ use serde::Deserialize;
 use serde_json::Value;
 use toml::Spanned;
 
-use crate::cli::plugin::arguments::{ComponentLocation, location};
-use crate::cli::plugin::{builtin, quota};
+use super::builtin;
+use super::content::{ComponentLocation, location};
+use crate::client::units;
 
 /// A parsed file, whose paths are resolved.
 #[derive(Debug)]
-pub(super) struct PolicyFile {
+pub(crate) struct PolicyFile {
     /// Sorted by name.
-    pub(super) plugins: Vec<PluginEntry>,
+    pub(crate) plugins: Vec<PluginEntry>,
     /// `None` leaves the quota as it is.
-    pub(super) quota: Option<QuotaSize>,
+    pub(crate) quota: Option<QuotaSize>,
     /// Why the file may have been cut off, if there is a sign of that.
-    pub(super) doubt: Option<String>,
+    pub(crate) doubt: Option<String>,
 }
 
 #[derive(Debug)]
-pub(super) struct PluginEntry {
-    pub(super) name: String,
+pub(crate) struct PluginEntry {
+    pub(crate) name: String,
     /// The file, the line and the name, which begin each error about the plugin.
-    pub(super) place: String,
-    pub(super) component: ComponentLocation,
-    pub(super) mode: PluginMode,
-    pub(super) config: Option<EntryConfig>,
-    pub(super) kv_read: Vec<Bytes>,
-    pub(super) outside: PluginOutside,
-    pub(super) limits: PluginLimits,
-    pub(super) signature: Option<PathBuf>,
+    pub(crate) place: String,
+    pub(crate) component: ComponentLocation,
+    pub(crate) mode: PluginMode,
+    pub(crate) config: Option<EntryConfig>,
+    pub(crate) kv_read: Vec<Bytes>,
+    pub(crate) outside: PluginOutside,
+    pub(crate) limits: PluginLimits,
+    pub(crate) signature: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum EntryConfig {
+pub(crate) enum EntryConfig {
     Json(String),
     File(PathBuf),
 }
@@ -97,7 +98,7 @@ struct LimitsTable {
 }
 
 /// Parses the text of the file at `path`. An error begins with the path and the line.
-pub(super) fn parse(path: &Path, text: &str) -> Result<PolicyFile> {
+pub(crate) fn parse(path: &Path, text: &str) -> Result<PolicyFile> {
     let source = Source { path, text };
     let FileTable { quota, plugins } = toml::from_str(text).map_err(|error| match error.span() {
         Some(span) => anyhow!("{}: {}", source.place(span.start), error.message().trim()),
@@ -195,7 +196,7 @@ impl Source<'_> {
 fn quota_size(value: &toml::Value) -> Result<QuotaSize, String> {
     let bytes = match value {
         toml::Value::String(text) if text == "reset" => return Ok(QuotaSize { bytes: None }),
-        toml::Value::String(text) => quota::size(&text.replace(' ', "")).ok(),
+        toml::Value::String(text) => units::size(&text.replace(' ', "")).ok(),
         toml::Value::Integer(bytes) => u64::try_from(*bytes).ok(),
         _ => None,
     };
@@ -254,9 +255,10 @@ mod tests {
         assert_eq!(b.config, Some(EntryConfig::File("etc/b.json".into())));
         assert_eq!(a.kv_read, [&b"/a/"[..], b"\0\xff"]);
         assert_eq!(
-            crate::cli::plugin::grants::text(&a.outside),
-            "s=https://h/b with credentials key, d=directory archive"
+            a.outside.http,
+            [PluginHttpGrant { name: "s".into(), url: "https://h/b".into(), credentials: "key".into() }]
         );
+        assert_eq!(a.outside.files, [PluginFilesGrant { name: "d".into(), directory: "archive".into() }]);
         assert_eq!((a.limits.fuel, a.signature.clone()), (5, Some("/keys/a.sig".into())));
         assert_eq!(a.place, "etc/p.toml: line 2: plugin a");
     }

@@ -3,16 +3,15 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
 use tonic::{Code, Response, Status};
 
-use super::arguments::{ClusterEndpoints, ClusterFlags};
-use crate::cli::access::{CONNECT_TIMEOUT, certificate_hint};
-use crate::cli::login;
+use super::login;
+use super::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
 
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -21,54 +20,27 @@ const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<AuthChannel>;
 
-impl ClusterFlags {
-    /// Runs a command over a connection to the first member that responds.
-    pub(super) fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
-        let members = self.resolve()?;
-        crate::cli::block_on(async { command(&mut MemberConnection::open(&members).await?).await })
-    }
-
-    /// Calls the first member that responds and has the service. During an upgrade, some lack it. `feature` names it in the error.
-    pub(in crate::cli) fn call_upgraded<T>(
-        &self,
-        feature: &str,
-        call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
-    ) -> Result<T> {
-        let mut members = self.resolve()?;
-        crate::cli::block_on(async {
-            loop {
-                let mut connection = MemberConnection::open(&members).await?;
-                let service = connection.service.clone();
-                let answer = connection.call(async |_| match call(service).await {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                    answer => answer.map(|response| response.map(Some)),
-                });
-                if let Some(answer) = answer.await.map_err(with_advice)? {
-                    return Ok(answer);
-                }
-                let old = connection.endpoint;
-                members.endpoints.retain(|endpoint| *endpoint != old);
-                if members.endpoints.is_empty() {
-                    bail!("{old} runs a build without {feature}: upgrade it, or name an upgraded member");
-                }
-            }
-        })
-    }
+/// The members to call, and how long to wait for them.
+pub(crate) struct ClusterEndpoints {
+    /// URLs.
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) access: ClientTls,
+    pub(crate) timeout: Duration,
 }
 
-pub(in crate::cli) struct MemberConnection {
-    pub(super) client: Client,
+pub(crate) struct MemberConnection {
+    pub(crate) client: Client,
     /// For clients of other services.
-    pub(in crate::cli) service: AuthChannel,
-    pub(in crate::cli) channel: Channel,
+    pub(crate) service: AuthChannel,
+    pub(crate) channel: Channel,
     has_token: bool,
-    pub(in crate::cli) endpoint: String,
+    pub(crate) endpoint: String,
     timeout: Duration,
 }
 
 impl MemberConnection {
     /// Connects to the first member that responds.
-    pub(in crate::cli) async fn open(members: &ClusterEndpoints) -> Result<Self> {
+    pub(crate) async fn open(members: &ClusterEndpoints) -> Result<Self> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
             match Self::to(members, endpoint).await {
@@ -84,7 +56,7 @@ impl MemberConnection {
         Err(last)
     }
 
-    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
+    pub(crate) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
@@ -94,7 +66,7 @@ impl MemberConnection {
     }
 
     /// Connects a member to itself. Authentication must be off.
-    pub(super) async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
+    pub(crate) async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
         let channel = kuorum_net::channel::over_socket(socket).await?;
         Ok(Self::with_login(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
     }
@@ -112,13 +84,13 @@ impl MemberConnection {
     }
 
     /// Logs in again, after a stream has ended with an [auth error](is_auth_error).
-    pub(super) async fn log_in_again(&mut self) -> Result<()> {
+    pub(crate) async fn log_in_again(&mut self) -> Result<()> {
         *self = Self::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
         Ok(())
     }
 
     /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with it.
-    pub(super) fn keep_token_alive(&self) -> JoinSet<()> {
+    pub(crate) fn keep_token_alive(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
         if self.has_token {
             tasks.spawn(async move {
@@ -133,7 +105,7 @@ impl MemberConnection {
     }
 
     /// Checks that the member responds. A stalled process accepts connections, but never responds.
-    pub(super) async fn check_responds(&mut self) -> Result<()> {
+    pub(crate) async fn check_responds(&mut self) -> Result<()> {
         let request = PluginListRequest { serializable: true };
         match tokio::time::timeout(self.timeout, self.client.list(request)).await {
             Ok(Err(status)) if is_transport_error(&status) => Err(self.error_of(&status)),
@@ -148,7 +120,7 @@ impl MemberConnection {
     }
 
     /// Makes a call, and waits for its response up to the command's timeout.
-    pub(in crate::cli) async fn call<T>(
+    pub(crate) async fn call<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
     ) -> Result<T> {
@@ -160,7 +132,7 @@ impl MemberConnection {
     }
 
     /// The error of a call, with the member's message if there is one.
-    pub(super) fn error_of(&self, status: &Status) -> anyhow::Error {
+    pub(crate) fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_transport_error(status) {
             let (endpoint, hint) = (&self.endpoint, certificate_hint(&self.endpoint));
             anyhow!(
@@ -172,25 +144,14 @@ impl MemberConnection {
     }
 }
 
-/// Adds what to do to those of etcd's errors that do not say it.
-fn with_advice(error: anyhow::Error) -> anyhow::Error {
-    let advice = match error.to_string().trim_start_matches("etcdserver: ") {
-        "user name is empty" => "authentication is on, so set KUORUM_USER to NAME:PASSWORD",
-        "permission denied" => "set KUORUM_USER to a user who has the right, such as root",
-        "rpc not supported for learner" => "name a voter with --endpoints",
-        _ => return error,
-    };
-    anyhow!("{error}: {advice}")
-}
-
 /// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
-pub(super) fn is_auth_error(status: &Status) -> bool {
+pub(crate) fn is_auth_error(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
     codes.contains(&status.code())
 }
 
 /// Whether the connection failed, and not the member. Only transport errors have a source.
-pub(in crate::cli) fn is_transport_error(status: &Status) -> bool {
+pub(crate) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 

@@ -25,7 +25,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use self::http::RegistryResponse;
-use super::output::hex;
+use crate::client::output::hex;
 
 const SCHEME: &str = "oci://";
 const DEFAULT_TAG: &str = "latest";
@@ -38,7 +38,7 @@ const OCTET_STREAM: &str = "application/octet-stream";
 const CALLS_MAX: usize = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reference {
+pub(crate) struct Reference {
     /// Host, and port if there is one.
     registry: String,
     name: String,
@@ -63,7 +63,7 @@ impl fmt::Display for Reference {
 
 impl Reference {
     /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
-    pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub(crate) fn parse(text: &str) -> Option<Result<Self, String>> {
         let address = text.strip_prefix(SCHEME)?;
         Some(Self::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
     }
@@ -114,7 +114,7 @@ struct Layer {
 }
 
 /// Pulls a component. Returns it with a reference that names its digest.
-pub(super) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
+pub(crate) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
     let mut session = RegistrySession { reference, authorization: None };
     let (Version::Tag(version) | Version::Digest(version)) = &reference.version;
     let manifest = session.get(&format!("manifests/{version}")).await?;
@@ -144,7 +144,7 @@ pub(super) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
 }
 
 /// Pushes a component. Returns the reference that names its digest.
-pub(super) async fn push(
+pub(crate) async fn push(
     reference: &Reference,
     component: Bytes,
     manifest: &Manifest,

@@ -1,4 +1,4 @@
-//! The plugins that this binary carries, and `builtins`, which shows them.
+//! The plugins that this binary carries.
 //!
 //! `make builtins` compiles them into `node/builtin`, so building Kuorum needs no compiler for Wasm. They have no privileges:
 //! `load` uploads one like any file, and an upgrade of the binary changes no loaded plugin.
@@ -8,38 +8,30 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
-use clap::Args;
 use flate2::read::GzDecoder;
 use kuorum_plugin_host::{PolicyKind, describe_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::OutputFormat;
-use super::output::{self, hex};
+use crate::client::output::hex;
 
-pub(super) const SCHEME: &str = "builtin:";
+pub(crate) const SCHEME: &str = "builtin:";
 
-static BUILTINS: &[Builtin] = include!(concat!(env!("OUT_DIR"), "/builtins.rs"));
+pub(crate) static BUILTINS: &[Builtin] = include!(concat!(env!("OUT_DIR"), "/builtins.rs"));
 
-#[derive(Args, Debug)]
-pub(super) struct BuiltinsArgs {
-    /// The plugin whose documentation to print.
-    pub(super) name: Option<String>,
-}
-
-pub(super) struct Builtin {
+pub(crate) struct Builtin {
     name: &'static str,
     compressed: &'static [u8],
-    readme: &'static str,
+    pub(crate) readme: &'static str,
 }
 
 /// Whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
-pub(super) fn is_named(path: &Path) -> bool {
+pub(crate) fn is_named(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().starts_with(SCHEME.as_bytes())
 }
 
 /// Finds a plugin by `NAME` or `builtin:NAME`.
-pub(super) fn find(name: &str) -> Result<&'static Builtin> {
+pub(crate) fn find(name: &str) -> Result<&'static Builtin> {
     let name = name.strip_prefix(SCHEME).unwrap_or(name);
     BUILTINS.iter().find(|builtin| builtin.name == name).with_context(|| {
         let known: Vec<&str> = BUILTINS.iter().map(|builtin| builtin.name).collect();
@@ -48,46 +40,25 @@ pub(super) fn find(name: &str) -> Result<&'static Builtin> {
 }
 
 /// A remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
-pub(super) fn hint(path: &Path) -> String {
+pub(crate) fn hint(path: &Path) -> String {
     let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
     builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name)).unwrap_or_default()
 }
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
-pub(super) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
+pub(crate) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
     if !source.starts_with(SCHEME) || !error.to_string().contains("is not signed") {
         return error;
     }
     anyhow!("{error}: `kuorum plugin export {source}` writes the file to sign, and --signature takes its signature")
 }
 
-/// Lists the plugins, or prints the documentation of one.
-pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
-    let described = || BUILTINS.iter().map(Builtin::describe).collect::<Result<Vec<_>>>();
-    match (name.map(find).transpose()?, output) {
-        (Some(builtin), OutputFormat::Table) => builtin.readme.lines().for_each(output::line),
-        (Some(builtin), OutputFormat::Json) => {
-            let mut value = builtin.describe()?.1;
-            value["readme"] = builtin.readme.into();
-            output::json(&value);
-        }
-        (None, OutputFormat::Table) => {
-            output::headed_table(&["COMPONENT", "KIND", "DESCRIPTION"], described()?.into_iter().map(|(row, _)| row));
-            output::line("`kuorum plugin builtins NAME` prints the documentation of one");
-        }
-        (None, OutputFormat::Json) => {
-            output::json(&json!({ "builtins": described()?.into_iter().map(|(_, value)| value).collect::<Vec<_>>() }));
-        }
-    }
-    Ok(true)
-}
-
 impl Builtin {
-    pub(super) fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         self.name
     }
 
-    pub(super) fn component(&self) -> Result<Bytes> {
+    pub(crate) fn component(&self) -> Result<Bytes> {
         let mut component = Vec::new();
         let read = GzDecoder::new(self.compressed).read_to_end(&mut component);
         read.with_context(|| format!("{SCHEME}{} is corrupt in this binary: install Kuorum again", self.name))?;
@@ -95,7 +66,7 @@ impl Builtin {
     }
 
     /// The plugin as a row of the table, and as JSON.
-    fn describe(&self) -> Result<(Vec<String>, Value)> {
+    pub(crate) fn describe(&self) -> Result<(Vec<String>, Value)> {
         let (component, source) = (self.component()?, format!("{SCHEME}{}", self.name));
         let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{source}: {problem}"))?;
         let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
@@ -115,7 +86,7 @@ impl Builtin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::plugin::load::read;
+    use crate::policy_file::content::read;
 
     #[test]
     fn each_plugin_has_its_name_and_the_recorded_bytes() {

@@ -11,52 +11,52 @@ use kuorum_state::policy::plugins::PLUGINS_MAX;
 use serde_json::Value;
 
 use super::policies::{Policies, WantedPlugin};
-use crate::cli::plugin::{output, quota};
+use crate::client::{output, units};
 
 #[derive(Default)]
-pub(super) struct ClusterState {
-    pub(super) epoch: u64,
-    pub(super) plugins: Vec<Plugin>,
-    pub(super) standings: Vec<PluginStanding>,
-    pub(super) member_ids: Vec<u64>,
+pub(crate) struct ClusterState {
+    pub(crate) epoch: u64,
+    pub(crate) plugins: Vec<Plugin>,
+    pub(crate) standings: Vec<PluginStanding>,
+    pub(crate) member_ids: Vec<u64>,
     /// The quota that is set for all members.
-    pub(super) quota: QuotaSize,
+    pub(crate) quota: QuotaSize,
     /// The quota in effect, which may come from a flag. 0 if there is none.
-    pub(super) quota_bytes: u64,
+    pub(crate) quota_bytes: u64,
     /// The size of the largest member's database.
-    pub(super) db_bytes: u64,
+    pub(crate) db_bytes: u64,
     /// Whether the alarm NOSPACE is raised.
-    pub(super) is_full: bool,
+    pub(crate) is_full: bool,
 }
 
 /// The treatment of plugins that the policies do not name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Unnamed {
+pub(crate) enum Unnamed {
     Keep,
     Remove,
 }
 
-pub(super) struct Plan<'a> {
-    pub(super) state: &'a ClusterState,
-    pub(super) plugins: Vec<PluginPlan<'a>>,
+pub(crate) struct Plan<'a> {
+    pub(crate) state: &'a ClusterState,
+    pub(crate) plugins: Vec<PluginPlan<'a>>,
     /// The plugins that the policies do not name.
-    pub(super) others: Vec<&'a Plugin>,
-    pub(super) unnamed: Unnamed,
+    pub(crate) others: Vec<&'a Plugin>,
+    pub(crate) unnamed: Unnamed,
     /// The new quota, if it changes.
-    pub(super) quota: Option<QuotaSize>,
-    pub(super) warnings: Vec<String>,
+    pub(crate) quota: Option<QuotaSize>,
+    pub(crate) warnings: Vec<String>,
 }
 
-pub(super) struct PluginPlan<'a> {
-    pub(super) wanted: &'a WantedPlugin,
-    pub(super) found: Option<&'a Plugin>,
+pub(crate) struct PluginPlan<'a> {
+    pub(crate) wanted: &'a WantedPlugin,
+    pub(crate) found: Option<&'a Plugin>,
     /// The revision that has the wanted content. `None` until one is loaded.
-    pub(super) target: Option<&'a PluginRevision>,
+    pub(crate) target: Option<&'a PluginRevision>,
 }
 
 /// A change after the loads.
 #[derive(PartialEq, Debug)]
-pub(super) enum Step<'a> {
+pub(crate) enum Step<'a> {
     /// Revision 0 stands for all.
     SetMode {
         name: &'a str,
@@ -72,7 +72,7 @@ pub(super) enum Step<'a> {
 }
 
 impl ClusterState {
-    pub(super) fn get(&self, name: &str) -> Option<&Plugin> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Plugin> {
         self.plugins.iter().find(|plugin| plugin.name == name)
     }
 
@@ -91,7 +91,7 @@ impl ClusterState {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn of(policies: &'a Policies, state: &'a ClusterState, unnamed: Unnamed) -> Self {
+    pub(crate) fn of(policies: &'a Policies, state: &'a ClusterState, unnamed: Unnamed) -> Self {
         let plugins: Vec<_> = policies.plugins.iter().map(|wanted| PluginPlan::of(wanted, state)).collect();
         let others = state.plugins.iter().filter(|plugin| policies.get(&plugin.name).is_none()).collect();
         let quota = policies.quota.filter(|size| *size != state.quota);
@@ -102,39 +102,39 @@ impl<'a> Plan<'a> {
             }
         }
         if quota.and_then(|size| size.bytes).is_some_and(|bytes| bytes <= state.db_bytes) {
-            let size = quota::size_text(state.db_bytes);
+            let size = units::size_text(state.db_bytes);
             warnings.push(format!("the database has {size} already: with this quota, writes are refused"));
         }
         if let (None, Some(bytes)) = (policies.quota, state.quota.bytes) {
-            warnings.push(format!("the file names no quota; it stays at {}", quota::size_text(bytes)));
+            warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
         }
         Self { state, plugins, others, unnamed, quota, warnings }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.changed_names().next().is_none() && self.quota.is_none()
     }
 
-    pub(super) fn changed_names(&self) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn changed_names(&self) -> impl Iterator<Item = &'a str> {
         let changed = self.plugins.iter().filter(|plan| !plan.is_unchanged()).map(PluginPlan::name);
         changed.chain(self.removed().iter().copied().map(|plugin| plugin.name.as_str()))
     }
 
     /// The plugins whose wanted content no member has accepted so far.
-    pub(super) fn new_revisions(&self) -> impl Iterator<Item = &'a WantedPlugin> {
+    pub(crate) fn new_revisions(&self) -> impl Iterator<Item = &'a WantedPlugin> {
         let is_accepted = |target: &PluginRevision| target.acks.iter().any(|ack| ack.failure.is_empty());
         self.plugins.iter().filter(move |plan| !plan.target.is_some_and(is_accepted)).map(|plan| plan.wanted)
     }
 
     /// Whether the quota is set before the loads, which may need the room. A lower one is set last.
-    pub(super) fn raises_quota(&self) -> bool {
+    pub(crate) fn raises_quota(&self) -> bool {
         let now = self.state.quota_bytes;
         self.quota.and_then(|size| size.bytes).is_some_and(|bytes| now != 0 && bytes >= now)
     }
 
     /// The changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of two enforced
     /// plugins of an exclusive kind, one always decides.
-    pub(super) fn steps(&self) -> Vec<Step<'a>> {
+    pub(crate) fn steps(&self) -> Vec<Step<'a>> {
         let mut steps: Vec<Step<'a>> = self.plugins.iter().flat_map(PluginPlan::steps).collect();
         for plugin in self.removed().iter().copied() {
             if revisions(plugin).any(is_active) {
@@ -164,21 +164,21 @@ impl<'a> PluginPlan<'a> {
         Self { wanted, found, target }
     }
 
-    pub(super) fn name(&self) -> &'a str {
+    pub(crate) fn name(&self) -> &'a str {
         &self.wanted.content.name
     }
 
-    pub(super) fn is_unchanged(&self) -> bool {
+    pub(crate) fn is_unchanged(&self) -> bool {
         self.target.is_some() && self.steps().is_empty()
     }
 
     /// Whether the members must prepare a revision first. Loading one that exists only waits for them.
-    pub(super) fn needs_load(&self) -> bool {
+    pub(crate) fn needs_load(&self) -> bool {
         self.target.is_none_or(|target| target.mode() != self.wanted.mode && self.wanted.mode != PluginMode::Off)
     }
 
     /// The pending candidate with other content, which is replaced or dropped.
-    pub(super) fn stray_candidate(&self) -> Option<&'a PluginRevision> {
+    pub(crate) fn stray_candidate(&self) -> Option<&'a PluginRevision> {
         self.found?.candidate.as_ref().filter(|candidate| !has_content(candidate, &self.wanted.content))
     }
 
@@ -199,7 +199,7 @@ impl<'a> PluginPlan<'a> {
 }
 
 /// Refuses policies that could not all take effect in this cluster.
-pub(super) fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
+pub(crate) fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     let others = Plan::of(policies, state, unnamed).others;
     let count = policies.plugins.len() + others.len();
     if count > PLUGINS_MAX {
@@ -231,7 +231,7 @@ pub(super) fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed)
 }
 
 /// Refuses to take anything away on the word of a file that may have been cut off.
-pub(super) fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
+pub(crate) fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     if let (Some(doubt), Some(first)) = (&policies.doubt, Plan::of(policies, state, unnamed).removed().first()) {
         bail!("--prune would remove {}, but the file may have been cut off: {doubt}", first.name);
     }
@@ -248,17 +248,17 @@ pub(super) fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed:
 }
 
 /// The revision that stands for a plugin: the enforced one, else the newest in shadow, else the newest.
-pub(super) fn leading_revision(plugin: &Plugin) -> Option<&PluginRevision> {
+pub(crate) fn leading_revision(plugin: &Plugin) -> Option<&PluginRevision> {
     revisions(plugin).max_by_key(|revision| (revision.mode() == PluginMode::Enforce, is_active(revision)))
 }
 
 /// The load that gives exactly this revision.
-pub(super) fn content_of(name: &str, revision: &PluginRevision) -> PluginLoad {
+pub(crate) fn content_of(name: &str, revision: &PluginRevision) -> PluginLoad {
     let PluginRevision { sha256, config, kv_read, limits, signature, source, outside, .. } = revision.clone();
     PluginLoad { name: name.to_owned(), sha256, config, kv_read, limits, signature, source, outside }
 }
 
-pub(super) fn config_value(config: &str) -> Value {
+pub(crate) fn config_value(config: &str) -> Value {
     serde_json::from_str(config).unwrap_or_else(|_| config.into())
 }
 
@@ -271,12 +271,12 @@ fn is_active(revision: &PluginRevision) -> bool {
     revision.mode() != PluginMode::Off
 }
 
-pub(super) fn has_content(revision: &PluginRevision, content: &PluginLoad) -> bool {
+pub(crate) fn has_content(revision: &PluginRevision, content: &PluginLoad) -> bool {
     normalized(content_of(&content.name, revision)) == normalized(content.clone())
 }
 
 /// The content without the differences that have no effect.
-pub(super) fn normalized(mut content: PluginLoad) -> PluginLoad {
+pub(crate) fn normalized(mut content: PluginLoad) -> PluginLoad {
     let mut config = config_value(&content.config);
     config.sort_all_objects();
     content.config = config.to_string();

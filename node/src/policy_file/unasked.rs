@@ -6,14 +6,14 @@
 use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
 use serde_json::{Map, Value};
 
-use super::output::{self, key_text};
+use crate::client::output::{self, key_text};
 
 /// A large configuration may repeat one mistake in every rule.
 const WARNINGS_MAX: usize = 16;
 const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
 
 /// Prints a line for each such rule of a component. `config` is JSON, or empty.
-pub(super) fn warn(component: &[u8], manifest: &Manifest, config: &str) {
+pub(crate) fn warn(component: &[u8], manifest: &Manifest, config: &str) {
     let counts_deletes = PluginScope::of(component).is_ok_and(|scope| scope.counts_deletes());
     let mut warnings = of_manifest(manifest, counts_deletes);
     if manifest.admission.is_some() {

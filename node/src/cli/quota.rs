@@ -12,13 +12,13 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 
-use super::arguments::{self, ClusterFlags, OutputFormat};
-use super::output::{self, key_text, member_label};
-
-const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+use super::access::ClusterFlags;
+use super::usage;
+use crate::client::output::{self, OutputFormat, key_text, member_label};
+use crate::client::units::{size, size_text, time_text};
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct QuotaArgs {
+pub(super) struct QuotaArgs {
     /// The output format.
     #[arg(long, global = true, value_name = "FORMAT", default_value = "table")]
     output: OutputFormat,
@@ -31,7 +31,7 @@ enum QuotaCommand {
     /// Show how full the members are, the usage by prefix, and the active alarm and limits.
     Show {
         /// Also show the usage under this prefix. Write bytes as hex:00ff. Repeatable.
-        #[arg(long = "prefix", value_name = "PREFIX", value_parser = |text: &str| arguments::prefix("--prefix", text))]
+        #[arg(long = "prefix", value_name = "PREFIX", value_parser = |text: &str| usage::prefix("--prefix", text))]
         prefixes: Vec<Bytes>,
         #[command(flatten)]
         cluster: ClusterFlags,
@@ -53,7 +53,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     crate::cli::run_command("quota", arguments, std::iter::empty())
 }
 
-pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Result<()> {
+pub(super) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Result<()> {
     match command {
         QuotaCommand::Show { prefixes, cluster } => cluster.run(async |connection| {
             let shown = connection.call(async |client| client.show_quota(QuotaShowRequest { prefixes }).await).await?;
@@ -66,14 +66,6 @@ pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyho
         QuotaCommand::Set { size, cluster } => set(&cluster, output, Some(size)),
         QuotaCommand::Reset(cluster) => set(&cluster, output, None),
     }
-}
-
-/// Parses a number of bytes, or of binary units.
-pub(super) fn size(text: &str) -> Result<u64, &'static str> {
-    let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
-    let (digits, shift) = unit.unwrap_or((text, 0));
-    let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.ok_or("expected bytes, or a whole number of KiB, MiB, GiB or TiB")
 }
 
 /// Without `bytes`, each member uses its own flag again.
@@ -173,28 +165,6 @@ fn alarm_text(alarm: QuotaAlarm) -> &'static str {
     }
 }
 
-/// A size in the largest unit that fits, with one decimal.
-pub(in crate::cli) fn size_text(bytes: u64) -> String {
-    match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
-        None => format!("{bytes} B"),
-        Some((unit, shift)) => {
-            let tenths = (u128::from(bytes) * 10) >> shift;
-            format!("{}.{} {unit}", tenths / 10, tenths % 10)
-        }
-    }
-}
-
-/// A duration in its two largest units.
-pub(in crate::cli) fn time_text(seconds: u64) -> String {
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds} s"),
-        (0, 0, minutes) => format!("{minutes} min {} s", seconds % 60),
-        (0, hours, minutes) => format!("{hours} h {minutes} min"),
-        (days, hours, _) => format!("{days} days {hours} h"),
-    }
-}
-
 fn as_json(shown: &QuotaShowResponse) -> Value {
     let id = |id: u64| format!("{id:x}");
     let member = |member: &QuotaMember| {
@@ -220,23 +190,4 @@ fn as_json(shown: &QuotaShowResponse) -> Value {
         "growth_bytes_per_s": shown.growth_bytes_per_s,
         "full_in_s": shown.full_in_s,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_size_is_bytes_or_whole_binary_units() {
-        assert_eq!(["8GiB", "1048576"].map(size), [Ok(8 << 30), Ok(1 << 20)]);
-        for wrong in ["8GB", "1.5GiB", "-1", "", "99999999999TiB"] {
-            assert!(size(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn sizes_and_times_are_short() {
-        assert_eq!([900, 1_536, 5 << 30].map(size_text), ["900 B", "1.5 KiB", "5.0 GiB"]);
-        assert_eq!([59, 3_599, 90_000, 200_000].map(time_text), ["59 s", "59 min 59 s", "1 days 1 h", "2 days 7 h"]);
-    }
 }

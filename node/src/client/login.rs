@@ -9,7 +9,7 @@ use kuorum_net::channel::{Channel, TokenInterceptor};
 const USER_VARIABLE: &str = "KUORUM_USER";
 
 /// Logs in as the user that the variable names, if it is set.
-pub(super) async fn from_environment(channel: &Channel) -> Result<TokenInterceptor> {
+pub(crate) async fn from_environment(channel: &Channel) -> Result<TokenInterceptor> {
     let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
     let (name, password) =
         user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;

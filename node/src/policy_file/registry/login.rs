@@ -15,7 +15,7 @@ use kuorum_base::files;
 use serde::Deserialize;
 
 use super::http;
-use crate::cli::plugin::toolchain::path_variable;
+use crate::client::path_variable;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker Hub in `config.json`.

@@ -1,0 +1,35 @@
+//! `builtins`: shows the plugins that this binary carries.
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::json;
+
+use crate::client::output::{self, OutputFormat};
+use crate::policy_file::builtin::{BUILTINS, Builtin, find};
+
+#[derive(Args, Debug)]
+pub(super) struct BuiltinsArgs {
+    /// The plugin whose documentation to print.
+    pub(super) name: Option<String>,
+}
+
+/// Lists the plugins, or prints the documentation of one.
+pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
+    let described = || BUILTINS.iter().map(Builtin::describe).collect::<Result<Vec<_>>>();
+    match (name.map(find).transpose()?, output) {
+        (Some(builtin), OutputFormat::Table) => builtin.readme.lines().for_each(output::line),
+        (Some(builtin), OutputFormat::Json) => {
+            let mut value = builtin.describe()?.1;
+            value["readme"] = builtin.readme.into();
+            output::json(&value);
+        }
+        (None, OutputFormat::Table) => {
+            output::headed_table(&["COMPONENT", "KIND", "DESCRIPTION"], described()?.into_iter().map(|(row, _)| row));
+            output::line("`kuorum plugin builtins NAME` prints the documentation of one");
+        }
+        (None, OutputFormat::Json) => {
+            output::json(&json!({ "builtins": described()?.into_iter().map(|(_, value)| value).collect::<Vec<_>>() }));
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,142 @@
+//! The output of the commands: lines, tables and JSON.
+
+use std::io::{self, Write as _};
+
+use bytes::Bytes;
+use clap::ValueEnum;
+use kuorum_base::logging::escaped;
+use kuorum_proto::kuorum::v1::{PluginMode, PluginStanding};
+use parking_lot::Mutex;
+use serde_json::Value;
+
+/// Spaces between columns.
+const GAP: usize = 2;
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OutputFormat {
+    Table,
+    Json,
+}
+
+/// Makes untrusted text safe for one terminal line. Control characters become spaces, and bidi controls are escaped.
+pub(crate) fn sanitize(text: &str) -> String {
+    escaped(&text.replace(char::is_control, " ")).into_owned()
+}
+
+/// Writes untrusted text to standard error, as one line.
+pub(crate) fn say(text: &str) {
+    super::say(&sanitize(text));
+}
+
+/// Writes a line for people.
+pub(crate) fn line(text: &str) {
+    try_line(&sanitize(text));
+}
+
+/// The first error of writing to standard output. A closed pipe is not an error.
+static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
+
+/// Returns the error if something could not be written.
+pub(crate) fn check_written() -> io::Result<()> {
+    FAILURE.lock().take().map_or(Ok(()), Err)
+}
+
+/// Writes a line, with control characters escaped. Returns whether that worked. If not, [`check_written`] has the error.
+pub(crate) fn try_line(text: &str) -> bool {
+    let mut out = io::stdout();
+    let outcome = writeln!(out, "{}", escaped(text)).and_then(|()| out.flush());
+    let is_written = outcome.is_ok();
+    if let Err(error) = outcome
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        FAILURE.lock().get_or_insert(error);
+    }
+    is_written
+}
+
+/// Writes JSON on one line. Escaping does not change its meaning.
+pub(crate) fn json(value: &Value) {
+    try_line(&value.to_string());
+}
+
+/// Writes a command's result in the chosen format.
+pub(crate) fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
+    match format {
+        OutputFormat::Json => json(value),
+        OutputFormat::Table => line(text),
+    }
+}
+
+pub(crate) fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+    table(std::iter::once(headings.iter().map(ToString::to_string).collect()).chain(rows).collect());
+}
+
+/// Writes rows of equal length as a table.
+pub(crate) fn table(rows: Vec<Vec<String>>) {
+    let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| sanitize(cell)).collect()).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
+    for row in &rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}", width = width + GAP));
+        line(cells.collect::<String>().trim_end());
+    }
+}
+
+/// Microseconds as milliseconds, with two decimals.
+pub(crate) fn millis_text(micros: u64) -> String {
+    format!("{}.{:02} ms", micros / 1_000, micros % 1_000 / 10)
+}
+
+pub(crate) fn mode_text(mode: PluginMode) -> &'static str {
+    match mode {
+        PluginMode::Off => "off",
+        PluginMode::Shadow => "shadow",
+        PluginMode::Enforce => "enforce",
+    }
+}
+
+pub(crate) fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) -> Option<&'a PluginStanding> {
+    statuses.iter().find(|status| status.name == name && status.revision == revision)
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A key as `--kv-read` takes it.
+pub(crate) fn key_text(key: &[u8]) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.starts_with("hex:") && !text.contains(char::is_control) => text.to_owned(),
+        Ok(_) | Err(_) => format!("hex:{}", hex(key)),
+    }
+}
+
+/// Prefixes as text. The empty one stands for all keys.
+pub(crate) fn prefixes_text(prefixes: &[Bytes]) -> String {
+    let text = |prefix: &Bytes| if prefix.is_empty() { "all keys".to_owned() } else { key_text(prefix) };
+    if prefixes.is_empty() { "nothing".to_owned() } else { prefixes.iter().map(text).collect::<Vec<_>>().join(" ") }
+}
+
+/// A member's name, or its id if it has no name.
+pub(crate) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
+    let name = if name.is_empty() { format!("{id:x}") } else { name.to_owned() };
+    if is_learner { format!("{name} (learner)") } else { name }
+}
+
+pub(crate) fn keys(keys: &[Bytes]) -> Vec<String> {
+    keys.iter().map(|key| key_text(key)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_of_everything_looks_unlike_one_of_nothing() {
+        let shown = |prefixes: &[&'static str]| {
+            prefixes_text(&prefixes.iter().map(|prefix| Bytes::from_static(prefix.as_bytes())).collect::<Vec<_>>())
+        };
+        assert_eq!((shown(&[]).as_str(), shown(&[""]).as_str()), ("nothing", "all keys"));
+        assert_eq!(shown(&["/a/", "hex:"]), "/a/ hex:6865783a");
+    }
+}

@@ -1,0 +1,68 @@
+//! Sizes and durations, as people write and read them.
+
+use std::time::Duration;
+
+const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+
+/// Parses a number of bytes, or of binary units.
+pub(crate) fn size(text: &str) -> Result<u64, &'static str> {
+    let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
+    let (digits, shift) = unit.unwrap_or((text, 0));
+    let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
+    bytes.ok_or("expected bytes, or a whole number of KiB, MiB, GiB or TiB")
+}
+
+/// A size in the largest unit that fits, with one decimal.
+pub(crate) fn size_text(bytes: u64) -> String {
+    match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
+        None => format!("{bytes} B"),
+        Some((unit, shift)) => {
+            let tenths = (u128::from(bytes) * 10) >> shift;
+            format!("{}.{} {unit}", tenths / 10, tenths % 10)
+        }
+    }
+}
+
+/// A duration in its two largest units.
+pub(crate) fn time_text(seconds: u64) -> String {
+    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
+    match (days, hours, minutes) {
+        (0, 0, 0) => format!("{seconds} s"),
+        (0, 0, minutes) => format!("{minutes} min {} s", seconds % 60),
+        (0, hours, minutes) => format!("{hours} h {minutes} min"),
+        (days, hours, _) => format!("{days} days {hours} h"),
+    }
+}
+
+pub(crate) fn positive(text: &str) -> Result<u64, &'static str> {
+    text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
+}
+
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+    let nanoseconds = kuorum_base::clock::duration::parse(text).ok().and_then(|time| u64::try_from(time).ok());
+    nanoseconds.filter(|time| *time > 0).map(Duration::from_nanos).ok_or("expected a duration such as 90s, 10m or 1h")
+}
+
+pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let time = text.parse().map(Duration::from_secs).or_else(|_| duration(text)).ok();
+    time.filter(|time| time.as_secs() > 0).ok_or("expected seconds or a duration such as 2m, and at least 1s")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_is_bytes_or_whole_binary_units() {
+        assert_eq!(["8GiB", "1048576"].map(size), [Ok(8 << 30), Ok(1 << 20)]);
+        for wrong in ["8GB", "1.5GiB", "-1", "", "99999999999TiB"] {
+            assert!(size(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn sizes_and_times_are_short() {
+        assert_eq!([900, 1_536, 5 << 30].map(size_text), ["900 B", "1.5 KiB", "5.0 GiB"]);
+        assert_eq!([59, 3_599, 90_000, 200_000].map(time_text), ["59 s", "59 min 59 s", "1 days 1 h", "2 days 7 h"]);
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads the content of a revision: its component, its configuration and its signature.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, fs};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use bytes::Bytes;
+use clap::Args;
+use kuorum_base::files;
+use kuorum_plugin_host::{Manifest, PluginSource, RequestedLimits, Urgency};
+use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
+use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATURE_BYTES, check_json};
+
+use super::registry::{self, Reference};
+use super::{builtin, wildcard};
+use crate::client::output;
+
+#[derive(Clone, Debug)]
+pub(crate) enum ComponentLocation {
+    /// A path, or `builtin:NAME`.
+    File(PathBuf),
+    Registry(Reference),
+}
+
+impl fmt::Display for ComponentLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => path.display().fmt(f),
+            Self::Registry(reference) => reference.fmt(f),
+        }
+    }
+}
+
+#[derive(Args, Clone, Default, PartialEq, Debug)]
+pub(crate) struct ConfigFlags {
+    /// A file with the plugin's configuration (default: {}).
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// The plugin's configuration, inline.
+    #[arg(long, value_name = "TEXT", conflicts_with = "config")]
+    pub(crate) config_json: Option<String>,
+}
+
+impl ConfigFlags {
+    /// The JSON that the plugin is given. Empty if there is no configuration.
+    pub(crate) fn text(&self) -> Result<String> {
+        let text = match &self.config {
+            Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
+            None => self.config_json.clone().unwrap_or_default(),
+        };
+        if text.len() > CONFIG_BYTES_MAX {
+            bail!(PluginChangeError::ConfigTooLarge);
+        }
+        if !text.is_empty() {
+            check_json(&text).map_err(|problem| match &self.config {
+                Some(path) => anyhow!("{}: {problem}", path.display()),
+                None => anyhow!(problem),
+            })?;
+            wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
+        }
+        Ok(text)
+    }
+}
+
+pub(crate) fn location(text: &str) -> Result<ComponentLocation, String> {
+    let reference = Reference::parse(text).transpose()?;
+    Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
+}
+
+/// Reads a component. Also returns its source: `builtin:NAME`, a reference by digest, or nothing for a file.
+pub(crate) async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
+    match location {
+        ComponentLocation::File(path) if builtin::is_named(path) => Ok((read(path)?, location.to_string())),
+        ComponentLocation::File(path) => Ok((read(path)?, String::new())),
+        ComponentLocation::Registry(reference) => {
+            let (component, pinned) = registry::pull(reference).await?;
+            output::say(&format!("{reference} is {pinned}"));
+            Ok((component, pinned.to_string()))
+        }
+    }
+}
+
+/// Reads the component in a file, or the one that `builtin:NAME` names.
+pub(crate) fn read(path: &Path) -> Result<Bytes> {
+    if builtin::is_named(path) {
+        return builtin::find(&path.to_string_lossy())?.component();
+    }
+    let component = fs::read(path).with_context(|| format!("component {}{}", path.display(), builtin::hint(path)))?;
+    if component.is_empty() {
+        bail!("component {} is empty", path.display());
+    }
+    Ok(component.into())
+}
+
+pub(crate) fn read_signature(path: &Path) -> Result<Bytes> {
+    let named = || format!("signature {}", path.display());
+    let signature = fs::read(path).with_context(named)?;
+    if signature.len() != SIGNATURE_BYTES {
+        bail!("{}: {}", named(), PluginChangeError::BadSignature(signature.len()));
+    }
+    Ok(signature.into())
+}
+
+/// The plugin to prepare, with read access to all prefixes that it requests.
+pub(crate) fn source(
+    manifest: &Manifest,
+    component: Bytes,
+    config: String,
+    external: PluginOutside,
+    limits: PluginLimits,
+) -> PluginSource {
+    PluginSource {
+        name: manifest.name.clone(),
+        number: 1,
+        component,
+        config: if config.is_empty() { "{}".to_owned() } else { config },
+        grants: manifest.kv_read.iter().map(|prefix| prefix.0.clone()).collect(),
+        external,
+        limits: RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms),
+        urgency: Urgency::Now,
+    }
+}

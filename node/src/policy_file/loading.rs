@@ -1,0 +1,101 @@
+//! Uploads a component, and follows the members while they prepare a revision.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use kuorum_proto::kuorum::v1::{
+    PluginLoadProgress, PluginLoadRequest, PluginPreparation, PluginUploadBegin, PluginUploadRequest,
+    plugin_upload_request,
+};
+
+use crate::client::connection::MemberConnection;
+use crate::client::output::{self, OutputFormat, member_label};
+
+/// The size of an upload message, which is what a member puts into one Raft log entry.
+const MESSAGE_BYTES: usize = 256 << 10;
+
+const MIB: usize = 1 << 20;
+
+/// Uploads a component. Returns whether the cluster needed its bytes.
+pub(crate) async fn upload(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    component: Bytes,
+    sha256: &Bytes,
+) -> Result<bool> {
+    let part = |part| PluginUploadRequest { part: Some(part) };
+    let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
+    let total_bytes = component.len();
+    let shows_progress = output == OutputFormat::Table && io::stderr().is_terminal();
+    let chunks = (0..total_bytes).step_by(MESSAGE_BYTES).map(move |from| {
+        let to = total_bytes.min(from + MESSAGE_BYTES);
+        if shows_progress {
+            write!(io::stderr(), "\ruploading {} of {} KiB", to >> 10, total_bytes >> 10).ok();
+        }
+        part(plugin_upload_request::Part::Chunk(component.slice(from..to)))
+    });
+    let begin = std::iter::once(part(plugin_upload_request::Part::Begin(begin)));
+    // There is no client timeout here. The member reports when it gives up.
+    let response = connection.client.upload(tokio_stream::iter(begin.chain(chunks))).await;
+    if shows_progress {
+        output::say("");
+    }
+    let response = response.map_err(|status| connection.error_of(&status))?.into_inner();
+    if output == OutputFormat::Table {
+        #[expect(clippy::cast_precision_loss, reason = "shown with one digit")]
+        let mib = total_bytes as f64 / MIB as f64;
+        match response.was_there {
+            true => output::say(&format!("the cluster has the component already ({mib:.1} MiB)")),
+            false => output::say(&format!("uploaded {mib:.1} MiB")),
+        }
+    }
+    Ok(!response.was_there)
+}
+
+/// Follows the members until all have acknowledged or the wait is over. Returns their last state.
+pub(crate) async fn follow(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    request: PluginLoadRequest,
+) -> Result<PluginLoadProgress> {
+    let mut progress = connection.call(async |client| client.load(request).await).await?;
+    let mut last: Option<PluginLoadProgress> = None;
+    while let Some(next) = progress.message().await.map_err(|status| connection.error_of(&status))? {
+        if output == OutputFormat::Table {
+            show_progress(last.as_ref(), &next);
+        }
+        last = Some(next);
+    }
+    last.context("the member ended the answer before it said anything")
+}
+
+/// Prints the changes since the previous message.
+fn show_progress(before: Option<&PluginLoadProgress>, now: &PluginLoadProgress) {
+    if before.is_none() {
+        let was_there = if now.was_there { ", which was there already" } else { "" };
+        output::say(&format!("revision {} of {}{was_there}", now.revision, now.name));
+    }
+    for member in now.members.iter().filter(|member| member.acknowledged) {
+        let is_shown = before.is_some_and(|before| before.members.contains(member));
+        if !is_shown {
+            output::say(&format!("  {} {}", label(member), state(member)));
+        }
+    }
+}
+
+pub(crate) fn is_ready(member: &PluginPreparation) -> bool {
+    member.acknowledged && member.failure.is_empty()
+}
+
+pub(crate) fn label(member: &PluginPreparation) -> String {
+    member_label(member.member_id, &member.member_name, member.is_learner)
+}
+
+pub(crate) fn state(member: &PluginPreparation) -> String {
+    match (member.acknowledged, member.failure.as_str()) {
+        (true, "") => "is ready".to_owned(),
+        (true, failure) => format!("can't prepare it: {failure}"),
+        (false, _) => "has not answered".to_owned(),
+    }
+}

@@ -1,6 +1,6 @@
 //! Compaction: how much history may be discarded, and which member defragments?
 //!
-//! The host calls the plugin periodically. Whatever a plan says, the host never compacts past a running backup or above the
+//! The host calls the plugin periodically. Whatever a plan says, the host never compacts above the
 //! applied revision, keeps a minimum of history, and defragments one member at a time, the leader last.
 //!
 //! ```

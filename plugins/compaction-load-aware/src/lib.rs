@@ -107,9 +107,6 @@ fn target(input: &Input, keep: Keep, watcher_lag_max: Option<u32>) -> Option<Rev
         // A compaction also removes overwritten keys at the revision itself, and the watcher needs those.
         to = to.min(needed - 1);
     }
-    if let Some(floor) = input.backup_floor {
-        to = to.min(floor - 1);
-    }
     (to > input.ctx.compact_revision).then_some(to)
 }
 

@@ -100,8 +100,6 @@ fn near_the_quota_nothing_is_waited_for_but_a_backup() {
     check(config, &input, None, "it is outside the windows");
     input.members[1].db_bytes = 850;
     check(config, &input, Some(5500), "revisions up to 5500 are not needed, and the quota is near");
-    input.backup_floor = Some(2000);
-    check(config, &input, Some(1999), "revisions up to 1999 are not needed, and the quota is near");
 }
 
 #[test]

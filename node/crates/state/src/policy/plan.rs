@@ -56,8 +56,6 @@ pub struct CompactionBounds {
     pub applied: Revision,
     /// The newest revision that is known to be older than [`HISTORY_MS_MIN`].
     pub aged_revision: Option<Revision>,
-    /// The lowest revision that a running backup needs.
-    pub backup_floor: Option<Revision>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,7 +70,7 @@ impl CompactionBounds {
     /// The bounds of a store with this timeline, at a wall-clock time.
     pub fn new(compacted: Revision, applied: Revision, marks: &[TimelineMark], clock_ms: u64) -> Self {
         let aged_revision = timeline::revision_at(marks, clock_ms.saturating_sub(HISTORY_MS_MIN));
-        Self { compacted, applied, aged_revision, backup_floor: None }
+        Self { compacted, applied, aged_revision }
     }
 
     /// Clamps the revision that a plugin requested to the guard rails.
@@ -81,11 +79,9 @@ impl CompactionBounds {
             return ClampedCompaction { to: None, clamped_by: None, held_back: None };
         };
         let aged = self.aged_revision.unwrap_or(Revision(0));
-        let floor = self.backup_floor.map_or(requested, |floor| Revision(floor.0 - 1));
         let bounds = [
             (self.applied, "the current revision", "that revision does not exist yet"),
             (aged, "the history of the last minute", "the history of the last minute is always kept"),
-            (floor, "a backup that is under way", "a backup that is under way needs that history"),
         ];
         let (bound, by, reason) = bounds.into_iter().min_by_key(|(bound, ..)| *bound).expect("there are bounds");
         let to = Some(requested.min(bound)).filter(|to| *to > self.compacted && to.0 > 0);
@@ -183,12 +179,8 @@ impl ChangeRate {
 mod tests {
     use super::*;
 
-    const BOUNDS: CompactionBounds = CompactionBounds {
-        compacted: Revision(10),
-        applied: Revision(100),
-        aged_revision: Some(Revision(80)),
-        backup_floor: None,
-    };
+    const BOUNDS: CompactionBounds =
+        CompactionBounds { compacted: Revision(10), applied: Revision(100), aged_revision: Some(Revision(80)) };
 
     #[track_caller]
     fn check(bounds: CompactionBounds, requested: impl Into<Option<i64>>, to: impl Into<Option<i64>>, clamped: bool) {
@@ -209,8 +201,6 @@ mod tests {
         check(CompactionBounds { applied: Revision(70), ..BOUNDS }, 75, 70, true);
         check(CompactionBounds { aged_revision: None, ..BOUNDS }, 50, None, true);
         check(CompactionBounds { aged_revision: Some(Revision(10)), ..BOUNDS }, 50, None, true);
-        check(CompactionBounds { backup_floor: Some(Revision(40)), ..BOUNDS }, 50, 39, true);
-        check(CompactionBounds { backup_floor: Some(Revision(11)), ..BOUNDS }, 50, None, true);
         let fresh = CompactionBounds { compacted: Revision(-1), ..BOUNDS };
         check(fresh, 0, None, false);
         check(fresh, 1, 1, false);

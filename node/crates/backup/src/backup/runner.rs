@@ -25,7 +25,7 @@ use crossbeam_channel::{Receiver, select};
 use kuorum_base::clock::{now_ms, throttle, unix_ms};
 use kuorum_base::warn;
 use kuorum_config::age::Recipient;
-use kuorum_policy::jobs::backup_plan::{Backoff, BackupPlanner, POLL_INTERVAL};
+use kuorum_policy::jobs::backup_plan::{Backoff, BackupPlanner, POLL_INTERVAL, ScheduleClocks};
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_raft::consensus;
 use kuorum_state::cluster::{HeaderFields, Members};
@@ -93,10 +93,7 @@ pub(super) struct BackupRunner {
     backups: Vec<ExistingBackup>,
     /// The last backup of the newest chain.
     newest: Option<ExistingBackup>,
-    /// The ages of the newest full backup and of the newest of all.
-    full_age: BackupAge,
-    tip_age: BackupAge,
-    retention: RetentionClock,
+    clocks: ScheduleClocks,
     /// When the target was last listed, and when to list it again.
     listed_ms: Option<u64>,
     list_at_ms: u64,
@@ -131,7 +128,7 @@ impl BackupRunner {
         {
             warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
         }
-        let retention = RetentionClock::resume(state.ageing_ms());
+        let clocks = ScheduleClocks::resume(state.ageing_ms());
         let planner = BackupPlanner {
             schedule: deps.schedule,
             plugins: deps.plugins.clone(),
@@ -151,9 +148,7 @@ impl BackupRunner {
             history: 0,
             backups: Vec::new(),
             newest: None,
-            full_age: BackupAge::default(),
-            tip_age: BackupAge::default(),
-            retention,
+            clocks,
             listed_ms: None,
             list_at_ms: 0,
             operator_list_at_ms: 0,
@@ -269,8 +264,7 @@ impl BackupRunner {
         }
         self.newest = tip(&backups).cloned();
         let clocks = (self.now_ms(), unix_ms());
-        self.full_age.track(newest_full(&backups), clocks, self.listed_ms);
-        self.tip_age.track(self.newest.as_ref(), clocks, self.listed_ms);
+        self.clocks.track(&backups, clocks, self.listed_ms);
         self.backups = backups;
         self.deps.handle.set_backups(&self.backups);
     }

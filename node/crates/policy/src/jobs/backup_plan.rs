@@ -14,7 +14,8 @@ use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, with_cpu_ms};
 use kuorum_raft::consensus;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{
-    BackupAction, BackupAges, BackupPlan, BuiltinBackupSchedule, ExistingBackup, RetentionClock, tip,
+    BackupAction, BackupAge, BackupAges, BackupPlan, BuiltinBackupSchedule, ExistingBackup, RetentionClock,
+    newest_full, tip,
 };
 use kuorum_state::policy::held_back::HeldBack;
 use kuorum_state::policy::plan;
@@ -83,6 +84,44 @@ pub struct PlanInput<'a> {
     /// True if restore points would be lost by waiting for the interval.
     pub is_urgent: bool,
     pub backups: &'a [ExistingBackup],
+}
+
+/// The clocks of a schedule, on a member and in the simulator.
+#[derive(Default)]
+pub struct ScheduleClocks {
+    /// The ages of the newest full backup and of the newest of all.
+    full_age: BackupAge,
+    tip_age: BackupAge,
+    pub retention: RetentionClock,
+}
+
+impl ScheduleClocks {
+    /// Resumes from the retention time that an earlier process reached.
+    pub fn resume(time_ms: u64) -> Self {
+        Self { retention: RetentionClock::resume(time_ms), ..Self::default() }
+    }
+
+    /// Follows a change of the backups. The times are those of [`BackupAge::track`].
+    pub fn track(&mut self, backups: &[ExistingBackup], clocks: (u64, u64), since_ms: Option<u64>) {
+        self.full_age.track(newest_full(backups), clocks, since_ms);
+        self.tip_age.track(tip(backups), clocks, since_ms);
+    }
+
+    pub fn ages(&self, now_ms: u64) -> BackupAges {
+        BackupAges { full_ms: self.full_age.at(now_ms), tip_ms: self.tip_age.at(now_ms) }
+    }
+
+    /// Advances to a monotonic and a wall-clock time. Returns the input for a store that has not changed.
+    pub fn step<'a>(
+        &'a mut self,
+        (now_ms, clock_ms): (u64, u64),
+        keep_ms: u64,
+        backups: &'a [ExistingBackup],
+    ) -> PlanInput<'a> {
+        self.retention.advance(now_ms, clock_ms, keep_ms, backups);
+        let (retention, ages) = (&self.retention, self.ages(now_ms));
+        PlanInput { now_ms, retention, ages, has_changes: false, is_urgent: false, backups }
+    }
 }
 
 impl PlanInput<'_> {

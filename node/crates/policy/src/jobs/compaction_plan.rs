@@ -126,18 +126,18 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         outcome
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult, cpu_ms: u64) -> u32 {
+    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult, cpu_ms: u64) -> u64 {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
         let bounds = CompactionBounds::new(store.compacted(), store.revision(), &stats.marks, ctx.now_ms);
-        let clamped = bounds.clamp(plan.compact_to.map(Revision));
-        let pause_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
-        let round = defrag_round(plan, &stats.members, self.context.member, pause_ms);
+        let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
+        let rails = GuardRails { bounds, members: &stats.members, leader: self.context.member, defrag_wait_ms };
+        let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
         if is_enforced && !self.is_enforced_now(active) {
             // The plugin was switched off or replaced during the call.
-            return plan.next_call_in_ms;
+            return pause_ms;
         }
         let outcomes = if is_enforced { &plans.enforced } else { &plans.shadow };
         match (clamped.clamped_by, clamped.to) {
@@ -147,7 +147,6 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         }
         let broadcaster = self.context.loaded_plugins.broadcaster();
         if broadcaster.has_listeners() {
-            let held_back = held_back(clamped, &round).chain(plan::pause_ms(plan.next_call_in_ms, cpu_ms).1);
             let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back);
             broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
         }
@@ -158,7 +157,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             }
             self.defragment(active, round, &stats.members, Term::new(ctx.raft_term)).await;
         }
-        plan.next_call_in_ms
+        pause_ms
     }
 
     fn count_failed(active: &ActivePlugin) {
@@ -255,20 +254,39 @@ impl<R: MemberRpcs> CompactionJob<R> {
     }
 }
 
-/// Applies the guard rails to the members that a plan names. `pause_ms` is the time until the next round is allowed.
-pub(crate) fn defrag_round(plan: &Plan, members: &[MemberSpace], leader: MemberId, pause_ms: u64) -> DefragOrder {
-    let check = |member: MemberId| {
-        check_space(members.iter().find(|space| space.member == member.0))?;
-        if pause_ms > 0 { Err("the last defragmentation was not long ago") } else { Ok(()) }
-    };
-    plan::defrag_order(plan.defragment.iter().map(|member| MemberId(*member)), leader, check)
+/// The state that limits a plan.
+pub(crate) struct GuardRails<'a> {
+    pub(crate) bounds: CompactionBounds,
+    pub(crate) members: &'a [MemberSpace],
+    pub(crate) leader: MemberId,
+    /// The time until the next defragmentation is allowed.
+    pub(crate) defrag_wait_ms: u64,
 }
 
-/// The parts of a plan that are not executed.
-pub(crate) fn held_back(clamped: ClampedCompaction, round: &DefragOrder) -> impl Iterator<Item = HeldBack> {
-    let skipped = round.skipped.iter();
-    let skipped = skipped.map(|&(member, reason)| HeldBack { part: PlanPart::Defragmentation(member), reason });
-    clamped.held_back.into_iter().chain(skipped)
+/// The effects of a plan, on a member and in the simulator.
+pub(crate) struct CompactionStep {
+    pub(crate) clamped: ClampedCompaction,
+    pub(crate) round: DefragOrder,
+    /// The pause before the next call.
+    pub(crate) pause_ms: u64,
+    pub(crate) held_back: Vec<HeldBack>,
+}
+
+impl GuardRails<'_> {
+    /// Decides what becomes of a plan whose call took `cpu_ms`.
+    pub(crate) fn step(&self, plan: &Plan, cpu_ms: u64) -> CompactionStep {
+        let clamped = self.bounds.clamp(plan.compact_to.map(Revision));
+        let check = |member: MemberId| {
+            check_space(self.members.iter().find(|space| space.member == member.0))?;
+            if self.defrag_wait_ms > 0 { Err("the last defragmentation was not long ago") } else { Ok(()) }
+        };
+        let round = plan::defrag_order(plan.defragment.iter().map(|member| MemberId(*member)), self.leader, check);
+        let (pause_ms, changed_pause) = plan::pause_ms(plan.next_call_in_ms, cpu_ms);
+        let skipped = round.skipped.iter();
+        let skipped = skipped.map(|&(member, reason)| HeldBack { part: PlanPart::Defragmentation(member), reason });
+        let held_back = clamped.held_back.into_iter().chain(skipped).chain(changed_pause).collect();
+        CompactionStep { clamped, round, pause_ms, held_back }
+    }
 }
 
 /// Returns the reason to skip a member's defragmentation. `None` means that the id is not a member of the cluster.

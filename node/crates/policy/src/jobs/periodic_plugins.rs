@@ -47,8 +47,8 @@ pub(super) trait PeriodicPolicy: 'static {
     fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Self::Answer, PluginFailure>;
 
     /// Counts and logs an answer, and executes it if the plugin is enforced. `cpu_ms` is what the call took. Returns
-    /// the delay that the plugin requests before its next call, in milliseconds.
-    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer, cpu_ms: u64) -> u32;
+    /// the pause before the next call, in milliseconds.
+    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer, cpu_ms: u64) -> u64;
 
     /// Counts a call that gave no answer.
     fn count_failed(active: &ActivePlugin);
@@ -158,7 +158,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
                 if active.is_enforced() {
                     self.fallback.end();
                 }
-                plan::pause_ms(self.policy.execute(&call, answer, cpu_ms).await, cpu_ms).0
+                self.policy.execute(&call, answer, cpu_ms).await
             }
             Err(failure) => {
                 let reason = failure.to_string();

@@ -94,31 +94,31 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         decided
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult, cpu_ms: u64) -> u32 {
+    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult, cpu_ms: u64) -> u64 {
         let (PeriodicCall { active, prepared, ctx, .. }, QuotaResult { decision, spent }) = (call, &decided);
         let text = decision_text(decision);
         metrics::get().count_quota_decision(&active.name, mode_label(active), alarm_text(decision.alarm));
-        let reviewed = active.is_enforced().then(|| {
+        let QuotaStep { change, pause_ms, held_back } = if active.is_enforced() {
             let before = self.context.registry.quota().decision().unwrap_or_default();
-            self.hold.review(&before, (&active.name, active.revision), decision, self.context.now_ms())
-        });
-        let held_back = reviewed.as_ref().and_then(|reviewed| reviewed.held_back);
-        let held_back = held_back.into_iter().chain(plan::pause_ms(decision.next_call_in_ms, cpu_ms).1);
+            self.hold.step(&before, (&active.name, active.revision), (decision, cpu_ms), self.context.now_ms())
+        } else {
+            QuotaStep::without_effect(decision, cpu_ms)
+        };
         let line = tail::with_held_back(&text, held_back);
         self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&line, *spent)));
-        if let Some(ReviewedDecision { change, next_call_in_ms, .. }) = reviewed {
+        if active.is_enforced() {
             if let Some(change) = change {
                 info!("a plugin decides", plugin = active.name.as_str(), revision = active.revision, decision = text);
                 self.propose(QuotaDecision { at_ms: unix_ms(), ..change }, Term::new(ctx.raft_term));
             }
-            return next_call_in_ms;
+            return pause_ms;
         }
         let summary = format!("{:?} {}", decision.alarm, decision.limits.len());
         if self.logged.is_new(self.context.now_ms(), &active.name, &summary) && prepared.may_log() {
             let (plugin, revision) = (active.name.as_str(), active.revision);
             info!("a plugin in shadow would decide", plugin = plugin, revision = revision, decision = text);
         }
-        decision.next_call_in_ms
+        pause_ms
     }
 
     fn count_failed(active: &ActivePlugin) {
@@ -145,12 +145,20 @@ pub(crate) fn raised_alarm(decision: &QuotaDecision, is_nospace: bool) -> Alarm 
     }
 }
 
-/// A plugin's decision after the guard rails.
-pub(crate) struct ReviewedDecision {
+/// The effects of a decision, on a member and in the simulator.
+pub(crate) struct QuotaStep {
     /// The decision to propose, without its time. `None` if it equals the active one.
     pub(crate) change: Option<QuotaDecision>,
-    pub(crate) next_call_in_ms: u32,
-    pub(crate) held_back: Option<HeldBack>,
+    /// The pause before the next call.
+    pub(crate) pause_ms: u64,
+    pub(crate) held_back: Vec<HeldBack>,
+}
+
+impl QuotaStep {
+    fn without_effect(decision: &Decision, cpu_ms: u64) -> Self {
+        let (pause_ms, changed_pause) = plan::pause_ms(decision.next_call_in_ms, cpu_ms);
+        Self { change: None, pause_ms, held_back: changed_pause.into_iter().collect() }
+    }
 }
 
 /// Keeps an alarm for a while once it is raised.
@@ -162,13 +170,13 @@ pub(crate) struct AlarmHold {
 
 impl AlarmHold {
     /// Compares the decision of a plugin's revision with the active one, and applies the guard rails.
-    pub(crate) fn review(
+    pub(crate) fn step(
         &mut self,
         before: &QuotaDecision,
         (plugin, revision): (&str, u64),
-        decision: &Decision,
+        (decision, cpu_ms): (&Decision, u64),
         now_ms: u64,
-    ) -> ReviewedDecision {
+    ) -> QuotaStep {
         let wanted = match decision.alarm {
             Alarm::None => QuotaAlarm::None,
             Alarm::Warn => QuotaAlarm::Warn,
@@ -193,7 +201,9 @@ impl AlarmHold {
         let next_call_in_ms =
             decision.next_call_in_ms.min(if alarm == wanted && is_same { u32::MAX } else { ALARM_MS_MIN });
         let held_back = HeldBack { part: PlanPart::LowerAlarm, reason: "an alarm lasts at least five seconds" };
-        ReviewedDecision { change, next_call_in_ms, held_back: (alarm != wanted).then_some(held_back) }
+        let mut held_back = Vec::from_iter((alarm != wanted).then_some(held_back));
+        held_back.extend(plan::pause_ms(decision.next_call_in_ms, cpu_ms).1);
+        QuotaStep { change, pause_ms: plan::pause_ms(next_call_in_ms, cpu_ms).0, held_back }
     }
 
     /// The alarm to propose. A higher one applies at once, a lower one only after [`ALARM_MS_MIN`].

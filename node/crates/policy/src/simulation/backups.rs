@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_state::policy::backup::{
-    BackupAction, BackupAge, BackupAges, BackupPlan, ExistingBackup, INTERVAL_MS_MIN, RetentionClock, deletable,
-    is_base, newest_full, tip,
+    BackupAction, BackupPlan, ExistingBackup, INTERVAL_MS_MIN, deletable, is_base, tip,
 };
 
 use super::store::whole;
 use super::{Cluster, Event, EventKind, SimulatedBackup};
 use crate::backup_id::{BackupId, BackupKind};
-use crate::jobs::backup_plan::{Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, URGENT_BYTES, plan_of};
+use crate::jobs::backup_plan::{
+    Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES, plan_of,
+};
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
 const BACKUP_FUEL: u64 = 60;
@@ -26,9 +27,7 @@ pub(super) struct BackupJob<'a> {
     reported: BTreeMap<String, usize>,
     /// The last backup of the newest chain, and the bytes that had been written by then.
     newest: Option<(ExistingBackup, f64)>,
-    full_age: BackupAge,
-    tip_age: BackupAge,
-    retention: RetentionClock,
+    clocks: ScheduleClocks,
     cached: CachedPlan,
     backoff: Backoff,
     due_ms: u64,
@@ -51,9 +50,7 @@ impl<'a> BackupJob<'a> {
             backups: Vec::new(),
             reported: BTreeMap::new(),
             newest: None,
-            full_age: BackupAge::default(),
-            tip_age: BackupAge::default(),
-            retention: RetentionClock::default(),
+            clocks: ScheduleClocks::default(),
             cached: CachedPlan::default(),
             backoff: Backoff::default(),
             due_ms: 0,
@@ -86,7 +83,7 @@ impl<'a> BackupJob<'a> {
             self.take(cluster, &plan);
         }
         let is_waiting = self.cached.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing);
-        let allowed_in_ms = INTERVAL_MS_MIN.saturating_sub(self.tip_age.at(cluster.now_ms));
+        let allowed_in_ms = INTERVAL_MS_MIN.saturating_sub(self.clocks.ages(cluster.now_ms).tip_ms);
         let call_in_ms = self.cached.until_ms.saturating_sub(cluster.now_ms);
         Ok(if is_waiting { call_in_ms.min(allowed_in_ms) } else { call_in_ms })
     }
@@ -94,14 +91,10 @@ impl<'a> BackupJob<'a> {
     fn plan(&mut self, cluster: &mut Cluster<'_>) -> Result<BackupPlan, KeepsState> {
         let (now_ms, clock_ms, schedule) = (cluster.now_ms, cluster.clock_ms(), cluster.load.backup_schedule);
         cluster.work += BACKUP_FUEL * self.backups.len() as u64;
-        self.retention.advance(now_ms, clock_ms, schedule.keep_ms, &self.backups);
         let state = PlanInput {
-            now_ms,
-            retention: &self.retention,
-            ages: BackupAges { full_ms: self.full_age.at(now_ms), tip_ms: self.tip_age.at(now_ms) },
             has_changes: self.newest.as_ref().is_none_or(|(newest, _)| newest.revision != cluster.store.revision().0),
             is_urgent: self.unsaved_bytes(cluster) > URGENT_BYTES,
-            backups: &self.backups,
+            ..self.clocks.step((now_ms, clock_ms), schedule.keep_ms, &self.backups)
         };
         if now_ms >= self.cached.until_ms {
             let db_bytes = cluster.store.db_bytes(0);
@@ -215,8 +208,7 @@ impl<'a> BackupJob<'a> {
     fn refresh(&mut self, cluster: &Cluster<'_>) {
         self.cached.expire();
         let clocks = (cluster.now_ms, cluster.clock_ms());
-        self.full_age.track(newest_full(&self.backups), clocks, Some(cluster.now_ms));
-        self.tip_age.track(self.newest.as_ref().map(|(newest, _)| newest), clocks, Some(cluster.now_ms));
+        self.clocks.track(&self.backups, clocks, Some(cluster.now_ms));
         let kept = || self.reported.values().map(|position| &cluster.report.backups[*position]);
         self.restorable = Restorable {
             backups: self.backups.len() as u64,

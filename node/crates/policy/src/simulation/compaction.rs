@@ -6,11 +6,10 @@ use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plan::{self, CompactionBounds};
 use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
-use kuorum_store::mvcc::revision::Revision;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind, LEADER};
-use crate::jobs::compaction_plan::{defrag_round, held_back, versions};
+use crate::jobs::compaction_plan::{CompactionStep, GuardRails, versions};
 use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
 
 /// The speed of compactions and defragmentations: 100 MB a second.
@@ -95,10 +94,10 @@ impl<'a> CompactionJob<'a> {
     ) -> u64 {
         let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
         let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
-        let clamped = bounds.clamp(plan.compact_to.map(Revision));
-        let round = defrag_round(plan, members, LEADER, self.defragments_from_ms.saturating_sub(now_ms));
-        let (pause_ms, changed_pause) = plan::pause_ms(plan.next_call_in_ms, cpu_ms);
-        cluster.hold_back(held_back(clamped, &round).chain(changed_pause));
+        let defrag_wait_ms = self.defragments_from_ms.saturating_sub(now_ms);
+        let rails = GuardRails { bounds, members, leader: LEADER, defrag_wait_ms };
+        let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
+        cluster.hold_back(held_back);
         if let Some(to) = clamped.to {
             let freed_bytes = cluster.compact(EventKind::Compaction, to, &plan.reason);
             let took_ms = u32::try_from(freed_bytes / DISK_BYTES_PER_MS).unwrap_or(u32::MAX);

@@ -4,7 +4,6 @@ use kuorum_plugin_host::Manifest;
 use kuorum_plugin_host::quota::{Input, MemberUsage, PrefixUsage};
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_proto::kuorum::v1::{QuotaAlarm, QuotaDecision};
-use kuorum_state::policy::plan;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind};
@@ -59,12 +58,13 @@ impl<'a> QuotaJob<'a> {
             (Ok(decision), cpu_ms) => (decision, cpu_ms),
             (Err(failure), cpu_ms) => return Ok(retry_ms(&failure, cpu_ms)),
         };
-        let reviewed = self.hold.review(&cluster.store.decision, (&self.manifest.name, 1), &decision, cluster.now_ms);
-        cluster.hold_back(reviewed.held_back.into_iter().chain(plan::pause_ms(decision.next_call_in_ms, cpu_ms).1));
-        if let Some(change) = reviewed.change {
+        let step =
+            self.hold.step(&cluster.store.decision, (&self.manifest.name, 1), (&decision, cpu_ms), cluster.now_ms);
+        cluster.hold_back(step.held_back);
+        if let Some(change) = step.change {
             decide(cluster, change);
         }
-        Ok(plan::pause_ms(reviewed.next_call_in_ms, cpu_ms).0)
+        Ok(step.pause_ms)
     }
 }
 

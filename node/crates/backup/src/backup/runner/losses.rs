@@ -65,7 +65,7 @@ impl BackupRunner {
                 self.state.set_loss(None)?;
             }
             // The lost backups would have expired by now.
-            (Some(loss), _) if self.retention.time_ms > loss.until_ms => self.state.set_loss(None)?,
+            (Some(loss), _) if self.clocks.retention.time_ms > loss.until_ms => self.state.set_loss(None)?,
             (None, Some(id)) if !is_there(&id) && !self.may_be_deleted(&id) => {
                 let loss = LostBackups { id, until_ms: unix_ms().saturating_add(self.deps.schedule.keep_ms) };
                 error!("the target has lost backups", reason = loss.to_string(), target = chosen.name.as_str());

@@ -21,7 +21,7 @@ impl BackupRunner {
     pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
         let mut expired = deletable(&self.backups, &plan.delete);
         let count = self.backups.len();
-        let old_ms = self.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
+        let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
         let is_abandoned = |object: &&ListedObject| {
             !object.is_complete && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
         };

@@ -78,20 +78,16 @@ impl BackupRunner {
     fn plan(&mut self) -> BackupPlan {
         // A backup that failed verification must be replaced, even if nothing has changed.
         let (now_ms, has_changes) = (self.now_ms(), self.verify_failure.is_some() || self.has_changes());
-        self.retention.advance(now_ms, unix_ms(), self.deps.schedule.keep_ms, &self.backups);
-        let (ages, is_urgent, retention, backups) = (self.ages(), self.is_urgent(), &self.retention, &self.backups);
-        let plan = self.planner.plan(PlanInput { now_ms, retention, ages, has_changes, is_urgent, backups });
+        let (is_urgent, keep_ms) = (self.is_urgent(), self.deps.schedule.keep_ms);
+        let input =
+            PlanInput { has_changes, is_urgent, ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.backups) };
+        let (plan, ages) = (self.planner.plan(input), input.ages);
         match &self.verify_failure {
             Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }
             }
             Some(_) | None => plan,
         }
-    }
-
-    fn ages(&self) -> BackupAges {
-        let now_ms = self.now_ms();
-        BackupAges { full_ms: self.full_age.at(now_ms), tip_ms: self.tip_age.at(now_ms) }
     }
 
     /// Whether restore points would be lost by waiting for the interval.
@@ -117,7 +113,7 @@ impl BackupRunner {
 
     /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each full backup.
     fn is_newest_recent(&self, due: &BackupAction) -> bool {
-        let (schedule, ages) = (&self.deps.schedule, self.ages());
+        let (schedule, ages) = (&self.deps.schedule, self.clocks.ages(self.now_ms()));
         let recent_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due);
         // That member may keep taking increments while each full backup fails.
         let is_full_late =

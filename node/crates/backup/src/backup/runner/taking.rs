@@ -183,7 +183,7 @@ impl BackupRunner {
     /// Records that a backup is about to be written.
     fn begin(&mut self, tip: &BackupRef) -> Result<(), BackupError> {
         self.state.set_history(self.history)?;
-        Ok(self.state.begin(tip, self.retention.time_ms)?)
+        Ok(self.state.begin(tip, self.clocks.retention.time_ms)?)
     }
 
     /// Records that a backup is complete.

@@ -1,14 +1,13 @@
-//! The `backup` thread: its state, its loop, and its cached listing of the target.
+//! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
 //!
 //! Each step lists the target if needed, plans, and waits for this member's turn ([`scheduling`]). It then takes a backup
 //! ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]).
-//!
-//! Listing many backups is slow. So the target is listed once per backup, and this member's own changes update the cache.
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
 //! removes the partial backup, and starts again.
 
 mod lineage;
+mod listing;
 mod losses;
 mod retention;
 mod scheduling;
@@ -37,7 +36,10 @@ use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use self::verifying::ChainDownload;
+use self::lineage::Lineage;
+use self::listing::Listing;
+use self::scheduling::Pace;
+use self::verifying::Verifier;
 use super::BackupHandle;
 use super::collector::Collector;
 use super::increment::MemberHash;
@@ -48,13 +50,6 @@ use super::verification::{WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
 use crate::encryption::FileKey;
 
-/// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
-/// 1/`LIST_TIME_DIVISOR` of the time.
-const LIST_INTERVAL_MS_MIN: u64 = 5_000;
-const LIST_INTERVAL_MS_MAX: u64 = 60_000;
-const LIST_TIME_DIVISOR: u64 = 100;
-/// Listings for operators take at most one part in this many of the time.
-const OPERATOR_LIST_DIVISOR: u64 = 4;
 /// How long a backup waits for a read index, which confirms that this member has all committed entries.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -85,39 +80,10 @@ pub(super) struct BackupRunner {
     collector: Collector,
     state: BackupState,
     planner: BackupPlanner,
-    /// The target's listing, sorted by id.
-    objects: Vec<ListedObject>,
-    /// This member's history, see [`super::origin`].
-    history: u64,
-    /// The complete backups of that history.
-    backups: Vec<ExistingBackup>,
-    /// The last backup of the newest chain.
-    newest: Option<ExistingBackup>,
     clocks: ScheduleClocks,
-    /// When the target was last listed, and when to list it again.
-    listed_ms: Option<u64>,
-    list_at_ms: u64,
-    /// The earliest time of the next listing for an operator.
-    operator_list_at_ms: u64,
-    /// The earliest time at which a gap or a wrong date may trigger an early full backup.
-    new_chain_at_ms: u64,
-    /// The earliest time to delete old backups.
-    delete_at_ms: u64,
-    /// The time since which a backup has been due.
-    due_since_ms: Option<u64>,
-    /// The earliest time of the next attempt, and the backoff after the next failure.
-    retry_at_ms: u64,
-    backoff: Backoff,
-    /// The earliest time of the next verification.
-    verify_at_ms: u64,
-    /// A backup that awaits verification, and this member's hash to compare it with.
-    unverified: Option<(String, MemberHash)>,
-    /// Why the last verification failed, and the number of consecutive failures.
-    verify_failure: Option<(String, u32)>,
-    /// The last download for a verification.
-    last_download: Option<ChainDownload>,
-    /// The file keys of the current chain, by backup id. They are never written to disk.
-    file_keys: BTreeMap<String, FileKey>,
+    listing: Listing,
+    pace: Pace,
+    verifier: Verifier,
 }
 
 impl BackupRunner {
@@ -138,31 +104,8 @@ impl BackupRunner {
             store: deps.store.clone(),
             plans: BTreeMap::new(),
         };
-        Self {
-            deps,
-            dir,
-            collector,
-            state,
-            planner,
-            objects: Vec::new(),
-            history: 0,
-            backups: Vec::new(),
-            newest: None,
-            clocks,
-            listed_ms: None,
-            list_at_ms: 0,
-            operator_list_at_ms: 0,
-            new_chain_at_ms: 0,
-            delete_at_ms: 0,
-            due_since_ms: None,
-            retry_at_ms: 0,
-            backoff: Backoff::default(),
-            verify_at_ms: 0,
-            unverified: None,
-            verify_failure: None,
-            last_download: None,
-            file_keys: BTreeMap::new(),
-        }
+        let (listing, pace, verifier) = (Listing::default(), Pace::default(), Verifier::default());
+        Self { deps, dir, collector, state, planner, clocks, listing, pace, verifier }
     }
 
     /// Runs until the stop channel closes.
@@ -190,7 +133,7 @@ impl BackupRunner {
                 },
                 default(POLL_INTERVAL) => {}
             }
-            if self.now_ms() >= self.retry_at_ms {
+            if self.now_ms() >= self.pace.retry_at_ms {
                 self.deps.handle.set_busy(true);
                 let outcome = self.step();
                 self.record_outcome(outcome);
@@ -204,39 +147,15 @@ impl BackupRunner {
     }
 
     fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
-        let started_ms = self.now_ms();
-        let listed = chosen.target.list();
-        let took_ms = self.now_ms() - started_ms;
-        self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
-        self.objects = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
-        self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        self.objects.retain(|object| !self.state.is_invalid(&object.meta.id));
-        // This member stopped while writing that backup, or does not know whether the upload completed.
-        if let Some(unfinished) = self.state.unfinished().cloned() {
-            let found = self.objects.iter().find(|object| object.meta.id == unfinished.id);
-            if found.is_some_and(|found| found.is_complete) {
-                // Keep it: other backups may build on it.
-                let is_full = found.is_some_and(|found| found.meta.base.is_none());
-                self.state.finish(unfinished, is_full)?;
-            } else {
-                if let Err(error) = chosen.target.remove(&unfinished.id) {
-                    // Some targets forbid removal. They still get new backups.
-                    let (id, error) = (unfinished.id.as_str(), error.to_string());
-                    warn!("an interrupted backup can't be removed", id = id, error = error);
-                }
-                self.objects.retain(|object| object.meta.id != unfinished.id);
-                self.state.forget_unfinished()?;
-            }
-        }
+        let listed = self.listing.read(&mut *chosen.target, &mut self.state, self.deps.started);
+        let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
-        self.history = self.choose_history(&all)?;
+        let Self { deps, collector, state, listing, .. } = self;
+        self.listing.history = Lineage { deps, collector, state, listing }.choose_history(&all)?;
         self.select_history(&all);
         self.check_loss(chosen, &all)?;
-        let (now_ms, interval_ms) = (self.now_ms(), self.deps.schedule.increment_interval_ms);
-        self.listed_ms = Some(now_ms);
-        self.list_at_ms =
-            now_ms + interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX).max(took_ms * LIST_TIME_DIVISOR);
+        self.listing.postpone(self.now_ms(), self.deps.schedule.increment_interval_ms, took_ms);
         self.check_gaps(&mut *chosen.target)?;
         self.release_spool()
     }
@@ -244,43 +163,34 @@ impl BackupRunner {
     /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full backup in
     /// progress may begin between the two, see [`BackupRunner::take_full`].
     fn release_spool(&self) -> Result<(), BackupError> {
-        let Some(newest) = &self.newest else { return Ok(()) };
-        let before = self.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
+        let Some(newest) = &self.listing.newest else { return Ok(()) };
+        let before = self.listing.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
         Ok(self.collector.spool.lock().release(before, Index::new(newest.index))?)
     }
 
     /// Recomputes the backups after a change to the cached listing.
     fn refresh_backups(&mut self) {
-        self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+        self.listing.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.select_history(&self.all_backups());
     }
 
     /// Selects the backups of this member's history.
     fn select_history(&mut self, all: &[ExistingBackup]) {
         let backups: Vec<ExistingBackup> =
-            all.iter().filter(|backup| backup.history == self.history).cloned().collect();
-        if backups != self.backups {
+            all.iter().filter(|backup| backup.history == self.listing.history).cloned().collect();
+        if backups != self.listing.backups {
             self.planner.expire_plans();
         }
-        self.newest = tip(&backups).cloned();
+        self.listing.newest = tip(&backups).cloned();
         let clocks = (self.now_ms(), unix_ms());
-        self.clocks.track(&backups, clocks, self.listed_ms);
-        self.backups = backups;
-        self.deps.handle.set_backups(&self.backups);
+        self.clocks.track(&backups, clocks, self.listing.listed_ms);
+        self.listing.backups = backups;
+        self.deps.handle.set_backups(&self.listing.backups);
     }
 
     /// Whether this member took the newest backup, and so should take the next one.
     fn owns_newest(&self) -> bool {
-        matches!((self.state.last_taken(), &self.newest), (Some(taken), Some(newest)) if taken.id == newest.id)
-    }
-
-    fn object(&self, id: &str) -> Option<&ListedObject> {
-        find(&self.objects, id)
-    }
-
-    /// The last Raft index in a backup, whichever member took it.
-    fn last_index(&self, id: &str) -> Option<Index> {
-        Some(Index::new(self.object(id)?.meta.raft_index))
+        matches!((self.state.last_taken(), &self.listing.newest), (Some(taken), Some(newest)) if taken.id == newest.id)
     }
 
     fn revision(&self) -> Revision {

@@ -10,8 +10,11 @@ use kuorum_base::warn;
 use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 use kuorum_wal::Index;
 
-use super::{BackupRunner, READ_INDEX_TIMEOUT};
+use super::listing::Listing;
+use super::{BackupParts, READ_INDEX_TIMEOUT};
+use crate::backup::collector::Collector;
 use crate::backup::origin::BackupOrigin;
+use crate::backup::state::BackupState;
 use crate::backup::writer::BackupError;
 
 /// The relation of a backup to this member's Raft log.
@@ -23,7 +26,15 @@ enum Relation {
     Unknown,
 }
 
-impl BackupRunner {
+/// The evidence for the choice of a history.
+pub(super) struct Lineage<'a> {
+    pub(super) deps: &'a BackupParts,
+    pub(super) collector: &'a Collector,
+    pub(super) state: &'a mut BackupState,
+    pub(super) listing: &'a Listing,
+}
+
+impl Lineage<'_> {
     /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
     pub(super) fn choose_history(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         let recorded = self.state.history();
@@ -51,7 +62,8 @@ impl BackupRunner {
             (None, Some(recorded)) if !has_left => (recorded, true),
             // Members that take their first backups at the same time choose the same id.
             (None, _) => {
-                let first = self.data_dirs().into_iter().next().filter(|first| !has_left && !histories.contains(first));
+                let first =
+                    self.deps.data_dirs().into_iter().next().filter(|first| !has_left && !histories.contains(first));
                 (first.unwrap_or_else(rand::random), has_left)
             }
         };
@@ -61,31 +73,14 @@ impl BackupRunner {
         Ok(history)
     }
 
-    /// The origin of a backup that this member takes.
-    pub(super) fn origin(&self, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { history: self.history, tail, members: self.members() }
-    }
-
     fn origin_of(&self, id: &str) -> Option<BackupOrigin> {
-        BackupOrigin::of(&self.object(id)?.meta)
-    }
-
-    /// The random ids of the members' data directories, ordered by member id.
-    fn data_dirs(&self) -> Vec<u64> {
-        let mut members = self.deps.members.list();
-        members.sort_by_key(|member| member.id);
-        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
-    }
-
-    #[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
-    fn members(&self) -> Vec<u32> {
-        self.data_dirs().into_iter().map(|number| number as u32).collect()
+        BackupOrigin::of(&self.listing.object(id)?.meta)
     }
 
     /// Whether a member that has no history yet may adopt this one.
     fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
-            Some(origin) => self.members().iter().any(|member| origin.members.contains(member)),
+            Some(origin) => self.deps.members().iter().any(|member| origin.members.contains(member)),
             None => self.state.shares_log_with(&full.id),
         }
     }
@@ -111,9 +106,28 @@ impl BackupRunner {
         }
         // Only a copy of this single member's data directory can have taken the backup.
         let is_alone = self.deps.members.list().len() == 1;
-        let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.members());
+        let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.deps.members());
         let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
         let is_suspect = self.state.is_forced() || (is_of_copy && self.state.history().is_some());
         if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
+    }
+}
+
+impl BackupParts {
+    /// The origin of a backup that this member takes.
+    pub(super) fn origin(&self, history: u64, tail: Option<u32>) -> BackupOrigin {
+        BackupOrigin { history, tail, members: self.members() }
+    }
+
+    /// The random ids of the members' data directories, ordered by member id.
+    fn data_dirs(&self) -> Vec<u64> {
+        let mut members = self.members.list();
+        members.sort_by_key(|member| member.id);
+        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
+    fn members(&self) -> Vec<u32> {
+        self.data_dirs().into_iter().map(|number| number as u32).collect()
     }
 }

@@ -18,11 +18,11 @@ impl BackupRunner {
     /// Checks for gaps before full backups that are new to this member. Fills those whose entries are in the spool, and reports
     /// each other gap once.
     pub(super) fn check_gaps(&mut self, target: &mut dyn Target) -> Result<(), BackupError> {
-        let Some(newest) = newest_full(&self.backups).map(|full| full.revision) else { return Ok(()) };
+        let Some(newest) = newest_full(&self.listing.backups).map(|full| full.revision) else { return Ok(()) };
         // Gaps older than this member's first listing are not reported.
         let checked = self.state.gaps_checked().unwrap_or(newest);
         let new: Vec<BackupGap> = match newest > checked {
-            true => gaps(&self.backups).into_iter().filter(|gap| gap.after.revision > checked).collect(),
+            true => gaps(&self.listing.backups).into_iter().filter(|gap| gap.after.revision > checked).collect(),
             false => Vec::new(),
         };
         for gap in new {
@@ -41,7 +41,7 @@ impl BackupRunner {
 
     /// Writes an increment over a gap. The member that took the full backup may have lacked what this one has.
     fn fill_gap(&mut self, target: &mut dyn Target, gap: &BackupGap) -> Result<(), BackupError> {
-        if self.verify_failure.is_some() {
+        if self.verifier.failure.is_some() {
             return Err(BackupError::new("the backups before it failed their verification"));
         }
         self.collector.collect();
@@ -78,7 +78,7 @@ impl BackupRunner {
     }
 
     pub(super) fn record_newest(&mut self) -> Result<(), BackupError> {
-        Ok(self.state.set_newest(self.newest.as_ref().map(|newest| newest.id.as_str()))?)
+        Ok(self.state.set_newest(self.listing.newest.as_ref().map(|newest| newest.id.as_str()))?)
     }
 
     /// Whether another member may have deleted a backup since the last listing.
@@ -87,7 +87,7 @@ impl BackupRunner {
         // Members may differ a little in their clocks and flags.
         let is_old = name.taken_ms.saturating_add(self.deps.schedule.keep_ms / 2) < unix_ms();
         let is_planned = self.deps.plugins.table().decider(PolicyKind::BackupSchedule).is_some();
-        self.newest.as_ref().is_some_and(|newest| newest.revision >= name.revision.0) && (is_old || is_planned)
+        self.listing.newest.as_ref().is_some_and(|newest| newest.revision >= name.revision.0) && (is_old || is_planned)
     }
 
     /// Tells the metrics and `backup list` whether backups are lost.
@@ -105,6 +105,6 @@ impl BackupRunner {
 
     /// The complete backups with this cluster's id, of every history.
     pub(super) fn all_backups(&self) -> Vec<ExistingBackup> {
-        restore::complete_backups(&self.objects, Some(self.deps.header.cluster_id.0))
+        restore::complete_backups(&self.listing.objects, Some(self.deps.header.cluster_id.0))
     }
 }

@@ -19,26 +19,26 @@ const UNFINISHED_MS_MIN: u64 = 86_400_000;
 impl BackupRunner {
     /// Deletes old backups, and what is left of unfinished ones.
     pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
-        let mut expired = deletable(&self.backups, &plan.delete);
-        let count = self.backups.len();
+        let mut expired = deletable(&self.listing.backups, &plan.delete);
+        let count = self.listing.backups.len();
         let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
         let is_abandoned = |object: &&ListedObject| {
             !object.is_complete && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
         };
-        expired.extend(self.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
-        let markers: Vec<String> = restore::markers(&self.objects)
+        expired.extend(self.listing.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
+        let markers: Vec<String> = restore::markers(&self.listing.objects)
             .filter(|(_, base)| expired.iter().any(|id| id == base))
             .map(|(id, _)| id.to_owned())
             .collect();
         expired.extend(markers);
         let refusal = self.remove(target, &expired);
-        if self.backups.len() < count {
-            info!("deleted old backups", count = count - self.backups.len());
+        if self.listing.backups.len() < count {
+            info!("deleted old backups", count = count - self.listing.backups.len());
         }
         if let Some(refusal) = refusal {
             warn!("old backups can't be deleted", reason = refusal.to_string());
             let is_transient = matches!(refusal, TargetError::Transient { .. });
-            self.delete_at_ms = self.now_ms() + if is_transient { BACKOFF_MS_MAX } else { DELETE_RETRY_MS };
+            self.pace.delete_at_ms = self.now_ms() + if is_transient { BACKOFF_MS_MAX } else { DELETE_RETRY_MS };
         }
     }
 
@@ -58,7 +58,7 @@ impl BackupRunner {
                 removed.insert(id);
                 continue;
             }
-            retained.extend(self.object(id).and_then(|object| object.meta.base.clone()));
+            retained.extend(self.listing.object(id).and_then(|object| object.meta.base.clone()));
             if let Err(error) = outcome {
                 // A transient error would hit the remaining backups too.
                 let is_transient = matches!(error, TargetError::Transient { .. });
@@ -69,7 +69,7 @@ impl BackupRunner {
             }
         }
         if !removed.is_empty() {
-            self.objects.retain(|object| !removed.contains(&object.meta.id));
+            self.listing.objects.retain(|object| !removed.contains(&object.meta.id));
             self.refresh_backups();
         }
         refusal

@@ -1,7 +1,7 @@
 //! Decides whether a backup is due, and whether it is this member's turn to take it.
 
 use kuorum_base::clock::unix_ms;
-use kuorum_policy::jobs::backup_plan::{PlanInput, URGENT_BYTES};
+use kuorum_policy::jobs::backup_plan::{Backoff, PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{BackupAction, BackupAges, BackupPlan};
 use kuorum_wal::Index;
@@ -21,6 +21,20 @@ const FULL_BYTES_PER_MS: u64 = 3_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
 
+/// The monotonic times that hold back the thread's next steps.
+#[derive(Default)]
+pub(super) struct Pace {
+    /// The earliest time at which a gap or a wrong date may trigger an early full backup.
+    pub(super) new_chain_at_ms: u64,
+    /// The earliest time to delete old backups.
+    pub(super) delete_at_ms: u64,
+    /// The time since which a backup has been due.
+    pub(super) due_since_ms: Option<u64>,
+    /// The earliest time of the next attempt, and the backoff after the next failure.
+    pub(super) retry_at_ms: u64,
+    pub(super) backoff: Backoff,
+}
+
 impl BackupRunner {
     /// Does what is due: lists, deletes, takes a backup, verifies.
     pub(super) fn step(&mut self) -> Result<(), BackupError> {
@@ -30,12 +44,12 @@ impl BackupRunner {
         }
         self.collector.tap.open();
         let Some(mut chosen) = self.deps.targets.choose() else { return Ok(()) };
-        if self.now_ms() >= self.list_at_ms {
+        if self.now_ms() >= self.listing.list_at_ms {
             self.list(&mut chosen)?;
         }
         let plan = self.plan();
         // Delete first, since the new backup may need the space. A failed deletion does not prevent the backup.
-        if self.owns_newest() && self.now_ms() >= self.delete_at_ms {
+        if self.owns_newest() && self.now_ms() >= self.pace.delete_at_ms {
             self.delete(&mut *chosen.target, &plan);
         }
         self.take_if_due(&mut chosen, &plan)?;
@@ -44,25 +58,25 @@ impl BackupRunner {
 
     fn take_if_due(&mut self, chosen: &mut ChosenTarget, plan: &BackupPlan) -> Result<(), BackupError> {
         if plan.action == BackupAction::Nothing {
-            self.due_since_ms = None;
+            self.pace.due_since_ms = None;
             return Ok(());
         }
         if !self.owns_newest() && self.is_newest_recent(&plan.action) {
             // The member that took the newest backup is probably taking a full one.
-            self.due_since_ms = None;
+            self.pace.due_since_ms = None;
             return Ok(());
         }
         let now_ms = self.now_ms();
-        let due_ms = *self.due_since_ms.get_or_insert(now_ms);
+        let due_ms = *self.pace.due_since_ms.get_or_insert(now_ms);
         if self.turn_delay_ms(&plan.action).is_none_or(|turn_delay_ms| now_ms < due_ms + turn_delay_ms) {
             return Ok(());
         }
         // Another member may have taken the backup meanwhile.
-        if self.listed_ms.is_none_or(|listed_ms| self.now_ms() > listed_ms + LIST_FRESH_MS) {
+        if self.listing.listed_ms.is_none_or(|listed_ms| self.now_ms() > listed_ms + LIST_FRESH_MS) {
             self.list(chosen)?;
         }
         let (plan, target) = (self.plan(), &mut *chosen.target);
-        if plan.action != BackupAction::Nothing && !self.owns_newest() && self.now_ms() >= self.delete_at_ms {
+        if plan.action != BackupAction::Nothing && !self.owns_newest() && self.now_ms() >= self.pace.delete_at_ms {
             // The member that should have deleted old backups is gone, and the target may be full.
             self.delete(target, &plan);
         }
@@ -71,18 +85,21 @@ impl BackupRunner {
             BackupAction::Full => drop(self.take(target, None)?),
             BackupAction::Increment(base) => drop(self.take(target, Some(&base))?),
         }
-        self.due_since_ms = None;
+        self.pace.due_since_ms = None;
         Ok(())
     }
 
     fn plan(&mut self) -> BackupPlan {
         // A backup that failed verification must be replaced, even if nothing has changed.
-        let (now_ms, has_changes) = (self.now_ms(), self.verify_failure.is_some() || self.has_changes());
+        let (now_ms, has_changes) = (self.now_ms(), self.verifier.failure.is_some() || self.has_changes());
         let (is_urgent, keep_ms) = (self.is_urgent(), self.deps.schedule.keep_ms);
-        let input =
-            PlanInput { has_changes, is_urgent, ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.backups) };
+        let input = PlanInput {
+            has_changes,
+            is_urgent,
+            ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.listing.backups)
+        };
         let (plan, ages) = (self.planner.plan(input), input.ages);
-        match &self.verify_failure {
+        match &self.verifier.failure {
             Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }
             }
@@ -92,20 +109,20 @@ impl BackupRunner {
 
     /// Whether restore points would be lost by waiting for the interval.
     fn is_urgent(&self) -> bool {
-        let Some(newest) = self.newest.as_ref().filter(|_| self.owns_newest()) else { return false };
+        let Some(newest) = self.listing.newest.as_ref().filter(|_| self.owns_newest()) else { return false };
         let is_large = self.collector.spool.lock().bytes_after(Index::new(newest.index)) > URGENT_BYTES;
-        is_large || (self.needs_new_chain() && self.now_ms() >= self.new_chain_at_ms)
+        is_large || (self.needs_new_chain() && self.now_ms() >= self.pace.new_chain_at_ms)
     }
 
     /// Whether the newest backup is useless as a base: entries after it are missing, or it is dated in the future.
     pub(super) fn needs_new_chain(&self) -> bool {
-        self.newest.as_ref().is_some_and(|newest| {
+        self.listing.newest.as_ref().is_some_and(|newest| {
             newest.is_misdated(unix_ms()) || !self.collector.spool.lock().has_all_after(Index::new(newest.index))
         })
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        let Some(newest) = self.newest.as_ref().filter(|_| !self.state.needs_full()) else { return true };
+        let Some(newest) = self.listing.newest.as_ref().filter(|_| !self.state.needs_full()) else { return true };
         let spool = self.collector.spool.lock();
         let changed = if spool.ends_in_gap() { spool.seen_through() } else { spool.end().changed };
         newest.revision != self.revision().0 || changed.get() > newest.index
@@ -124,7 +141,7 @@ impl BackupRunner {
     /// How long the due backup may take.
     fn duration_ms(&self, due: &BackupAction) -> u64 {
         let full_ms = self.deps.store.get().in_use_bytes() / FULL_BYTES_PER_MS;
-        match (due, &self.newest) {
+        match (due, &self.listing.newest) {
             (BackupAction::Full, Some(_)) => full_ms,
             // Perhaps no other member takes backups.
             (BackupAction::Full, None) => full_ms.min(TURN_MS_MAX),

@@ -44,7 +44,7 @@ impl BackupRunner {
         }
         // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
-        let Some(newest) = self.newest.clone().filter(|_| !request.is_full) else {
+        let Some(newest) = self.listing.newest.clone().filter(|_| !request.is_full) else {
             return self.take(&mut *chosen.target, None);
         };
         let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
@@ -59,7 +59,8 @@ impl BackupRunner {
 
     /// Refreshes the listing, since another member may have taken backups.
     pub(super) fn list_for_operator(&mut self) {
-        let Some(mut chosen) = self.deps.targets.choose().filter(|_| self.now_ms() >= self.operator_list_at_ms) else {
+        let Some(mut chosen) = self.deps.targets.choose().filter(|_| self.now_ms() >= self.listing.operator_list_at_ms)
+        else {
             return;
         };
         let outcome = self.list(&mut chosen);
@@ -75,7 +76,7 @@ impl BackupRunner {
             BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location))
         };
         self.list(chosen).map_err(list_failed)?;
-        if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
+        if self.listing.object(&taken.id).is_some_and(|listed| listed.is_complete) {
             return Ok(taken);
         }
         Err(BackupError::new(format!("the target accepted {}, but does not list it: check the target", taken.location)))
@@ -86,7 +87,7 @@ impl BackupRunner {
         let now_ms = self.now_ms();
         let problem = match &outcome {
             Ok(()) => {
-                let verify_failure = || self.verify_failure.as_ref().map(|(reason, _)| reason.clone());
+                let verify_failure = || self.verifier.failure.as_ref().map(|(reason, _)| reason.clone());
                 self.deps.targets.problem().or_else(|| self.overdue(now_ms)).or_else(verify_failure)
             }
             Err(failure) => Some(failure.to_string()),
@@ -98,12 +99,12 @@ impl BackupRunner {
             Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
         });
         match outcome {
-            Ok(()) => self.backoff = Backoff::default(),
+            Ok(()) => self.pace.backoff = Backoff::default(),
             Err(failure) => {
                 metrics::get().backups().failures.increment(1);
-                self.retry_at_ms = now_ms + self.backoff.next_ms(failure.retry_ms);
+                self.pace.retry_at_ms = now_ms + self.pace.backoff.next_ms(failure.retry_ms);
                 // The failed step may have changed the target, so list it again.
-                self.list_at_ms = 0;
+                self.listing.list_at_ms = 0;
             }
         }
         if problem != self.deps.handle.problem() {
@@ -116,8 +117,8 @@ impl BackupRunner {
     }
 
     fn overdue(&self, now_ms: u64) -> Option<String> {
-        let due_ms = self.due_since_ms?;
-        let last = self.newest.as_ref().map_or("there is none".to_owned(), |last| date::exact(last.taken_ms));
+        let due_ms = self.pace.due_since_ms?;
+        let last = self.listing.newest.as_ref().map_or("there is none".to_owned(), |last| date::exact(last.taken_ms));
         (now_ms - due_ms > OVERDUE_MS).then(|| format!("a backup is overdue, the last one: {last}"))
     }
 }

@@ -9,6 +9,7 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
+use super::verifying::hash;
 use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
 use crate::backup::TakenBackup;
 use crate::backup::increment::{IncrementHeader, MemberHash};
@@ -32,14 +33,14 @@ impl BackupRunner {
         let mut increment = None;
         match (self.base().filter(|_| !needs_new_chain), base) {
             (Some(newest), Some(base)) if base == newest.id => {
-                let member_hash = self.hash_if_due();
+                let member_hash = self.verifier.hash_if_due(&self.deps);
                 let taken = self.take_increment(target, &newest, member_hash).inspect_err(|failure| {
                     if failure.is_spool_error {
                         // Without the spool, the next backup is a full one.
                         self.collector.spool.lock().clear().ok();
                     }
                 })?;
-                self.unverified = member_hash.map(|member_hash| (taken.id.clone(), member_hash));
+                self.verifier.unverified = member_hash.map(|member_hash| (taken.id.clone(), member_hash));
                 // A gap may have arisen meanwhile.
                 increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
             }
@@ -53,7 +54,7 @@ impl BackupRunner {
             None => self.take_full(target)?,
         };
         if needs_new_chain {
-            self.new_chain_at_ms = self.now_ms().saturating_add(self.deps.schedule.increment_interval_ms);
+            self.pace.new_chain_at_ms = self.now_ms().saturating_add(self.deps.schedule.increment_interval_ms);
         }
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
@@ -67,7 +68,7 @@ impl BackupRunner {
     /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the same Raft
     /// log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
-        let newest = self.newest.as_ref().filter(|_| !self.state.needs_full())?;
+        let newest = self.listing.newest.as_ref().filter(|_| !self.state.needs_full())?;
         let end = self.collector.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
@@ -85,7 +86,7 @@ impl BackupRunner {
         let stop = self.deps.stop.clone();
         let snapshot = PreparedSnapshot::read(&store, &self.dir, &|| !is_closed(&stop))?;
         let (revision, index) = (snapshot.revision, snapshot.applied.index);
-        let member_hash = self.hash(revision.0);
+        let member_hash = hash(&store, revision.0);
         drop(store);
         if let Some(Err(failure)) = before.map(|before| self.take_increment(target, &before, member_hash)) {
             warn!("the previous chain of backups ends early", reason = failure.to_string());
@@ -94,11 +95,11 @@ impl BackupRunner {
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         self.collector.collect();
         let tail = self.collector.spool.lock().tail_at(index);
-        let origin = self.origin(tail);
+        let origin = self.deps.origin(self.listing.history, tail);
         self.begin(&tip)?;
-        self.file_keys.clear();
+        self.verifier.file_keys.clear();
         let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
-        self.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
+        self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
         self.finish(tip, BackupKind::Full, revision, receipt)
     }
 
@@ -175,14 +176,16 @@ impl BackupRunner {
         run: &SpoolRun,
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
-        let (header, origin) =
-            (IncrementHeader { cluster: self.deps.header.cluster_id.0, member_hash }, self.origin(run.end.tail));
+        let (header, origin) = (
+            IncrementHeader { cluster: self.deps.header.cluster_id.0, member_hash },
+            self.deps.origin(self.listing.history, run.end.tail),
+        );
         self.write(target, &tip.id, |writer| writer.increment((base, tip), (header, &origin), run))
     }
 
     /// Records that a backup is about to be written.
     fn begin(&mut self, tip: &BackupRef) -> Result<(), BackupError> {
-        self.state.set_history(self.history)?;
+        self.state.set_history(self.listing.history)?;
         Ok(self.state.begin(tip, self.clocks.retention.time_ms)?)
     }
 
@@ -222,9 +225,9 @@ impl BackupRunner {
             // A backup with this id is another member's. If this can't be recorded, the next listing checks again.
             self.state.forget_unfinished().ok();
         }
-        self.file_keys.extend(key.map(|key| (id.to_owned(), key)));
+        self.verifier.file_keys.extend(key.map(|key| (id.to_owned(), key)));
         if let Some(written) = written {
-            self.objects.push(written);
+            self.listing.objects.push(written);
             self.refresh_backups();
         }
         outcome

@@ -1,23 +1,25 @@
 //! Decides when to verify the newest backup, compares the restored store with this member's, and records the result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use kuorum_base::clock::unix_ms;
+use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
+use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
-use super::BackupRunner;
+use super::listing::Listing;
+use super::{BackupParts, BackupRunner};
 use crate::backup::increment::MemberHash;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};
 use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
 use crate::backup::writer::BackupError;
 use crate::backup::{CopyForm, encrypted, restore};
-use crate::encryption::DecryptionKeys;
+use crate::encryption::{DecryptionKeys, FileKey};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
 const VERIFY_TIME_DIVISOR: u64 = 10;
@@ -27,7 +29,7 @@ const DOWNLOADS_MAX: u64 = 4;
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
 /// The download of a chain from a plugin, for a verification.
-pub(super) struct ChainDownload {
+struct ChainDownload {
     full: Option<String>,
     bytes: u64,
     at_ms: u64,
@@ -48,72 +50,143 @@ impl ChainDownload {
     }
 }
 
-impl BackupRunner {
+#[derive(Default)]
+pub(super) struct Verifier {
+    /// The earliest time of the next verification.
+    verify_at_ms: u64,
+    /// A backup that awaits verification, and this member's hash to compare it with.
+    pub(super) unverified: Option<(String, MemberHash)>,
+    /// Why the last verification failed, and the number of consecutive failures.
+    pub(super) failure: Option<(String, u32)>,
+    last_download: Option<ChainDownload>,
+    /// The file keys of the current chain, by backup id. They are never written to disk.
+    pub(super) file_keys: BTreeMap<String, FileKey>,
+}
+
+impl Verifier {
     /// The current HashKV, if a verification is due.
-    pub(super) fn hash_if_due(&self) -> Option<MemberHash> {
-        if self.now_ms() >= self.verify_at_ms { self.hash(0) } else { None }
+    pub(super) fn hash_if_due(&self, deps: &BackupParts) -> Option<MemberHash> {
+        if now_ms(deps.started) >= self.verify_at_ms { hash(&deps.store.get(), 0) } else { None }
     }
 
-    /// This member's HashKV at a revision. `None` if a compaction prevents it.
-    pub(super) fn hash(&self, revision: i64) -> Option<MemberHash> {
-        let store = self.deps.store.get();
-        // A restored store could not reproduce a hash from before the last compaction.
-        let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
-        // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
-        let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
-        if revision > 0 && hash.hash_revision != revision {
+    /// Takes the backup to verify now, with its chain and the expected hash. It is to be restored in `dir`.
+    fn take_due(
+        &mut self,
+        deps: &BackupParts,
+        listing: &Listing,
+        chosen: &ChosenTarget,
+        dir: &Path,
+    ) -> Option<(String, Vec<ExistingBackup>, MemberHash)> {
+        let now_ms = now_ms(deps.started);
+        if now_ms < self.verify_at_ms {
             return None;
         }
-        let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
-        Some(MemberHash { revision, compacted, hash: hash.hash })
-    }
-
-    /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
-    pub(super) fn verify(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
-        if self.now_ms() < self.verify_at_ms {
-            return Ok(());
-        }
-        let newest = self.newest.as_ref().map(|newest| newest.id.as_str());
-        let Some((id, expected)) = self.unverified.clone().filter(|(id, _)| Some(id.as_str()) == newest) else {
-            return Ok(());
-        };
-        let chain: Vec<ExistingBackup> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
-        let download = ChainDownload::of(&chain, self.now_ms());
-        let interval_ms = self.deps.schedule.full_interval_ms;
+        let newest = listing.newest.as_ref().map(|newest| newest.id.as_str());
+        let (id, expected) = self.unverified.clone().filter(|(id, _)| Some(id.as_str()) == newest)?;
+        let chain: Vec<ExistingBackup> =
+            chain(&listing.backups, &id).unwrap_or_default().into_iter().cloned().collect();
+        let download = ChainDownload::of(&chain, now_ms);
+        let interval_ms = deps.schedule.full_interval_ms;
         if chosen.dir.is_none()
             && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms))
         {
-            return Ok(());
+            return None;
         }
         self.unverified = None;
         // A download is compressed, and takes about as much as the restored store.
-        let store_bytes = self.deps.store.get().in_use_disk_bytes().min(download.bytes);
+        let store_bytes = deps.store.get().in_use_disk_bytes().min(download.bytes);
         let needed_bytes = if chosen.dir.is_some() { store_bytes } else { 2 * store_bytes };
-        if needed_bytes > disk_reserve::available_bytes(&self.dir) {
+        if needed_bytes > disk_reserve::available_bytes(dir) {
             warn!(
                 "a backup is not verified: there is not enough free disk space",
                 id = id.as_str(),
                 "needed-bytes" = needed_bytes
             );
-            return Ok(());
+            return None;
         }
-        if !self.has_keys_of(&chain) {
+        if !self.has_keys_of(&listing.objects, &chain) {
             info!(
                 "a backup is not verified: the backups before it were encrypted by another process",
                 id = id.as_str()
             );
-            return Ok(());
+            return None;
         }
         self.last_download = Some(download);
+        Some((id, chain, expected))
+    }
+
+    /// Whether this process has the file keys of all encrypted backups in a chain.
+    fn has_keys_of(&self, objects: &[ListedObject], chain: &[ExistingBackup]) -> bool {
+        let is_encrypted = |object: &&ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
+        let encrypted: BTreeSet<&str> =
+            objects.iter().filter(is_encrypted).map(|object| object.meta.id.as_str()).collect();
+        chain.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !encrypted.contains(backup.id.as_str()))
+    }
+
+    fn restore(
+        &self,
+        dir: &Path,
+        (chosen, objects): (&mut ChosenTarget, &[ListedObject]),
+        chain: &[ExistingBackup],
+    ) -> Result<VerifyOutput, BackupError> {
+        let work_dir = dir.join(WORK_DIR);
+        remove_work_dir(&work_dir)?;
+        std::fs::create_dir_all(&work_dir)?;
+        let restored = self.restore_in(&work_dir, (chosen, objects), chain);
+        remove_work_dir(&work_dir)?;
+        restored
+    }
+
+    fn restore_in(
+        &self,
+        work_dir: &Path,
+        (chosen, objects): (&mut ChosenTarget, &[ListedObject]),
+        chain: &[ExistingBackup],
+    ) -> Result<VerifyOutput, BackupError> {
+        let newest = chain.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
+        let keys: String =
+            chain.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
+        match &chosen.dir {
+            Some(dir) => verification::restore(dir, &newest.id, work_dir, &keys),
+            None => {
+                let copies = work_dir.join("copies");
+                std::fs::create_dir_all(&copies)?;
+                let keys = DecryptionKeys::of_files(self.file_keys.values());
+                let to = (copies.as_path(), CopyForm::Compressed(&keys));
+                restore::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), to)?;
+                verification::restore(&copies, &newest.id, work_dir, "")
+            }
+        }
+    }
+}
+
+/// This member's HashKV at a revision. `None` if a compaction prevents it.
+pub(super) fn hash(store: &Store, revision: i64) -> Option<MemberHash> {
+    // A restored store could not reproduce a hash from before the last compaction.
+    let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
+    // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
+    let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
+    if revision > 0 && hash.hash_revision != revision {
+        return None;
+    }
+    let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
+    Some(MemberHash { revision, compacted, hash: hash.hash })
+}
+
+impl BackupRunner {
+    /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
+    pub(super) fn verify(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
+        let due = self.verifier.take_due(&self.deps, &self.listing, chosen, &self.dir);
+        let Some((id, chain, expected)) = due else { return Ok(()) };
         let started_ms = self.now_ms();
-        let restored = self.restore(chosen, &chain);
+        let restored = self.verifier.restore(&self.dir, (chosen, &self.listing.objects), &chain);
         let took_ms = self.now_ms() - started_ms;
-        self.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
+        self.verifier.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
         match is_equal {
             Ok((false, _)) => Ok(()),
             Ok((true, restored)) => {
-                self.verify_failure = None;
+                self.verifier.failure = None;
                 self.write_marker(&mut *chosen.target, &restored)?;
                 let (id, revision) = (restored.id.as_str(), restored.revision);
                 info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
@@ -132,48 +205,9 @@ impl BackupRunner {
                 self.list(chosen)?;
                 // Nothing may build on this backup, so the next one is a full one.
                 self.state.require_full()?;
-                let failures = self.verify_failure.as_ref().map_or(0, |(_, failures)| *failures) + 1;
-                self.verify_failure = Some((failure.to_string(), failures));
+                let failures = self.verifier.failure.as_ref().map_or(0, |(_, failures)| *failures) + 1;
+                self.verifier.failure = Some((failure.to_string(), failures));
                 Err(failure)
-            }
-        }
-    }
-
-    /// Whether this process has the file keys of all encrypted backups in a chain.
-    fn has_keys_of(&self, chain: &[ExistingBackup]) -> bool {
-        let is_encrypted = |object: &&ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
-        let encrypted: BTreeSet<&str> =
-            self.objects.iter().filter(is_encrypted).map(|object| object.meta.id.as_str()).collect();
-        chain.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !encrypted.contains(backup.id.as_str()))
-    }
-
-    fn restore(&self, chosen: &mut ChosenTarget, chain: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
-        let work_dir = self.dir.join(WORK_DIR);
-        remove_work_dir(&work_dir)?;
-        std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, chosen, chain);
-        remove_work_dir(&work_dir)?;
-        restored
-    }
-
-    fn restore_in(
-        &self,
-        work_dir: &Path,
-        chosen: &mut ChosenTarget,
-        chain: &[ExistingBackup],
-    ) -> Result<VerifyOutput, BackupError> {
-        let newest = chain.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
-        let keys: String =
-            chain.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
-        match &chosen.dir {
-            Some(dir) => verification::restore(dir, &newest.id, work_dir, &keys),
-            None => {
-                let copies = work_dir.join("copies");
-                std::fs::create_dir_all(&copies)?;
-                let keys = DecryptionKeys::of_files(self.file_keys.values());
-                let to = (copies.as_path(), CopyForm::Compressed(&keys));
-                restore::copy(&mut *chosen.target, &self.objects, &chain.iter().collect::<Vec<_>>(), to)?;
-                verification::restore(&copies, &newest.id, work_dir, "")
             }
         }
     }
@@ -186,9 +220,9 @@ impl BackupRunner {
         let member = self.deps.header.member_id;
         let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
         self.write(target, "", |writer| writer.marker(id, &restored.id, restored.revision, &text.to_string()))?;
-        let chain = chain(&self.backups, &restored.id).unwrap_or_default();
+        let chain = chain(&self.listing.backups, &restored.id).unwrap_or_default();
         let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
-        let older = restore::markers(&self.objects).filter(|(_, base)| is_older(base));
+        let older = restore::markers(&self.listing.objects).filter(|(_, base)| is_older(base));
         let older: Vec<String> = older.map(|(marker, _)| marker.to_owned()).collect();
         // A leftover marker is harmless.
         self.remove(target, &older);

@@ -1,0 +1,91 @@
+//! The cached listing of the target.
+//!
+//! Listing many backups is slow. So the target is listed once per backup, and this member's own changes update the cache.
+
+use std::time::Instant;
+
+use kuorum_base::clock::now_ms;
+use kuorum_base::warn;
+use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_wal::Index;
+
+use crate::backup::state::BackupState;
+use crate::backup::target::{ListedObject, Target, find};
+use crate::backup::writer::BackupError;
+
+/// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
+/// 1/`LIST_TIME_DIVISOR` of the time.
+const LIST_INTERVAL_MS_MIN: u64 = 5_000;
+const LIST_INTERVAL_MS_MAX: u64 = 60_000;
+const LIST_TIME_DIVISOR: u64 = 100;
+/// Listings for operators take at most one part in this many of the time.
+const OPERATOR_LIST_DIVISOR: u64 = 4;
+
+#[derive(Default)]
+pub(super) struct Listing {
+    /// Sorted by id.
+    pub(super) objects: Vec<ListedObject>,
+    /// This member's history, see [`crate::backup::origin`].
+    pub(super) history: u64,
+    /// The complete backups of that history.
+    pub(super) backups: Vec<ExistingBackup>,
+    /// The last backup of the newest chain.
+    pub(super) newest: Option<ExistingBackup>,
+    /// When the target was last listed, and when to list it again.
+    pub(super) listed_ms: Option<u64>,
+    pub(super) list_at_ms: u64,
+    /// The earliest time of the next listing for an operator.
+    pub(super) operator_list_at_ms: u64,
+}
+
+impl Listing {
+    /// Reads the objects, and settles this member's interrupted backup. Returns the milliseconds that the target took.
+    pub(super) fn read(
+        &mut self,
+        target: &mut dyn Target,
+        state: &mut BackupState,
+        started: Instant,
+    ) -> Result<u64, BackupError> {
+        let started_ms = now_ms(started);
+        let listed = target.list();
+        let took_ms = now_ms(started) - started_ms;
+        self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
+        self.objects = listed?;
+        self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+        self.objects.retain(|object| !state.is_invalid(&object.meta.id));
+        // This member stopped while writing that backup, or does not know whether the upload completed.
+        if let Some(unfinished) = state.unfinished().cloned() {
+            let found = self.objects.iter().find(|object| object.meta.id == unfinished.id);
+            if found.is_some_and(|found| found.is_complete) {
+                // Keep it: other backups may build on it.
+                let is_full = found.is_some_and(|found| found.meta.base.is_none());
+                state.finish(unfinished, is_full)?;
+            } else {
+                if let Err(error) = target.remove(&unfinished.id) {
+                    // Some targets forbid removal. They still get new backups.
+                    let (id, error) = (unfinished.id.as_str(), error.to_string());
+                    warn!("an interrupted backup can't be removed", id = id, error = error);
+                }
+                self.objects.retain(|object| object.meta.id != unfinished.id);
+                state.forget_unfinished()?;
+            }
+        }
+        Ok(took_ms)
+    }
+
+    /// Sets the time of the next listing, after one that took `took_ms`.
+    pub(super) fn postpone(&mut self, now_ms: u64, interval_ms: u64, took_ms: u64) {
+        self.listed_ms = Some(now_ms);
+        self.list_at_ms =
+            now_ms + interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX).max(took_ms * LIST_TIME_DIVISOR);
+    }
+
+    pub(super) fn object(&self, id: &str) -> Option<&ListedObject> {
+        find(&self.objects, id)
+    }
+
+    /// The last Raft index in a backup, whichever member took it.
+    pub(super) fn last_index(&self, id: &str) -> Option<Index> {
+        Some(Index::new(self.object(id)?.meta.raft_index))
+    }
+}

@@ -2,8 +2,8 @@
 //! and reads the compiled code back.
 //!
 //! The compiler handles untrusted input, and some files cost it far more than their size suggests (see `inspect`). So the child
-//! first sets rlimits on address space, CPU time and file size. It dies with the node, and is killed at its timeout. An error
-//! in the plugin comes back as one line.
+//! first sets rlimits on address space, CPU time and file size. It dies with the node. It has no wall-clock limit, so a busy
+//! machine only delays it. An error in the plugin comes back as one line.
 //!
 //! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine without idle
 //! time it would never finish, so after a while it is restarted with only a higher nice value. Code that requests are waiting
@@ -45,10 +45,8 @@ const MEMORY_DIVISOR: u64 = 2;
 /// The CPU time limit: a base, plus an amount per MiB of the file. A component of 100 KB takes 0.1 s, one of 18 MB takes 15 s.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 4;
-/// The wall-clock timeout is longer, to allow for other load on the machine.
-const WALL_SECONDS_PER_CPU_SECOND: u64 = 3;
-/// The SCHED_IDLE attempt gets the timeout divided by this. That is three seconds for a small component.
-const IDLE_DIVISOR: u32 = 10;
+/// The SCHED_IDLE attempt may last for the CPU time limit divided by this. That is three seconds for a small component.
+const IDLE_DIVISOR: u64 = 3;
 /// The size limit of compiled code, which is about five times the size of its source.
 pub(super) const COMPILED_BYTES_MAX: usize = 512 << 20;
 const ERROR_BYTES_MAX: u64 = 2 * 1024;
@@ -80,7 +78,7 @@ pub enum Urgency {
 #[derive(Clone, Debug)]
 pub enum Compiler {
     /// In a child process. Without a `program` it runs the node's own binary.
-    Process { program: Option<PathBuf>, arguments: Vec<String>, timeout: Option<Duration> },
+    Process { program: Option<PathBuf>, arguments: Vec<String> },
     /// On the calling thread, without limits. Unit test binaries have no `plugin-compile` subcommand.
     #[cfg(any(test, feature = "testing"))]
     InProcess,
@@ -89,29 +87,27 @@ pub enum Compiler {
 impl Compiler {
     /// Compiles with the node's own binary.
     pub fn own_binary() -> Self {
-        Self::Process { program: None, arguments: vec![COMPILE_ARGUMENT.to_owned()], timeout: None }
+        Self::Process { program: None, arguments: vec![COMPILE_ARGUMENT.to_owned()] }
     }
 
-    /// Compiles a file. Returns within a bounded time.
+    /// Compiles a file. Takes bounded CPU time.
     pub(super) fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
         match self {
-            Self::Process { program, arguments, timeout } => {
-                let timeout =
-                    timeout.unwrap_or(Duration::from_secs(cpu_seconds(file.len()) * WALL_SECONDS_PER_CPU_SECOND));
+            Self::Process { program, arguments } => {
+                let idle_timeout = Duration::from_secs(cpu_seconds(file.len()) / IDLE_DIVISOR);
                 let compiled_within = |timeout, args: &[&str]| {
                     let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
                     command.arg0("kuorum").args(arguments).args(args);
                     run(command, file, timeout)
                 };
                 let code = match urgency {
-                    Urgency::Now => compiled_within(timeout, &[])?,
-                    Urgency::Background => match compiled_within(timeout / IDLE_DIVISOR, &[WHEN_IDLE])? {
-                        None => compiled_within(timeout, &[NICER])?,
+                    Urgency::Now => compiled_within(Duration::MAX, &[])?,
+                    Urgency::Background => match compiled_within(idle_timeout, &[WHEN_IDLE])? {
+                        None => compiled_within(Duration::MAX, &[NICER])?,
                         code => code,
                     },
                 };
-                let late = || format!("compiling it took longer than {} s", timeout.as_secs_f32());
-                code.ok_or_else(|| CompileError::Transient(late()))
+                Ok(code.expect("the last attempt has no timeout"))
             }
             #[cfg(any(test, feature = "testing"))]
             Self::InProcess => compile_file(file).map_err(CompileError::Refused),
@@ -169,9 +165,9 @@ fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> 
 }
 
 fn wait_for_end(child: &mut Child, timeout: Duration) -> io::Result<bool> {
-    let deadline = engine::now() + timeout;
+    let began = engine::now();
     while child.try_wait()?.is_none() {
-        if engine::now() >= deadline {
+        if began.elapsed() >= timeout {
             return Ok(false);
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -313,63 +309,54 @@ pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, String> {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, timeout: Duration) -> Result<Vec<u8>, CompileError> {
-        shell_by(Urgency::Background, script, timeout)
+    fn shell(script: &str) -> Result<Vec<u8>, CompileError> {
+        shell_by(Urgency::Background, script)
     }
 
-    fn shell_by(urgency: Urgency, script: &str, timeout: Duration) -> Result<Vec<u8>, CompileError> {
+    fn shell_by(urgency: Urgency, script: &str) -> Result<Vec<u8>, CompileError> {
         let arguments = vec!["-c".to_owned(), script.to_owned()];
-        let compiler = Compiler::Process { program: Some("/bin/sh".into()), arguments, timeout: Some(timeout) };
+        let compiler = Compiler::Process { program: Some("/bin/sh".into()), arguments };
         compiler.compile(&vec![7; 1 << 20], urgency)
     }
 
-    const LONG: Duration = Duration::from_secs(60);
-
     #[test]
     fn stdout_is_the_code() {
-        assert_eq!(shell("cat", LONG).unwrap(), vec![7; 1 << 20]);
+        assert_eq!(shell("cat").unwrap(), vec![7; 1 << 20]);
     }
 
     #[test]
     fn stderr_becomes_a_one_line_error() {
-        let error = shell("echo 'no such' >&2; echo '  code' >&2; exit 1", LONG).unwrap_err();
+        let error = shell("echo 'no such' >&2; echo '  code' >&2; exit 1").unwrap_err();
         assert!(matches!(&error, CompileError::Refused(text) if text == "no such code"), "{error:?}");
     }
 
     #[test]
-    fn it_is_killed_at_the_timeout() {
-        let error = shell("exec sleep 3600", Duration::from_millis(50)).unwrap_err();
-        assert!(matches!(&error, CompileError::Transient(text) if text.contains("longer than 0.05 s")), "{error:?}");
-    }
-
-    #[test]
     fn it_restarts_when_no_cpu_becomes_idle() {
-        let code =
-            shell(r#"case $0 in when-idle) exec sleep 3600 ;; *) cat ;; esac"#, Duration::from_secs(20)).unwrap();
+        let code = shell(r#"case $0 in when-idle) exec sleep 3600 ;; *) cat ;; esac"#).unwrap();
         assert_eq!(code, vec![7; 1 << 20]);
     }
 
     #[test]
     fn it_does_not_wait_for_idle_processors_when_it_is_needed_now() {
         // Without a further argument, `$0` is the process name.
-        let code = shell_by(Urgency::Now, r#"case $0 in kuorum) cat ;; *) exec sleep 3600 ;; esac"#, LONG).unwrap();
+        let code = shell_by(Urgency::Now, r#"case $0 in kuorum) cat ;; *) exec sleep 3600 ;; esac"#).unwrap();
         assert_eq!(code, vec![7; 1 << 20]);
     }
 
     #[test]
     fn a_limit_that_ends_it_is_named() {
-        let error = shell("kill -XCPU $$", LONG).unwrap_err();
+        let error = shell("kill -XCPU $$").unwrap_err();
         assert!(matches!(&error, CompileError::OverLimit(text) if text.contains("processor time")), "{error:?}");
-        let error = shell("kill -KILL $$", LONG).unwrap_err();
+        let error = shell("kill -KILL $$").unwrap_err();
         assert!(matches!(&error, CompileError::Transient(text) if text.contains("was killed")), "{error:?}");
-        let error = shell("kill -ABRT $$", LONG).unwrap_err();
+        let error = shell("kill -ABRT $$").unwrap_err();
         let (CompileError::OverLimit(text) | CompileError::Transient(text)) = &error else { panic!("{error:?}") };
         assert!(text.contains("bytes of memory"), "{text}");
     }
 
     #[test]
     fn a_program_that_is_not_there_is_an_error_of_this_member() {
-        let compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new(), timeout: None };
+        let compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new() };
         assert!(matches!(compiler.compile(b"", Urgency::Now), Err(CompileError::Io(_))));
     }
 }

@@ -237,7 +237,7 @@ impl PluginHost {
         self.listener = Some(listener);
     }
 
-    /// Prepares a revision for calls. Blocks for a bounded time while its component compiles.
+    /// Prepares a revision for calls. Blocks while its component compiles.
     pub fn prepare(&self, revision: &PluginSource) -> Result<PreparedPlugin, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;

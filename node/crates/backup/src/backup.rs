@@ -20,6 +20,7 @@
 //! member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each backup names its
 //! [`origin`], which tells clusters with the same id apart.
 
+mod blobs;
 mod block;
 mod collector;
 mod directory;

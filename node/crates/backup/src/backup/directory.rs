@@ -20,6 +20,7 @@ use kuorum_base::files::{self, disk_reserve, removal};
 use kuorum_policy::backup_id::BackupId;
 use serde::{Deserialize, Serialize};
 
+use super::blobs::{self, Blobs};
 use super::ignore_not_found;
 use super::target::{
     Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
@@ -33,6 +34,8 @@ const META_BYTES_MAX: u64 = 16 << 10;
 
 pub(crate) struct DirectoryTarget {
     path: PathBuf,
+    /// Empty on a member, which must not delete the backups of a plugin.
+    blobs: Blobs,
 }
 
 /// The content of `meta.json`.
@@ -65,7 +68,12 @@ impl MetaFile {
 impl DirectoryTarget {
     /// The directory need not exist until it is used.
     pub(crate) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned() }
+        Self { path: path.to_owned(), blobs: Blobs::new() }
+    }
+
+    /// Opens a directory to read it. It may also have backups in [the layout of plugins](blobs).
+    pub(crate) fn for_reading(path: &Path) -> Result<Self, TargetError> {
+        Ok(Self { path: path.to_owned(), blobs: blobs::list(path).map_err(io_error(path))? })
     }
 
     /// Whether this backup was ever completed. The disk may have lost a part of it since.
@@ -75,7 +83,10 @@ impl DirectoryTarget {
 
     /// The data file of a complete backup.
     pub(crate) fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
-        Ok(self.path_of(id)?.join(DATA_FILE))
+        match self.blobs.get(id) {
+            Some((_, file)) => Ok(file.clone()),
+            None => Ok(self.path_of(id)?.join(DATA_FILE)),
+        }
     }
 
     fn path_of(&self, id: &str) -> Result<PathBuf, TargetError> {
@@ -92,7 +103,7 @@ impl DirectoryTarget {
 
     /// The newest `max` names in the directory. Names that are no backup ids are dropped first.
     fn names(&self, max: usize) -> Result<BTreeSet<(bool, String)>, TargetError> {
-        let mut names = BTreeSet::new();
+        let mut names: BTreeSet<_> = self.blobs.keys().map(|id| (true, id.clone())).collect();
         for entry in fs::read_dir(&self.path).map_err(io_error(&self.path))? {
             let Ok(name) = entry.map_err(io_error(&self.path))?.file_name().into_string() else { continue };
             names.insert((BackupId::parse(name.strip_suffix(PART_SUFFIX).unwrap_or(&name)).is_some(), name));
@@ -105,6 +116,9 @@ impl DirectoryTarget {
 
     /// Reads a directory entry by name: a backup's id, with `.part` if it is unfinished. `None` if it is no backup.
     pub(super) fn object(&self, name: &str) -> Result<Option<ListedObject>, TargetError> {
+        if let Some((object, _)) = self.blobs.get(name) {
+            return Ok(Some(object.clone()));
+        }
         let (id, is_complete) = name.strip_suffix(PART_SUFFIX).map_or((name, true), |id| (id, false));
         if check_id(id).is_err() {
             return Ok(None);

@@ -193,8 +193,14 @@ pub fn fetch(
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
 pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
-    let mut directory = DirectoryTarget::new(dir);
+    let mut directory = DirectoryTarget::for_reading(dir)?;
     let mut objects = directory.list()?;
+    if objects.is_empty()
+        && let Some(folder) = super::blobs::folder(dir)
+    {
+        let text = format!("a plugin keeps its backups in a folder, such as {}: name that one", folder.display());
+        return Err(TargetError::Permanent(text));
+    }
     let ids = objects.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.clone());
     let corrupt: BTreeSet<String> = ids.filter(|id| directory.was_completed(id)).collect();
     if !corrupt.is_empty() {
@@ -214,7 +220,8 @@ pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result
     let last = chain[chain.len() - 1];
     let is_partial =
         request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
-    let source = open_chain(DirectoryTarget::new(dir), &chain, (request.point, is_partial), keys);
+    let source =
+        open_chain(DirectoryTarget::for_reading(dir).map_err(unreadable)?, &chain, (request.point, is_partial), keys);
     source.map_err(|error| match error.is_corruption() {
         true => RestoreError::Backups(format!("backup {}: {error}; {}", chain[0].id, inventory.hint_before(chain[0]))),
         false => error,
@@ -242,7 +249,7 @@ fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&Exist
 /// # Errors
 /// When that backup or one of its bases is unusable.
 pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
-    let directory = DirectoryTarget::new(dir);
+    let directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
     let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
     let chain = chain(&complete_backups, id)
         .ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
@@ -305,7 +312,8 @@ fn open_chain(
 /// # Errors
 /// When the directory can't be read.
 pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<String>), RestoreError> {
-    let (directory, inventory) = (DirectoryTarget::new(dir), inventory(dir, None).map_err(unreadable)?);
+    let inventory = inventory(dir, None).map_err(unreadable)?;
+    let directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
     let fault = |InventoryItem { backup, fault, .. }: &InventoryItem| match fault {
         Some(fault) => Some(format!("backup {fault}")),
         None => Some(format!("backup {}: {}", backup.id, check_one(&directory, backup, keys).err()?)),

@@ -79,6 +79,16 @@ pub enum Op<'a> {
 }
 
 impl<'a> Op<'a> {
+    fn single_key(&self) -> Option<&'a [u8]> {
+        match *self {
+            Self::Put { key, .. } => Some(key),
+            Self::Delete { key, range_end } | Self::PlainDelete { key, range_end } => {
+                range_end.is_none().then_some(key)
+            }
+            Self::LeaseGrant { .. } => None,
+        }
+    }
+
     /// The keys of a delete of either kind. `None` for other operations.
     pub fn deleted(&self) -> Option<DeletedKeys<'a>> {
         match *self {
@@ -358,7 +368,11 @@ impl PreparedPlugin {
                 _ => Bytes::new(),
             });
             ops.push(to_wit(op, inner.inline_value));
+            if inner.manifest.reads_written_keys {
+                call.written.extend(op.single_key().map(<[u8]>::to_vec));
+            }
         }
+        call.written.sort_unstable();
         if inner.counts_deletes {
             call.deletes.begin(input.ops, &inner.rules);
         }

@@ -83,6 +83,8 @@ pub(super) struct CallState {
     /// The revision that reads see.
     pub(super) revision: i64,
     pub(super) reads: Vec<ReadKey>,
+    /// The single keys that the operations write, sorted. Empty unless the manifest asks to read them.
+    pub(super) written: Vec<Vec<u8>>,
     /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
     pub(super) deletes: CountedDeletes,
@@ -105,6 +107,7 @@ impl CallState {
         (self.io_time, self.io_time_pending) = (Duration::ZERO, Duration::ZERO);
         (self.backoff, self.http_failure) = (Backoff::default(), None);
         self.reads.clear();
+        self.written.clear();
         self.values.clear();
     }
 }

@@ -13,6 +13,9 @@ use super::compile::one_line;
 use super::limits::{PluginLimits, RequestedLimits};
 
 pub(super) const SECTION: &str = "kuorum-manifest";
+/// In `kv_read`, asks for the old values of the keys that a request writes. It looks like a prefix, so that older hosts load
+/// the plugin, and only deny the reads.
+const WRITTEN_KEYS: &[u8] = b"{written}";
 
 /// A manifest is a page of text. Anything longer is refused.
 const MANIFEST_BYTES_MAX: usize = 64 * 1024;
@@ -39,6 +42,9 @@ pub struct Manifest {
     /// Prefixes that the plugin asks to read.
     #[serde(default)]
     pub kv_read: Vec<ManifestKey>,
+    /// Whether `kv_read` had [`WRITTEN_KEYS`].
+    #[serde(skip)]
+    pub reads_written_keys: bool,
     /// Servers that the plugin asks to reach.
     #[serde(default)]
     pub(crate) http: Vec<RequestedServer>,
@@ -170,7 +176,12 @@ impl Manifest {
         let manifest: Self =
             serde_json::from_slice(bytes).map_err(|error| format!("the manifest: {}", one_line(&error.to_string())))?;
         manifest.check().map_err(|problem| format!("the manifest: {problem}"))?;
-        Ok(manifest)
+        Ok(manifest.with_written_keys())
+    }
+
+    fn with_written_keys(mut self) -> Self {
+        self.reads_written_keys = self.kv_read.extract_if(.., |prefix| prefix.0 == WRITTEN_KEYS).count() > 0;
+        self
     }
 
     /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
@@ -184,7 +195,7 @@ impl Manifest {
         let manifest: Self = toml::from_str(text).map_err(describe)?;
         manifest.check()?;
         let section: serde_json::Value = toml::from_str(text).map_err(describe)?;
-        Ok((manifest, section.to_string()))
+        Ok((manifest.with_written_keys(), section.to_string()))
     }
 
     /// The admission rules. Empty for a plugin of other kinds.

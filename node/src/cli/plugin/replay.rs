@@ -49,6 +49,8 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
     let new = host.prepare_file(&new)?;
     if !has_keys && !new.manifest().kv_read.is_empty() {
         output::say("the plugin reads keys, and the recording has none: record with --kv-read");
+    } else if new.manifest().reads_written_keys {
+        output::say("if a rule uses old values, it sees only those that `record --kv-read` saved at the start");
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));

@@ -1,4 +1,5 @@
-//! `kv-read`: reads keys under the prefixes that a plugin was granted, at the revision of its call.
+//! `kv-read`: reads keys under the prefixes that a plugin was granted, at the revision of its call. If its manifest asks
+//! for it, an admission plugin may also read the keys that it is asked about.
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
 
@@ -13,6 +14,9 @@ const READ_SET_BYTES_MAX: usize = 128 << 10;
 const KV_VALUE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of keys and values that one call may read in all.
 const READ_BYTES_MAX: usize = 4 << 20;
+/// The limits for a call that may read the written keys. The request has them, so they at most double its entry.
+const WRITTEN_READS_MAX: usize = 1_024;
+const WRITTEN_BYTES_MAX: usize = 32 << 20;
 const SCAN_KEYS_MAX: usize = 1_000;
 /// Keys that a scan reads between two checks of its budget. With the largest values that is about 24 MiB.
 const SCAN_BATCH: usize = 16;
@@ -24,7 +28,11 @@ impl HostState {
     }
 
     fn may_read(&self) -> bool {
-        self.call.read_bytes <= READ_BYTES_MAX
+        self.call.read_bytes <= if self.call.written.is_empty() { READ_BYTES_MAX } else { WRITTEN_BYTES_MAX }
+    }
+
+    fn is_written(&self, key: &[u8]) -> bool {
+        self.call.written.binary_search_by(|written| written[..].cmp(key)).is_ok()
     }
 
     /// Whether the key is in the read set already, or fits into it.
@@ -32,6 +40,7 @@ impl HostState {
         let reads = &self.call.reads;
         let bytes: usize = reads.iter().map(|read| read.key.len()).sum();
         reads.len() < READ_SET_MAX && bytes + key.len() <= READ_SET_BYTES_MAX
+            || reads.len() < WRITTEN_READS_MAX && self.is_written(key)
             || reads.iter().any(|read| read.key[..] == *key)
     }
 
@@ -71,7 +80,8 @@ fn read_error(error: KvError) -> wasmtime::Result<ReadError> {
 impl Host for HostState {
     fn get(&mut self, key: Vec<u8>) -> wasmtime::Result<Result<Option<Kv>, ReadError>> {
         self.count_host_call(key.len())?;
-        if !self.is_granted(&key) {
+        let is_written = self.is_written(&key);
+        if !is_written && !self.is_granted(&key) {
             return Ok(Err(ReadError::Denied));
         }
         // A key of this length cannot exist, so it needs no entry in the read set.
@@ -90,7 +100,7 @@ impl Host for HostState {
         if has_read_set {
             self.add_to_read_set(&key, pair.as_ref().map_or(0, |pair| pair.mod_revision));
         }
-        if let Some(pair) = pair.as_ref().filter(|pair| pair.value.len() > KV_VALUE_BYTES_MAX) {
+        if let Some(pair) = pair.as_ref().filter(|pair| !is_written && pair.value.len() > KV_VALUE_BYTES_MAX) {
             self.call.read_bytes += pair.value.len();
             return Ok(Err(ReadError::TooLarge));
         }

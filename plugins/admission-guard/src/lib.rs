@@ -17,6 +17,8 @@ use rates::Buckets;
 
 /// Characters of a key that a message quotes. Keys may be long, and a message is truncated at 1 KiB.
 const KEY_CHARS_MAX: usize = 200;
+/// More single deletes than this may be a part of a large lease, whose other keys only the host can count.
+const UNCOUNTED_KEYS_MAX: u64 = 1_023;
 /// The range of `etcdctl del "" --prefix`.
 const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[0], range_end: Some(&[0]) };
 
@@ -96,7 +98,7 @@ impl Guard {
             Op::Put(_) | Op::LeaseGrant(_) => 0,
         };
         // A few single keys are within the limit whatever the store holds, so apply need not count them again.
-        if request.ops.iter().map(at_most).fold(0, u64::saturating_add) <= keys_max {
+        if request.ops.iter().map(at_most).fold(0, u64::saturating_add) <= keys_max.min(UNCOUNTED_KEYS_MAX) {
             return None;
         }
         let keys = delete_impact::of_all(Impact::up_to_keys(keys_max)).keys;
@@ -108,8 +110,11 @@ impl Guard {
     }
 
     fn refuse_protected(&self, request: &Request, operation: Operation, range: KeyRange) -> Option<Objection> {
+        // A lease deletes its keys when it expires, and no plugin is asked then.
+        let is_refused =
+            |named: &Operation| *named == operation || (*named, operation) == (Operation::Delete, Operation::Lease);
         let applies = |rule: &&Protected| {
-            rule.refuse.contains(&operation)
+            rule.refuse.iter().any(is_refused)
                 && rule.prefix.overlaps(range)
                 && !rule.excepts(&request.user, &request.roles)
         };

@@ -72,11 +72,15 @@ fn a_protected_prefix_is_kept_from_all_but_the_excepted() {
 }
 
 #[test]
-fn a_lease_is_kept_off_a_protected_key_on_demand() {
+fn a_lease_is_kept_off_a_protected_key() {
     let leased = request(vec![PutOp { lease: 7, ..PutOp::new("/crd/a", "v") }.into()]);
-    check(&mut guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["delete"]}]}"#), &leased, Ok(()));
-    let mut guard = guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["delete", "lease"]}]}"#);
     let refused = r#"a put with a lease at "/crd/a" is refused: "/crd/" is protected"#;
+    check(
+        &mut guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["lease"]}]}"#),
+        &leased,
+        Err((Code::PermissionDenied, refused)),
+    );
+    let mut guard = guard(r#"{"protected": [{"prefix": "/crd/", "refuse": ["delete"]}]}"#);
     check(&mut guard, &leased, Err((Code::PermissionDenied, refused)));
     check(&mut guard, &request(vec![put("/crd/a", 1)]), Ok(()));
 }

@@ -15,12 +15,11 @@ use wasmtime::Store;
 
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
-use super::engine;
-use super::host_calls::delete_impact::{DeleteBound, DeletedKeys};
+use super::host_calls::delete_impact::{DeleteBound, DeletedKeys, Impact};
 use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::manifest::InlineValue;
-use super::{PolicyKind, PreparedInner, PreparedPlugin};
+use super::{PolicyKind, PreparedInner, PreparedPlugin, engine};
 
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
@@ -50,6 +49,8 @@ pub struct AdmissionInput<'a> {
     pub space: Space,
     /// All operations of the request, in order. The plugin sees those that its rules match.
     pub ops: &'a [Op<'a>],
+    /// The impact of the request's deletes that earlier calls have checked. A large lease takes several calls.
+    pub deleted_before: Impact,
 }
 
 /// An operation of a request.
@@ -375,6 +376,7 @@ impl PreparedPlugin {
         call.written.sort_unstable();
         if inner.counts_deletes {
             call.deletes.begin(input.ops, &inner.rules);
+            call.deletes.before = input.deleted_before;
         }
         let mut ctx = input.ctx;
         ctx.deadline_ms = template.plugin.limits.deadline_ms;

@@ -49,6 +49,8 @@ pub enum WriteRequest {
         /// The id that the client asked for. 0 if the server chose the id in `grant`.
         requested_id: i64,
     },
+    /// A client's revocation. An expiry is never checked.
+    LeaseRevoke(LeaseRevokeRequest),
 }
 
 /// Calls `visitor` on the operations of both branches of a transaction, in order, descending into nested transactions. Sets
@@ -133,7 +135,7 @@ impl Admitter {
     pub fn check(&self, write: WriteRequest) -> Result<CheckedWrite, Refusal> {
         let cost_bytes = match &write {
             WriteRequest::Put(put) => space::put_cost(put),
-            WriteRequest::DeleteRange(_) => 0,
+            WriteRequest::DeleteRange(_) | WriteRequest::LeaseRevoke(_) => 0,
             WriteRequest::Txn(txn) => space::txn_cost(txn),
             WriteRequest::LeaseGrant { .. } => space::LEASE_COST,
         };
@@ -158,6 +160,7 @@ impl Admitter {
                 }
                 Command::LeaseGrant(grant)
             }
+            WriteRequest::LeaseRevoke(revoke) => Command::LeaseRevoke(revoke),
         };
         self.check_size(&command)?;
         Ok(CheckedWrite { command, cost_bytes })

@@ -43,7 +43,7 @@ use crate::cluster::{
     VersionChange,
 };
 use crate::command::{Command, DecodeError};
-use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX};
+use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX, keys_digest};
 use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::{self, epoch, timeline};
 use crate::refusal::Refusal;
@@ -268,7 +268,7 @@ impl Applier {
         match command {
             Command::Put(_) => Ok(true),
             Command::DeleteRange(request) => txn::would_delete(&self.writer.txn(), request),
-            Command::LeaseRevoke(request) => Ok(self.leases.has_keys(LeaseId(request.id))),
+            Command::LeaseRevoke(request) => Ok(self.leases.key_count(LeaseId(request.id)) > 0),
             Command::Txn(request) => {
                 if compare::has_range_compare(request) {
                     self.commit_early()?;
@@ -425,8 +425,9 @@ impl Applier {
         let is_stamped = match command {
             Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_) => true,
             Command::DeleteRange(_) => self.level().require(Feature::CheckedDeletes).is_ok(),
+            // An expiry has no stamp.
+            Command::LeaseRevoke(_) => header.lease_keys.is_some(),
             Command::Compact(_)
-            | Command::LeaseRevoke(_)
             | Command::LeaseCheckpoint(_)
             | Command::Alarm(_)
             | Command::MemberAttributes(_)
@@ -443,6 +444,11 @@ impl Applier {
         }
         if header.policy_epoch != self.registry.epoch().get() && !is_enabled(Failpoint::PolicyEpochUnchecked) {
             return Err(Refusal::StalePolicy);
+        }
+        if let (Command::LeaseRevoke(request), Some(digest @ 1..)) = (command, header.lease_keys)
+            && self.leases.keys(LeaseId(request.id)).is_some_and(|keys| keys_digest(&keys) != digest)
+        {
+            return Err(Refusal::StaleReads);
         }
         if header.read_set.is_empty() || is_enabled(Failpoint::ReadSetUnchecked) {
             return Ok(());

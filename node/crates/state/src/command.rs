@@ -54,6 +54,8 @@ pub struct AdmissionStamp {
     pub read_set: Vec<ReadSetEntry>,
     /// The most that plugins let the command's deletes remove. Empty below feature level 2.
     pub delete_bounds: Vec<DeleteBound>,
+    /// For a client's lease revocation: the [digest](crate::lease::keys_digest) of the keys that plugins saw, or 0 for any keys.
+    pub lease_keys: Option<u64>,
     /// The requesting user.
     pub author: Author,
     /// The cluster's feature level at the proposer. It selects the encoding, and is not logged.
@@ -129,7 +131,7 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, author, level } = stamp;
+        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, lease_keys, author, level } = stamp;
         let Author { user: username, revision: auth_revision } = author;
         let mut header = RequestHeader {
             username,
@@ -137,6 +139,7 @@ impl Command {
             policy_epoch,
             read_set,
             delete_bounds,
+            lease_keys,
             ..RequestHeader::default()
         };
         let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };

@@ -16,6 +16,7 @@ use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_store::mvcc::key_ranges::KeySet;
 use kuorum_wal::Term;
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 
 use crate::refusal::Refusal;
 
@@ -171,7 +172,11 @@ impl Leases {
     }
 
     pub(crate) fn has_keys(&self, id: LeaseId) -> bool {
-        self.0.lock().leases.get(&id).is_some_and(|lease| !lease.keys.is_empty())
+        self.key_count(id) > 0
+    }
+
+    pub fn key_count(&self, id: LeaseId) -> usize {
+        self.0.lock().leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
     /// Whether `ranges` hold all keys of a lease. The cost depends on the number of ranges, not of keys.
@@ -490,6 +495,16 @@ impl StoredLease {
 pub fn ttl_seconds_min(election_ticks: u64, tick_ms: u64) -> i64 {
     let ms = 3 * election_ticks / 2 * tick_ms;
     i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX)
+}
+
+/// Identifies a lease's sorted keys in a Raft entry. Never 0.
+pub fn keys_digest(keys: &[Bytes]) -> u64 {
+    let mut hasher = Sha256::new();
+    for key in keys {
+        hasher.update((key.len() as u64).to_be_bytes());
+        hasher.update(key);
+    }
+    u64::from_be_bytes(*hasher.finalize().first_chunk().expect("a digest has 32 bytes")).max(1)
 }
 
 #[cfg(test)]

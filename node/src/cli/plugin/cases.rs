@@ -353,6 +353,7 @@ impl AdmissionCase {
             conditional: self.conditional,
             space: Space { db_bytes, in_use_bytes, quota_bytes },
             ops: &ops,
+            deleted_before: Default::default(),
         })
     }
 }

@@ -126,9 +126,15 @@ pub(super) fn refused(node: &Node, caller: &Caller, write: &WriteRequest, refusa
         WriteRequest::Put(put) => Some(KeyUse::put(put)),
         WriteRequest::DeleteRange(delete) => Some(KeyUse::delete(delete)),
         WriteRequest::Txn(txn) => keys_of_txn(txn).into_iter().find(|key| key.write.is_some()),
-        WriteRequest::LeaseGrant { .. } => None,
+        WriteRequest::LeaseGrant { .. } | WriteRequest::LeaseRevoke(_) => None,
     };
-    let other = if matches!(write, WriteRequest::Txn(_)) { "txn" } else { "lease-grant" };
+    let other = match write {
+        WriteRequest::LeaseGrant { .. } => "lease-grant",
+        // Clients revoke expired leases all the time.
+        WriteRequest::LeaseRevoke(_) if *refusal == Refusal::LeaseNotFound => return,
+        WriteRequest::LeaseRevoke(_) => "lease-revoke",
+        WriteRequest::Put(_) | WriteRequest::DeleteRange(_) | WriteRequest::Txn(_) => "txn",
+    };
     node.activity.refusals.add(RefusedWrite {
         caller: Some(name(node, caller)),
         operation: first.as_ref().and_then(|first| first.write).unwrap_or(other).to_owned(),

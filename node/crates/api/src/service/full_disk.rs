@@ -48,7 +48,7 @@ pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
             Request::RequestDeleteRange(delete) if !delete.range_end.is_empty() => deletes.push(delete),
             _ => {}
         }),
-        WriteRequest::Put(_) | WriteRequest::LeaseGrant { .. } => {}
+        WriteRequest::Put(_) | WriteRequest::LeaseGrant { .. } | WriteRequest::LeaseRevoke(_) => {}
     }
     let unused_bytes = node.admitter.disk_unused_bytes();
     // 0 is a disk that reports no sizes.

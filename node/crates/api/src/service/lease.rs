@@ -10,7 +10,6 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kuorum_proto::kuorum::v1::{RenewRequest, RenewResponse};
-use kuorum_state::admission::permission::PermissionCheck;
 use kuorum_state::admission::{Admitter, WriteRequest};
 use kuorum_state::apply::Reply;
 use kuorum_state::auth::{AuthError, AuthState, Author, KeyAccess, KeyRights};
@@ -49,12 +48,11 @@ pub(crate) async fn revoke(
     caller: Arc<Caller>,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse> {
-    let may_end = |users: &AuthState, author: &Author| {
-        PermissionCheck::new(users, author, &node.leases).lease(KeyAccess::Write, LeaseId(request.id))
-    };
-    let author = users::permit(&node, &caller, may_end).await?.author;
-    let command = node.admitter.lease_revoke(request)?.with_author(author);
-    match node.consensus.propose(command).await? {
+    if node.loaded_plugins.has_admission() {
+        // The plugins must see all keys that were attached before this call.
+        node.consensus.read_barrier().await?;
+    }
+    match writes::propose(&node, &caller, WriteRequest::LeaseRevoke(request)).await? {
         Reply::LeaseRevoke(mut response) => {
             node.fill_header(&mut response.header);
             Ok(response)

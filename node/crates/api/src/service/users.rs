@@ -232,6 +232,9 @@ pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequ
         WriteRequest::DeleteRange(delete) => PermissionCheck::new(users, author, &node.leases).delete(delete),
         WriteRequest::Txn(txn) => PermissionCheck::new(users, author, &node.leases).txn(txn),
         WriteRequest::LeaseGrant { .. } => users.check_authenticated(author),
+        WriteRequest::LeaseRevoke(revoke) => {
+            PermissionCheck::new(users, author, &node.leases).lease(KeyAccess::Write, LeaseId(revoke.id))
+        }
     };
     permit(node, caller, check).await
 }

@@ -4,13 +4,15 @@
 //! An admitted write carries the policy epoch, the keys that plugins read, and bounds on what its deletes remove. Apply checks
 //! them. A denial is based on local state, so it is returned only after a read barrier shows that state to be current.
 
+mod revocation;
+
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_plugin_host::{AdmissionInput, Op, Space};
+use kuorum_plugin_host::{AdmissionInput, Impact, Op, Space};
 use kuorum_policy::loaded_plugins::admission::{
     AdmissionCaller, CallSite, Premises, RetainedValues, op_of_delete, op_of_put, ops_of_txn, retaining_puts_of_txn,
     retains,
@@ -22,6 +24,7 @@ use kuorum_state::admission::WriteRequest;
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::Feature;
 use kuorum_state::command::AdmissionStamp;
+use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
 use kuorum_store::mvcc::query::RangeQuery;
@@ -133,6 +136,7 @@ async fn propose_once(
         Err(Refusal::SlowPolicy) => Box::pin(admit_in_pool(node, named, write, retries)).await?,
         stamp => stamp?,
     };
+    let stamp = if let WriteRequest::LeaseRevoke(_) = write { revocation::stamp(node, stamp) } else { stamp };
     if !stamp.delete_bounds.is_empty() || matches!(write, WriteRequest::DeleteRange(_)) && !stamp.read_set.is_empty() {
         // Below this level, apply would not validate the stamp. Such a plugin gets there with a restore, or through an old member.
         node.members.level().require(Feature::CheckedDeletes)?;
@@ -321,6 +325,7 @@ impl AdmissionCheck<'_> {
                 let (ops, conditional) = ops_of_txn(txn, &retained);
                 self.call_plugins(&ops, &retained, conditional)
             }
+            WriteRequest::LeaseRevoke(revoke) => self.check_revocation(LeaseId(revoke.id)),
             WriteRequest::LeaseGrant { grant, requested_id } => {
                 let op = Op::LeaseGrant { id: *requested_id, ttl_s: grant.ttl };
                 self.call_plugins(&[op], &RetainedValues::default(), false)
@@ -367,6 +372,16 @@ impl AdmissionCheck<'_> {
     }
 
     fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Premises> {
+        self.call_with_part((ops, Impact::default()), retained, conditional)
+    }
+
+    /// Calls the plugins with some of a request's operations, and the impact of those before them.
+    fn call_with_part(
+        &self,
+        (ops, deleted_before): (&[Op<'_>], Impact),
+        retained: &RetainedValues,
+        conditional: bool,
+    ) -> Result<Premises> {
         let Self { node, caller, site, .. } = *self;
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.record.is_none() || ops.is_empty()) {
@@ -397,6 +412,7 @@ impl AdmissionCheck<'_> {
             conditional,
             space: Space { db_bytes, in_use_bytes, quota_bytes },
             ops,
+            deleted_before,
         };
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };

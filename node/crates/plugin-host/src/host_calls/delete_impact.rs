@@ -52,6 +52,8 @@ pub(crate) struct CountedDeletes {
     deletes: BTreeMap<u32, SeenDelete>,
     /// By that index, or `None` for all deletes. So each is counted once, however often the plugin asks.
     counts: BTreeMap<Option<u32>, (Impact, DeleteBound)>,
+    /// The impact of the same request's earlier calls. It is added to the total, and to the first delete that is counted alone.
+    pub(crate) before: Impact,
     /// Empty on a member.
     pub(crate) assumed: AssumedImpacts,
 }
@@ -121,7 +123,9 @@ impl CountedDeletes {
     }
 
     fn count(&self, op: Option<u32>, store: &dyn KvReader) -> Result<(Impact, DeleteBound), KvError> {
-        let (mut deletes, mut stored, mut assumed) = (Vec::new(), Vec::new(), Impact::default());
+        let is_first = op.is_none() || self.counts.keys().all(Option::is_none);
+        let (mut deletes, mut stored) = (Vec::new(), Vec::new());
+        let mut assumed = if is_first { self.before } else { Impact::default() };
         for (_, delete) in self.deletes.range(op.map_or(0..=u32::MAX, |op| op..=op)) {
             deletes.push(delete.position);
             match self.assumed.deletes.get(delete.position as usize) {

@@ -62,6 +62,8 @@ pub struct AdmissionCaller<'a> {
 pub struct Premises {
     pub read_set: ReadSet,
     pub delete_bounds: Vec<DeleteBound>,
+    /// The digest of a revoked lease's keys.
+    pub lease_keys: Option<u64>,
 }
 
 impl Premises {
@@ -70,7 +72,12 @@ impl Premises {
     }
 
     pub fn add_to(self, stamp: AdmissionStamp) -> AdmissionStamp {
-        AdmissionStamp { read_set: self.read_set, delete_bounds: self.delete_bounds, ..stamp }
+        AdmissionStamp {
+            read_set: self.read_set,
+            delete_bounds: self.delete_bounds,
+            lease_keys: self.lease_keys,
+            ..stamp
+        }
     }
 
     fn add(&mut self, result: &mut AdmissionResult) {
@@ -187,6 +194,12 @@ impl PluginTable {
         self.of(PolicyKind::Admission).iter().any(|plugin| ops.iter().any(|op| plugin.matches(op)))
     }
 
+    /// Whether an enforced plugin checks the plain deletes of any key.
+    pub fn checks_deletes(&self) -> bool {
+        let all = Op::PlainDelete { key: &[0], range_end: Some(&[0]) };
+        self.in_mode(PolicyKind::Admission, Enforcement::Enforced).any(|plugin| plugin.matches(&all))
+    }
+
     /// Whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn has_too_many_ops(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let matched_ops = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
@@ -220,7 +233,7 @@ impl PluginTable {
         input: &AdmissionInput<'_>,
         retained: &RetainedValues,
     ) -> Result<Premises, Refusal> {
-        let mut premises = Premises { read_set: retained.read_set(), delete_bounds: Vec::new() };
+        let mut premises = Premises { read_set: retained.read_set(), ..Premises::default() };
         for plugin in self.matching(Enforcement::Enforced, input) {
             self.enforce(plugin, input, caller, &mut premises)?;
         }

@@ -48,7 +48,7 @@ impl KvReader for StoreKvReader {
 }
 
 /// Counts what these deletes would remove from a store together. Takes a few lookups in the key index for each.
-pub(super) fn impact_in(store: &Store, deletes: &[DeletedKeys<'_>]) -> Impact {
+pub fn impact_in(store: &Store, deletes: &[DeletedKeys<'_>]) -> Impact {
     let ranges: Vec<_> = deletes.iter().map(|deleted| KeyRange::from_wire(deleted.key, deleted.range_end)).collect();
     let usage = store.usage_of(&ranges);
     Impact { keys: usage.keys, bytes: usage.bytes }

@@ -190,5 +190,6 @@ pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&Admissi
         conditional: request.conditional,
         space: Space { db_bytes, in_use_bytes, quota_bytes },
         ops: &ops,
+        deleted_before: Default::default(),
     })
 }

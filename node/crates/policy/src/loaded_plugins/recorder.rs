@@ -263,6 +263,7 @@ mod tests {
             conditional: true,
             space: Space { db_bytes: 1, in_use_bytes: 2, quota_bytes: 3 },
             ops,
+            deleted_before: Default::default(),
         })
     }
 

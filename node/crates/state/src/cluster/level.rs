@@ -31,6 +31,8 @@ pub enum Feature {
     BackupHealth,
     /// A store keeps large values in value files.
     ValueFiles,
+    /// Apply validates the admission stamp of a client's lease revocation.
+    CheckedRevocations,
 }
 
 impl Feature {
@@ -41,6 +43,7 @@ impl Feature {
             Self::CheckedDeletes => (Level(2), "a plugin that checks plain deletes or counts deleted keys"),
             Self::BackupHealth => (Level(2), "the health of other members' backups"),
             Self::ValueFiles => (Level(3), "a store with value files"),
+            Self::CheckedRevocations => (Level(4), "a validated lease revocation"),
         }
     }
 }
@@ -57,7 +60,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(3);
+    pub const MAX: Self = Self(4);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

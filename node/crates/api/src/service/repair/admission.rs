@@ -67,7 +67,10 @@ fn needed_ranges(write: &WriteRequest) -> Vec<NeededRange> {
                 _ => {}
             });
         }
-        WriteRequest::Put(_) | WriteRequest::DeleteRange(_) | WriteRequest::LeaseGrant { .. } => {}
+        WriteRequest::Put(_)
+        | WriteRequest::DeleteRange(_)
+        | WriteRequest::LeaseGrant { .. }
+        | WriteRequest::LeaseRevoke(_) => {}
     }
     needed
 }

@@ -71,6 +71,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // As rare as those below.
         .boxed(".etcdserverpb.RequestHeader.plugin")
         .boxed(".etcdserverpb.RequestHeader.level")
+        .boxed(".etcdserverpb.RequestHeader.catalog")
         .boxed(".etcdserverpb.RequestHeader.quota");
     for message in descriptors.file.iter().flat_map(|file| &file.message_type) {
         if message.name() != "InternalRaftRequest" {

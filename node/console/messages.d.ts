@@ -66,6 +66,7 @@ export interface Plugin {
 }
 export interface Standing {
   name: string; revision: Int64; health?: string; kinds?: string[]; version?: string; description?: string;
+  backup_loss?: string;
   backup_failures?: { member_name: string; cause: string }[];
 }
 export interface Plugins { plugins?: Plugin[]; standings?: Standing[] }

@@ -34,7 +34,8 @@ function Mode({ mode }) {
 const standingOf = (standings, name, revision) => standings?.find((it) => it.name === name && it.revision === revision?.number);
 
 /** @param {Standing} [standing] */
-const healthOf = (standing) => (standing?.backup_failures ? 'backups fail' : enumName(standing?.health, 'preparing').replace('tried', 'quarantined'));
+const healthOf = (standing) => (standing?.backup_failures ? 'backups fail' : standing?.backup_loss ? 'backups lost'
+  : enumName(standing?.health, 'preparing').replace('tried', 'quarantined'));
 
 /** Whether a member could not prepare a revision. @param {Revision} revision */
 export const hasFailed = (revision) => Boolean(revision.acks?.some((ack) => ack.failure));
@@ -77,6 +78,7 @@ export function Policy({ params: { name = '' }, identity }) {
     const shadowed = [candidate, current].filter((it) => it?.mode === 'PLUGIN_MODE_SHADOW').map((it) => it?.number);
     const change = (/** @type {typeof changes[0]} */ it) => [time(it.at_ms), it.change, it.revision ?? '', visible(it.user ?? it.remote)];
     return html`<p class="muted">${[standing?.kinds?.join(', '), visible(standing?.description)].filter(Boolean).join(' · ')}</p>
+      ${standing?.backup_loss && html`<${Notice} tone="critical" title="Backups are lost:">${visible(standing.backup_loss)}<//>`}
       ${standing?.backup_failures?.map((it) => html`<${Notice} tone="critical" title="Backups fail on ${visible(it.member_name)}:">${visible(it.cause)}<//>`)}
       <div class="columns">${slots.map(([slot, revision]) => revision &&
         html`<${RevisionCard} key=${revision.number} slot=${slot} revision=${revision} seen=${seen} members=${status.data?.members} ask=${ask} />`)}</div>

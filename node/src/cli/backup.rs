@@ -36,6 +36,9 @@ pub(super) enum BackupCommand {
         /// Have the member stop reporting that its target has lost backups.
         #[arg(long)]
         accept_loss: bool,
+        /// Let the present schedule delete the backups that an earlier one has kept. `backup list` counts them.
+        #[arg(long)]
+        accept_retention: bool,
         #[command(flatten)]
         output: OutputFlag,
         #[command(flatten)]
@@ -96,8 +99,11 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 pub(super) fn execute(command: BackupCommand) -> Result<()> {
     match command {
-        BackupCommand::Now { full, accept_loss, output, member } => {
-            show::taken(member::take(&member.resolve()?, BackupTakeRequest { full, accept_loss })?, output.format);
+        BackupCommand::Now { full, accept_loss, accept_retention, output, member } => {
+            show::taken(
+                member::take(&member.resolve()?, BackupTakeRequest { full, accept_loss, accept_retention })?,
+                output.format,
+            );
         }
         BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {
             bail!(UsageError("the flags of a backup-target plugin need its file as DIR".to_owned()));

@@ -280,6 +280,7 @@ impl History {
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Auth(_)
+            | Command::Catalog(_)
             | Command::Mark(_) => 0,
         };
         self.revision += i64::from(self.changed);

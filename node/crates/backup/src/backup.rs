@@ -22,6 +22,7 @@
 
 mod blobs;
 mod block;
+mod catalog;
 mod collector;
 mod directory;
 mod encrypted;
@@ -67,7 +68,7 @@ pub use plugin_target::PluginTarget;
 pub use restore::{CopyForm, RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
 pub use runner::BackupParts;
 pub use selection::BackupTargets;
-pub use status::{BackupHandle, BackupRequest, TakenBackup};
+pub use status::{BackupHandle, BackupRequest, Consent, TakenBackup};
 pub use target::Target;
 pub use verification::{CHILD_FLAG, prepare_child};
 

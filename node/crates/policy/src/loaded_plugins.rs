@@ -26,12 +26,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_base::clock::{self, Stopwatch};
 use kuorum_plugin_host::{Ctx, Op, PluginScope, PolicyKind, PreparedPlugin};
-use kuorum_proto::kuorum::v1::PluginMode;
+use kuorum_proto::kuorum::v1::{PluginMode, PluginRevision};
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plugins::{ActiveRevision, PluginRegistry};
 use kuorum_store::mvcc::Store;
 use parking_lot::{Mutex, RwLock};
+use prost::Message as _;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use recorder::Recorders;
 use tail::Broadcaster;
@@ -92,6 +95,7 @@ pub struct ActivePlugin {
     pub revision: u64,
     pub(crate) enforcement: Enforcement,
     state: RevisionState,
+    stored: PluginRevision,
 }
 
 /// A plugin's name, its revision, and whether it is enforced. A change of any of them makes the plugin due at once.
@@ -104,6 +108,24 @@ impl ActivePlugin {
 
     pub(crate) fn schedule_key(&self) -> ScheduleKey {
         (self.name.clone(), self.revision, self.is_enforced())
+    }
+
+    /// A digest of the component and the configuration, which make up a schedule.
+    pub fn rule_digest(&self) -> u64 {
+        self.digest_with(&self.stored.sha256)
+    }
+
+    /// A digest of the grants and the configuration, which say where a target is.
+    pub fn settings_digest(&self) -> u64 {
+        self.digest_with(&self.stored.outside.clone().unwrap_or_default().encode_to_vec())
+    }
+
+    fn digest_with(&self, part: &[u8]) -> u64 {
+        let mut config =
+            serde_json::from_str(&self.stored.config).unwrap_or_else(|_| Value::from(self.stored.config.as_str()));
+        config.sort_all_objects();
+        let digest = Sha256::new().chain_update(part).chain_update(config.to_string()).finalize();
+        u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
     }
 
     pub fn readiness(&self) -> Readiness<'_> {
@@ -282,7 +304,13 @@ impl LoadedPlugins {
                 PluginMode::Shadow | PluginMode::Off => Enforcement::Shadow,
             };
             let state = state.get(&revision.identity).cloned().unwrap_or_default();
-            Arc::new(ActivePlugin { name: name.clone(), revision: revision.number, enforcement, state })
+            Arc::new(ActivePlugin {
+                name: name.clone(),
+                revision: revision.number,
+                enforcement,
+                state,
+                stored: revision.clone(),
+            })
         };
         let mut all: Vec<Arc<ActivePlugin>> = active.iter().map(plugin).collect();
         all.sort_by_key(|plugin| plugin.enforcement == Enforcement::Shadow);

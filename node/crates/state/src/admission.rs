@@ -15,7 +15,8 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
-    LevelCommand, PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command, quota_command,
+    BackupCatalogCommand, LevelCommand, PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command,
+    quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::RangeQuery;
@@ -274,6 +275,11 @@ impl Admitter {
         Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), AdmissionStamp::default())
     }
 
+    /// Admits a change of the catalog of backups. A member makes it itself, so there is nothing to check.
+    pub fn catalog(command: BackupCatalogCommand) -> Admitted {
+        Admitted(Command::Catalog(Box::new(command)), AdmissionStamp::default())
+    }
+
     /// Admits a membership change. Apply validates it against the members as of its entry. The caller must validate its URLs.
     pub fn membership(change: MemberChange) -> Admitted {
         Admitted(Command::Membership(change), AdmissionStamp::default())
@@ -387,6 +393,7 @@ impl Command {
             Self::Plugin(change) => change.encoded_len(),
             Self::Mark(mark) => mark.encoded_len(),
             Self::Quota(change) => change.encoded_len(),
+            Self::Catalog(change) => change.encoded_len(),
             Self::Level(change) => change.encoded_len(),
             Self::Membership(change) => change.encode(0).len(),
         }

@@ -268,7 +268,7 @@ impl Applier {
         match command {
             Command::Put(_) => Ok(true),
             Command::DeleteRange(request) => txn::would_delete(&self.writer.txn(), request),
-            Command::LeaseRevoke(request) => Ok(self.leases.key_count(LeaseId(request.id)) > 0),
+            Command::LeaseRevoke(request) => Ok(self.leases.has_keys(LeaseId(request.id))),
             Command::Txn(request) => {
                 if compare::has_range_compare(request) {
                     self.commit_early()?;
@@ -286,6 +286,7 @@ impl Applier {
             | Command::Version(_)
             | Command::Auth(_)
             | Command::Plugin(_)
+            | Command::Catalog(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -403,6 +404,11 @@ impl Applier {
             Command::Auth(_) | Command::Level(_) => unreachable!("the caller applies commands that need their index"),
             Command::Plugin(change) => self.plugin(&change),
             Command::Mark(mark) => Ok(self.mark(mark)),
+            Command::Catalog(change) => {
+                let record = self.registry.catalog().change(*change).ok_or(Refusal::StaleReads)?;
+                self.writer.sys_put(policy::catalog::RECORD_KEY, record);
+                Ok(Reply::Empty)
+            }
             Command::Quota(change) => self.quota(*change),
             Command::Membership(change) => self.membership(&change),
         }
@@ -434,6 +440,7 @@ impl Applier {
             | Command::Version(_)
             | Command::Auth(_)
             | Command::Plugin(_)
+            | Command::Catalog(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -489,6 +496,7 @@ impl Applier {
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Auth(_)
+            | Command::Catalog(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -677,6 +685,7 @@ pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Plugi
     registry.replace(plugin::read(store)?);
     check(registry.timeline().recover(&record(timeline::RECORD_KEY)?), "the timeline record")?;
     check(registry.quota().recover(&record(policy::quota::RECORD_KEY)?), "the quota record")?;
+    check(registry.catalog().recover(&record(policy::catalog::RECORD_KEY)?), "the catalog of backups")?;
     check(registry.epoch().recover(store.sys_get(epoch::RECORD_KEY)?.as_deref()), "the policy epoch record")
 }
 

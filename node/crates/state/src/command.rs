@@ -17,7 +17,9 @@ use kuorum_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, RequestHeader, RequestOp,
     TxnRequest, request_op,
 };
-use kuorum_proto::kuorum::v1::{DeleteBound, LevelCommand, PluginCommand, QuotaCommand, TimelineMark};
+use kuorum_proto::kuorum::v1::{
+    BackupCatalogCommand, DeleteBound, LevelCommand, PluginCommand, QuotaCommand, TimelineMark,
+};
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use kuorum_wal::EntryKind;
 use prost::Message;
@@ -93,6 +95,8 @@ pub enum Command {
     Mark(TimelineMark),
     /// A quota change, or a quota plugin's decision. Boxed like plugin changes.
     Quota(Box<QuotaCommand>),
+    /// A change of the backups that should exist.
+    Catalog(Box<BackupCatalogCommand>),
     /// Raises the feature level.
     Level(Box<LevelCommand>),
     /// A membership change. Its entry is a ConfChange, because Raft must see it.
@@ -146,7 +150,7 @@ impl Command {
         let has_placeholder = match self {
             Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) => level.require(Feature::PlaceholderRequest).is_ok(),
             // A build of level 0 gets this entry only if it is refused, and skips it.
-            Self::Level(_) => true,
+            Self::Level(_) | Self::Catalog(_) => true,
             _ => false,
         };
         if has_placeholder {
@@ -173,6 +177,7 @@ impl Command {
             Self::Plugin(change) => header.plugin = Some(change),
             Self::Mark(mark) => header.mark = Some(mark),
             Self::Quota(change) => header.quota = Some(change),
+            Self::Catalog(change) => header.catalog = Some(change),
             Self::Level(change) => header.level = Some(change),
             Self::Membership(change) => return change.encode(request_id),
         }
@@ -205,6 +210,7 @@ impl Command {
             Self::Plugin(_) => "Plugin",
             Self::Mark(_) => "TimelineMark",
             Self::Quota(_) => "Quota",
+            Self::Catalog(_) => "BackupCatalog",
             Self::Level(_) => "FeatureLevel",
             Self::Membership(_) => "Membership",
         }
@@ -260,6 +266,8 @@ impl Command {
             Self::Mark(mark)
         } else if let Some(change) = header.quota.take() {
             Self::Quota(change)
+        } else if let Some(change) = header.catalog.take() {
+            Self::Catalog(change)
         } else if let Some(change) = header.level.take() {
             Self::Level(change)
         } else {

@@ -3,6 +3,7 @@
 //! Where no plugin is enforced, the built-in default applies, which is etcd's own behaviour.
 
 pub mod backup;
+pub mod catalog;
 pub mod compaction;
 pub mod epoch;
 pub mod held_back;

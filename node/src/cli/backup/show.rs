@@ -17,6 +17,7 @@ struct MemberReports {
     /// The reasons why there is no new backup.
     delays: Vec<String>,
     losses: Vec<String>,
+    held: u32,
     /// Gaps in targets other than the listed one.
     gaps: Vec<BackupGap>,
 }
@@ -26,6 +27,7 @@ impl MemberReports {
         let prefixed = |text: &str| (!text.is_empty()).then(|| format!("{prefix}{text}"));
         self.delays.extend(prefixed(&listed.trouble).filter(|_| listed.trouble != listed.loss));
         self.losses.extend(prefixed(&listed.loss));
+        self.held = self.held.max(listed.held);
     }
 }
 
@@ -45,6 +47,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             "trouble": problems.into_iter().map(|(_, text)| text).reduce(|all, text| format!("{all}; {text}")),
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
+            "held": reports.held,
         }));
         return;
     }
@@ -64,6 +67,12 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     output::table(rows);
     gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
+    if reports.held > 0 {
+        output::say(&format!(
+            "{} backups stay only because an earlier schedule has kept them: `kuorum backup now --accept-retention` deletes them",
+            reports.held
+        ));
+    }
 }
 
 fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item = Option<String>>) {
@@ -110,7 +119,10 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
 }
 
 pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
-    let BackupTakeResponse { backup, location } = taken;
+    let BackupTakeResponse { backup, location, released } = taken;
+    if released > 0 {
+        output::say(&format!("The schedule deletes {released} backups that an earlier one has kept"));
+    }
     let backup = backup.unwrap_or_default();
     match format {
         BackupFormat::Json => output::json(&json!({
@@ -118,6 +130,7 @@ pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
             "revision": backup.revision,
             "bytes": backup.bytes,
             "location": location,
+            "released": released,
         })),
         BackupFormat::Text => {
             output::line(&format!("Backed up to revision {} at {location} ({} bytes)", backup.revision, backup.bytes));

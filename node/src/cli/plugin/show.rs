@@ -62,7 +62,9 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
 /// A revision's health, with the earliest failure of its backups.
 fn health_text(status: &PluginStanding) -> String {
     let here = view::health_text(status.health());
-    match status.backup_failures.first().map(backup_failure_text) {
+    let loss = (!status.backup_loss.is_empty()).then(|| "backups lost (see `kuorum backup list`)".to_owned());
+    let problems = status.backup_failures.first().map(backup_failure_text).into_iter().chain(loss);
+    match problems.reduce(|failure, loss| format!("{failure}, {loss}")) {
         None => here.to_owned(),
         Some(failure) if status.health() == PluginHealth::Ok => failure,
         Some(failure) => format!("{here}, {failure}"),

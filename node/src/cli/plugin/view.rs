@@ -68,6 +68,7 @@ fn status(status: &PluginStanding) -> Value {
     json!({
         "health": health_text(status.health()),
         "failures": status.failures,
+        "backup_loss": status.backup_loss,
         "kinds": status.kinds,
         "version": status.version,
         "description": status.description,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kuorum_backup::backup::{BackupId, BackupRequest, Inventory, TakenBackup};
+use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
 use kuorum_proto::kuorum::v1::{
@@ -34,13 +34,14 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     let (done, outcome) = oneshot::channel();
     // The caller may have gone.
     let done = Box::new(move |taken| drop(done.send(taken)));
-    let request = BackupRequest { is_full: request.full, accepts_loss: request.accept_loss, done };
+    let consent = Consent { loss: request.accept_loss, retention: request.accept_retention };
+    let request = BackupRequest { is_full: request.full, consent, done };
     node.backups.request(request).map_err(|_| Refusal::TooManyRequests)?;
-    let taken = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
+    let (taken, released) = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
     let TakenBackup { id, revision, bytes, location, .. } = taken;
     let taken_ms = BackupId::parse(&id).map_or(0, |name| name.taken_ms);
     let backup = Backup { id, revision, taken_ms, bytes, ..Backup::default() };
-    Ok(BackupTakeResponse { backup: Some(backup), location })
+    Ok(BackupTakeResponse { backup: Some(backup), location, released })
 }
 
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
@@ -56,6 +57,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             backups: status.backups.iter().map(message).collect(),
             trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
+            held: status.held,
             under_way_bytes: status.progress_bytes.unwrap_or(0),
             gaps: inventory.gaps().into_iter().map(gap).collect(),
             unrestorable: unrestorable.map(|item| item.backup.id.clone()).collect(),
@@ -93,6 +95,7 @@ pub(super) async fn report(node: &Node) -> Result<Option<BackupReport>> {
             last_verified: whole().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order()).map(message),
             trouble: status.problem.unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
+            held: status.held,
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
         })
     };

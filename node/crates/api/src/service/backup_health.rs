@@ -1,8 +1,9 @@
-//! Adds failed backups to the status of the backup target plugin. Any member may take the backups, so all are asked.
+//! Adds failed and lost backups to the status of the backup plugins. Any member may take the backups, so all are asked.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{BackupHealthRequest, BackupHealthResponse, PluginBackupFailure, PluginStanding};
 use kuorum_state::cluster::Feature;
 use tokio::task::JoinSet;
@@ -16,17 +17,22 @@ use super::{Node, Result};
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn add_failures(node: &Arc<Node>, mut standings: Vec<PluginStanding>) -> Vec<PluginStanding> {
-    if let Some((name, revision)) = node.loaded_plugins.backup_target()
-        && let Some(target) =
-            standings.iter_mut().find(|standing| standing.name == name && standing.revision == revision)
-    {
-        target.backup_failures = failures(node, &name).await;
+    let table = node.loaded_plugins.table();
+    let deciders = [PolicyKind::BackupTarget, PolicyKind::BackupSchedule].map(|kind| table.decider(kind));
+    let decides = |standing: &PluginStanding| {
+        deciders.iter().flatten().any(|plugin| plugin.name == standing.name && plugin.revision == standing.revision)
+    };
+    if standings.iter().any(decides) {
+        let answers = ask_members(node).await;
+        for standing in standings.iter_mut().filter(|standing| decides(standing)) {
+            standing.backup_failures = failures(&answers, &standing.name);
+            standing.backup_loss = answers.iter().map(|health| health.loss.clone()).max().unwrap_or_default();
+        }
     }
     standings
 }
 
-/// The failures that no member has followed with a backup, the earliest first.
-async fn failures(node: &Arc<Node>, plugin: &str) -> Vec<PluginBackupFailure> {
+async fn ask_members(node: &Arc<Node>) -> Vec<BackupHealthResponse> {
     let asks_others = node.members.level().require(Feature::BackupHealth).is_ok();
     let mut calls = JoinSet::new();
     for member in
@@ -42,9 +48,13 @@ async fn failures(node: &Arc<Node>, plugin: &str) -> Vec<PluginBackupFailure> {
             Some(health)
         });
     }
-    let answers: Vec<BackupHealthResponse> = calls.join_all().await.into_iter().flatten().collect();
+    calls.join_all().await.into_iter().flatten().collect()
+}
+
+/// The failures that no member has followed with a backup, the earliest first.
+fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupFailure> {
     let succeeded_ms = answers.iter().map(|health| health.succeeded_ms).max().unwrap_or(0);
-    let mut failures: Vec<_> = answers.into_iter().filter_map(|health| health.failure).collect();
+    let mut failures: Vec<_> = answers.iter().filter_map(|health| health.failure.clone()).collect();
     failures.retain(|failure| failure.plugin == plugin && failure.last_ms >= succeeded_ms);
     failures.sort_by_key(|failure| failure.since_ms);
     failures

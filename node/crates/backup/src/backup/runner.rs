@@ -6,6 +6,7 @@
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
 //! removes the partial backup, and starts again.
 
+mod cataloging;
 mod lineage;
 mod listing;
 mod losses;
@@ -24,31 +25,28 @@ use crossbeam_channel::{Receiver, select};
 use kuorum_base::clock::{now_ms, throttle, unix_ms};
 use kuorum_base::warn;
 use kuorum_config::age::Recipient;
-use kuorum_policy::jobs::backup_plan::{Backoff, BackupPlanner, POLL_INTERVAL, ScheduleClocks};
+use kuorum_policy::jobs::backup_plan::{BackupPlanner, POLL_INTERVAL, ScheduleClocks};
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_raft::consensus;
 use kuorum_state::cluster::{HeaderFields, Members};
-use kuorum_state::policy::backup::{
-    BackupAge, BuiltinBackupSchedule, ExistingBackup, RetentionClock, newest_full, tip,
-};
+use kuorum_state::policy::backup::{BuiltinBackupSchedule, ExistingBackup, tip};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
+use self::cataloging::TargetRecord;
 use self::lineage::Lineage;
 use self::listing::Listing;
 use self::scheduling::Pace;
 use self::verifying::Verifier;
 use super::BackupHandle;
 use super::collector::Collector;
-use super::increment::MemberHash;
 use super::selection::{BackupTargets, ChosenTarget};
 use super::state::BackupState;
-use super::target::{ListedObject, find};
+use super::status::Consent;
 use super::verification::{WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
-use crate::encryption::FileKey;
 
 /// How long a backup waits for a read index, which confirms that this member has all committed entries.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,6 +80,7 @@ pub(super) struct BackupRunner {
     planner: BackupPlanner,
     clocks: ScheduleClocks,
     listing: Listing,
+    record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
 }
@@ -105,7 +104,8 @@ impl BackupRunner {
             plans: BTreeMap::new(),
         };
         let (listing, pace, verifier) = (Listing::default(), Pace::default(), Verifier::default());
-        Self { deps, dir, collector, state, planner, clocks, listing, pace, verifier }
+        let record = TargetRecord::open(&dir);
+        Self { deps, dir, collector, state, planner, clocks, listing, record, pace, verifier }
     }
 
     /// Runs until the stop channel closes.
@@ -147,6 +147,7 @@ impl BackupRunner {
     }
 
     fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
+        self.record.begin_listing(&self.deps);
         let listed = self.listing.read(&mut *chosen.target, &mut self.state, self.deps.started);
         let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
         let all = self.all_backups();
@@ -154,8 +155,9 @@ impl BackupRunner {
         let Self { deps, collector, state, listing, .. } = self;
         self.listing.history = Lineage { deps, collector, state, listing }.choose_history(&all)?;
         self.select_history(&all);
-        self.check_loss(chosen, &all)?;
+        self.state.set_target(&chosen.name, chosen.settings)?;
         self.listing.postpone(self.now_ms(), self.deps.schedule.increment_interval_ms, took_ms);
+        self.update_catalog(Consent::default())?;
         self.check_gaps(&mut *chosen.target)?;
         self.release_spool()
     }

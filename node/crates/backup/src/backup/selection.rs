@@ -15,6 +15,8 @@ pub(super) struct ChosenTarget {
     pub(super) dir: Option<PathBuf>,
     /// Changes when the operator chooses another target.
     pub(super) name: String,
+    /// The digest of a plugin's configuration and grants.
+    pub(super) settings: Option<u64>,
 }
 
 /// The targets that this member can use.
@@ -49,10 +51,15 @@ impl BackupTargets {
             // While this member can't call the plugin, it leaves backups to the other members.
             let Readiness::Ready(prepared) = plugin.readiness() else { return None };
             let name = format!("plugin {}, revision {}", plugin.name, plugin.revision);
-            return Some(ChosenTarget { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
+            return Some(ChosenTarget {
+                target: Box::new(PluginTarget::new(prepared.clone())),
+                dir: None,
+                name,
+                settings: Some(plugin.settings_digest()),
+            });
         }
         let dir = self.dir.as_ref()?;
         let name = dir.display().to_string();
-        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name })
+        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name, settings: None })
     }
 }

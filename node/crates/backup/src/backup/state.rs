@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 const FILE_NAME: &str = "notes.json";
-const TEMP_FILE_NAME: &str = "notes.json.part";
 
 /// A backup that this member took.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -26,15 +25,19 @@ pub(super) struct LostBackups {
     pub(super) id: String,
     /// The Unix time at which that backup would have expired, in milliseconds.
     pub(super) until_ms: u64,
+    /// The number of backups that can't be restored.
+    #[serde(default)]
+    pub(super) count: u32,
 }
 
 impl fmt::Display for LostBackups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "backup {} is missing, or one that it builds on: mount the disk or bring the backups back, or run \
-             `kuorum backup now --accept-loss` for this member",
-            self.id
+            "backup {} is missing, or one that it builds on ({} in all can't be restored): mount the disk or bring the backups back, \
+             or run `kuorum backup now --accept-loss` for this member",
+            self.id,
+            self.count.max(1)
         )
     }
 }
@@ -69,6 +72,10 @@ struct StateFile {
     /// The newest backup in that target, whichever member took it.
     newest: Option<String>,
     loss: Option<LostBackups>,
+    /// The digest of the target plugin's configuration and grants.
+    settings: Option<u64>,
+    /// The id of the target's catalog.
+    catalog: Option<u64>,
 }
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
@@ -120,13 +127,28 @@ impl BackupState {
         self.update(|content| content.gaps_noticed = Some(revision))
     }
 
-    /// Records the target. A new target is not expected to have the backups of the previous one.
-    pub(super) fn set_target(&mut self, target: &str) -> io::Result<()> {
+    /// Records the target. A new target is not expected to have the backups of the previous one. A plugin's new revision with the
+    /// same settings is the same target.
+    pub(super) fn set_target(&mut self, target: &str, settings: Option<u64>) -> io::Result<()> {
         self.update(|content| {
-            if content.place.replace(target.to_owned()).is_some_and(|before| before != target) {
-                (content.newest, content.loss) = (None, None);
+            let is_same =
+                std::mem::replace(&mut content.settings, settings).is_some_and(|before| Some(before) == settings);
+            if content.place.replace(target.to_owned()).is_some_and(|before| before != target) && !is_same {
+                (content.newest, content.loss, content.catalog) = (None, None, None);
             }
         })
+    }
+
+    pub(super) fn target(&self) -> Option<&str> {
+        self.content.place.as_deref()
+    }
+
+    pub(super) fn catalog(&self) -> Option<u64> {
+        self.content.catalog
+    }
+
+    pub(super) fn set_catalog(&mut self, id: u64) -> io::Result<()> {
+        self.update(|content| content.catalog = Some(id))
     }
 
     pub(super) fn newest(&self) -> Option<&str> {
@@ -224,12 +246,16 @@ impl BackupState {
     }
 
     fn write(&self) -> io::Result<()> {
-        let temp_path = self.path.with_file_name(TEMP_FILE_NAME);
-        let mut file = File::create(&temp_path)?;
-        file.write_all(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))?;
-        file.sync_all()?;
-        fs::rename(temp_path, &self.path)
+        replace_file(&self.path, &serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))
     }
+}
+
+pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_added_extension("part");
+    let mut file = File::create(&temp_path)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(temp_path, path)
 }
 
 #[cfg(test)]
@@ -254,7 +280,7 @@ mod tests {
         );
         state.finish(tip("b"), true).unwrap();
         assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
-        fs::write(dir.path().join(TEMP_FILE_NAME), "{").unwrap();
+        fs::write(dir.path().join("notes.json.part"), "{").unwrap();
         let state = BackupState::read(dir.path());
         assert_eq!((state.last_taken(), state.unfinished(), state.ageing_ms()), (Some(&tip("b")), None, 9));
         fs::write(dir.path().join(FILE_NAME), "{").unwrap();

@@ -28,10 +28,20 @@ pub(crate) type ListCallback = Box<dyn FnOnce() + Send>;
 pub struct BackupRequest {
     /// True for a full backup, even where an increment would do.
     pub is_full: bool,
-    /// True to acknowledge backups that the target has lost, which stops the report.
-    pub accepts_loss: bool,
-    /// Called with the outcome. An error is one sentence.
-    pub done: Box<dyn FnOnce(Result<TakenBackup, String>) + Send>,
+    pub consent: Consent,
+    pub done: Box<dyn FnOnce(BackupOutcome) + Send>,
+}
+
+/// A backup, and the number of held backups that the request has released. An error is one sentence.
+type BackupOutcome = Result<(TakenBackup, u32), String>;
+
+/// The things that an operator agrees to.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Consent {
+    /// The lost backups are no longer reported.
+    pub loss: bool,
+    /// The present schedule may delete what earlier ones have kept.
+    pub retention: bool,
 }
 
 /// A backup that was just taken.
@@ -69,6 +79,8 @@ pub struct BackupStatus {
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
     pub loss: Option<String>,
+    /// The backups that the present schedule would delete, and that an earlier one has kept.
+    pub held: u32,
     /// Bytes written of the backup in progress. `None` while there is none.
     pub progress_bytes: Option<u64>,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
@@ -113,7 +125,28 @@ impl BackupHandle {
 
     /// Whether this member's backups through a target plugin fail.
     pub fn health(&self) -> BackupHealthResponse {
-        self.health.lock().report()
+        let loss = self.status.lock().loss.clone().unwrap_or_default();
+        BackupHealthResponse { loss, ..self.health.lock().report() }
+    }
+
+    /// The number of complete backups.
+    pub fn count(&self) -> usize {
+        self.status.lock().backups.len()
+    }
+
+    pub(super) fn held(&self) -> u32 {
+        self.status.lock().held
+    }
+
+    pub(super) fn awaits_consent(&self) -> bool {
+        let status = self.status.lock();
+        status.held > 0 || status.loss.is_some()
+    }
+
+    /// Returns the previous count.
+    pub(super) fn set_held(&self, held: u32) -> u32 {
+        metrics::get().backups().held.set(held);
+        std::mem::replace(&mut self.status.lock().held, held)
     }
 
     /// Why a due backup is missing.

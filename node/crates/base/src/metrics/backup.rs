@@ -12,6 +12,7 @@ pub struct BackupMetrics {
     pub failures: Counter,
     pub gaps: Counter,
     pub target_lost: Gauge,
+    pub held: Gauge,
 }
 
 /// The gauges that describe one backup.
@@ -38,6 +39,7 @@ impl BackupMetrics {
             gaps: r
                 .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
             target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
+            held: r.gauge("kuorum_backup_held", "Backups that stay only because an earlier schedule has kept them."),
         }
     }
 }

@@ -73,6 +73,7 @@ impl Applier {
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Plugin(_)
+            | Command::Catalog(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)

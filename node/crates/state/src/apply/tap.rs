@@ -74,7 +74,8 @@ pub struct TapBatch {
 
 /// Whether an entry belongs in a backup, provided that it is not refused.
 pub fn is_command(entry: &LogEntry) -> bool {
-    entry.kind == EntryKind::Normal && !entry.data.is_empty()
+    // Each backup changes the catalog, which must not call for the next backup.
+    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !crate::command::envelope::is_catalog(&entry.data)
 }
 
 impl BackupTap {

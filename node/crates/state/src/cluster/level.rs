@@ -33,6 +33,8 @@ pub enum Feature {
     ValueFiles,
     /// Apply validates the admission stamp of a client's lease revocation.
     CheckedRevocations,
+    /// The cluster records which backups should exist.
+    BackupCatalog,
 }
 
 impl Feature {
@@ -44,6 +46,7 @@ impl Feature {
             Self::BackupHealth => (Level(2), "the health of other members' backups"),
             Self::ValueFiles => (Level(3), "a store with value files"),
             Self::CheckedRevocations => (Level(4), "a validated lease revocation"),
+            Self::BackupCatalog => (Level(4), "a replicated catalog of backups"),
         }
     }
 }

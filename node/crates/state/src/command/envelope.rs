@@ -9,11 +9,13 @@ use kuorum_proto::etcdserverpb::RequestHeader;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
-use super::{DecodeError, HEADER_TAG, PLACEHOLDER, take_delimited};
+use super::{DecodeError, HEADER_TAG, PLACEHOLDER, next_delimited, take_delimited};
 use crate::cluster::Level;
 
 /// The field number of `cluster_version_set` in `InternalRaftRequest`.
 const VERSION_TAG: u32 = 1300;
+/// The field number of `catalog` in `RequestHeader`.
+const CATALOG_TAG: u32 = 2009;
 
 /// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the entry
 /// sets, if any. Does not recurse, so any thread may call it.
@@ -33,7 +35,10 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
             3 | 1013 | 1102 | 1106 | 1107 | 1202 | 9900 => return Err(DecodeError::EtcdOnly),
             HEADER_TAG if wire_type == WireType::LengthDelimited => {
                 if let Some(header) = unusual_header(take_delimited(&mut rest)?)? {
-                    has_command |= header.plugin.is_some() || header.mark.is_some() || header.quota.is_some();
+                    has_command |= header.plugin.is_some()
+                        || header.mark.is_some()
+                        || header.quota.is_some()
+                        || header.catalog.is_some();
                     level = level.max(header.level.map(|command| Level(command.level)));
                 }
                 continue;
@@ -50,6 +55,12 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
         skip_field(wire_type, tag, &mut rest, DecodeContext::default())?;
     }
     if has_command || level.is_some() { Ok(level) } else { Err(DecodeError::Unknown) }
+}
+
+/// Whether an entry changes the catalog of backups. Such an entry begins with its header, which has nothing else.
+pub(crate) fn is_catalog(payload: &Bytes) -> bool {
+    let field = |mut bytes: Bytes, tag| next_delimited(&mut bytes).ok().flatten().filter(|field| field.0 == tag);
+    field(payload.clone(), HEADER_TAG).is_some_and(|(_, header)| field(header, CATALOG_TAG).is_some())
 }
 
 /// Decodes a header that has more than the user, the policy epoch and the read set. Few writes of clients have.

@@ -29,15 +29,16 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginCommand, PluginComponent, PluginCom
 use parking_lot::RwLock;
 use prost::Message as _;
 
+use crate::cluster::{Member, MemberId};
+use crate::policy::catalog::Catalog;
+use crate::policy::epoch::PolicyEpoch;
+use crate::policy::quota::Quota;
+use crate::policy::timeline::Timeline;
+
 pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
 pub use error::{PluginChangeError, UnreadyVoter};
 pub use saved::SavedPolicy;
 pub use signature::{TrustedKeys, parse_public_keys};
-
-use crate::cluster::{Member, MemberId};
-use crate::policy::epoch::PolicyEpoch;
-use crate::policy::quota::Quota;
-use crate::policy::timeline::Timeline;
 
 /// Plugins that a cluster may have. Admission calls each matching plugin in turn.
 pub const PLUGINS_MAX: usize = 32;
@@ -162,6 +163,7 @@ pub struct PluginRegistry {
     epoch: PolicyEpoch,
     timeline: Timeline,
     quota: Quota,
+    catalog: Catalog,
     state: Arc<RwLock<RegistryState>>,
     /// Bytes of component chunks in the store. Kept outside the lock, so that readers never wait for a change.
     chunk_bytes: Arc<AtomicU64>,
@@ -184,6 +186,11 @@ impl PluginRegistry {
     /// The cluster-wide quota, and the quota plugin's decision.
     pub fn quota(&self) -> &Quota {
         &self.quota
+    }
+
+    /// The backups that should exist.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     /// Bytes of components in the store, including unfinished uploads.

@@ -195,7 +195,7 @@ fn of_plugins<'a>(status: &'a ClusterStatusResponse, report: &'a MemberReport) -
     })
 }
 
-fn of_backups(BackupReport { trouble, loss, gaps, .. }: &BackupReport) -> Vec<Problem> {
+fn of_backups(BackupReport { trouble, loss, gaps, held, .. }: &BackupReport) -> Vec<Problem> {
     let mut all = Vec::new();
     if !trouble.is_empty() {
         let advice = "check the backup target, then run `kuorum backup now`";
@@ -208,6 +208,10 @@ fn of_backups(BackupReport { trouble, loss, gaps, .. }: &BackupReport) -> Vec<Pr
     if *gaps > 0 {
         let text = "lists backups with a gap: some past revisions can't be restored";
         all.push(problem(Note, "backup-gap", text, "`kuorum backup list` shows which"));
+    }
+    if *held > 0 {
+        let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
+        all.push(problem(Note, "backup-held", text, "to delete them, run `kuorum backup now --accept-retention`"));
     }
     all
 }

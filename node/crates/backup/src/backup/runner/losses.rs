@@ -1,18 +1,29 @@
 //! Lost restore points: gaps between backups, and backups that have vanished from the target.
 
 use kuorum_base::clock::unix_ms;
-use kuorum_base::{error, info, metrics};
+use kuorum_base::{error, info, metrics, warn};
 use kuorum_plugin_host::PolicyKind;
-use kuorum_state::policy::backup::{ExistingBackup, chain, newest_full};
+use kuorum_proto::kuorum::v1::CatalogChain;
+use kuorum_state::policy::backup::{ExistingBackup, newest_full};
+use kuorum_state::refusal::Refusal;
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use crate::backup::catalog::{NO_SCHEDULE, Restorable, Rule};
 use crate::backup::gap::{BackupGap, gaps};
 use crate::backup::selection::ChosenTarget;
 use crate::backup::state::{BackupRef, LostBackups};
+use crate::backup::status::Consent;
 use crate::backup::target::Target;
 use crate::backup::writer::BackupError;
 use crate::backup::{BackupId, restore};
+
+/// How long another member's new backup may be absent from a listing. NFS caches a directory for up to a minute.
+const LISTING_LAG_MS_MAX: u64 = 120_000;
+/// The pause before the next listing, for each failed update of the catalog.
+const CATALOG_RETRY_MS: u64 = 1_000;
+/// The failed updates in a row that are reported. Fewer are usual, since members race.
+const CATALOG_FAILURES_MAX: u32 = 5;
 
 impl BackupRunner {
     /// Checks for gaps before full backups that are new to this member. Fills those whose entries are in the spool, and reports
@@ -54,34 +65,97 @@ impl BackupRunner {
         self.write_increment(target, (&base, &backup), &run, None).map(drop)
     }
 
-    /// Checks that the target still has the newest backup that this member knew of, and all its bases. `all` covers every
-    /// history.
-    pub(super) fn check_loss(&mut self, chosen: &ChosenTarget, all: &[ExistingBackup]) -> Result<(), BackupError> {
-        self.state.set_target(&chosen.name)?;
-        let is_there = |id: &str| chain(all, id).is_some();
-        match (self.state.loss().cloned(), self.state.newest().map(str::to_owned)) {
-            (Some(loss), _) if is_there(&loss.id) => {
-                info!("the lost backups are back", id = loss.id.as_str());
-                self.state.set_loss(None)?;
+    /// Compares the listing with the catalog, reports what is lost, and records what is new. Returns false if the catalog could
+    /// not be updated. The target is then listed again soon.
+    pub(super) fn update_catalog(&mut self, consent: Consent) -> Result<bool, BackupError> {
+        let all = self.all_backups();
+        let listed = Restorable::of(&all);
+        let chains = self.next_chains(&listed, consent);
+        let lost = || chains.iter().filter(|chain| listed.lost(chain) > 0 && !self.may_be_unlisted(&chain.last));
+        let count = lost().map(|chain| listed.lost(chain)).sum();
+        let until_ms = unix_ms().saturating_add(self.deps.schedule.keep_ms);
+        let loss = lost().next_back().map(|chain| LostBackups { id: chain.last.clone(), until_ms, count });
+        let is_news =
+            loss.as_ref().map(|loss| (&loss.id, loss.count)) != self.state.loss().map(|loss| (&loss.id, loss.count));
+        // A member that lags may not know of a deletion yet.
+        let confirmed = if is_news { self.record.confirm(&self.deps) } else { Ok(()) };
+        if let Err(refusal) = confirmed.and_then(|()| self.record.write(&self.deps, chains)) {
+            self.retry_catalog(&refusal);
+            return Ok(false);
+        }
+        self.record.failures = 0;
+        self.state.set_catalog(self.record.target.id)?;
+        if is_news {
+            match (&loss, self.state.loss()) {
+                (Some(loss), _) => {
+                    let target = self.state.target().unwrap_or_default();
+                    error!("the target has lost backups", reason = loss.to_string(), target = target);
+                }
+                (None, Some(old)) if listed.has(&old.id) => info!("the lost backups are back", id = old.id.as_str()),
+                (None, _) => {}
             }
-            // The lost backups would have expired by now.
-            (Some(loss), _) if self.clocks.retention.time_ms > loss.until_ms => self.state.set_loss(None)?,
-            (None, Some(id)) if !is_there(&id) && !self.may_be_deleted(&id) => {
-                let loss = LostBackups { id, until_ms: unix_ms().saturating_add(self.deps.schedule.keep_ms) };
-                error!("the target has lost backups", reason = loss.to_string(), target = chosen.name.as_str());
-                self.state.set_loss(Some(loss))?;
-            }
-            (Some(_) | None, _) => {}
+            self.state.set_loss(loss)?;
         }
         self.publish_loss();
-        self.record_newest()
+        self.state.set_newest(self.listing.newest.as_ref().map(|newest| newest.id.as_str()))?;
+        Ok(true)
     }
 
-    pub(super) fn record_newest(&mut self) -> Result<(), BackupError> {
-        Ok(self.state.set_newest(self.listing.newest.as_ref().map(|newest| newest.id.as_str()))?)
+    /// The chains that the catalog should have after this listing.
+    fn next_chains(&mut self, listed: &Restorable<'_>, consent: Consent) -> Vec<CatalogChain> {
+        let is_complete = self.record.select(&self.deps, listed, self.state.catalog());
+        self.record.rule = self.rule();
+        let (mut chains, reported) = (self.record.target.chains.clone(), self.state.loss());
+        if self.state.catalog().is_none() && chains.is_empty() {
+            // A release without a catalog has remembered one backup.
+            let id = reported.map(|loss| loss.id.as_str()).or(self.state.newest());
+            chains.extend(id.map(|id| CatalogChain {
+                full: id.into(),
+                last: id.into(),
+                length: 1,
+                ..Default::default()
+            }));
+        }
+        let time_ms = self.clocks.retention.time_ms;
+        let is_over = matches!(self.record.rule, Some(Rule::Native { .. }))
+            && reported.is_some_and(|loss| time_ms > loss.until_ms);
+        for chain in chains.iter_mut().filter(|chain| listed.lost(chain) > 0) {
+            let expiry_ms = BackupId::parse(&chain.last).map_or(0, |id| id.taken_ms.saturating_add(chain.keep_ms));
+            let has_expired = is_over && chain.schedule == NO_SCHEDULE && time_ms > expiry_ms;
+            let is_reported = reported.is_some_and(|loss| loss.id == chain.last);
+            if consent.loss || has_expired || (!is_complete && !is_reported && self.may_be_deleted(&chain.last)) {
+                listed.adopt(chain);
+            }
+        }
+        listed.update(&mut chains, &self.listing.backups);
+        if let Some(rule) = self.record.rule {
+            for chain in &mut chains {
+                if consent.retention {
+                    (chain.schedule, chain.keep_ms) = (NO_SCHEDULE, 0);
+                }
+                rule.stamp(chain);
+            }
+        }
+        chains
     }
 
-    /// Whether another member may have deleted a backup since the last listing.
+    pub(super) fn retry_catalog(&mut self, refusal: &Refusal) {
+        self.record.failures += 1;
+        let retry_at_ms = self.now_ms() + CATALOG_RETRY_MS * u64::from(self.record.failures);
+        self.listing.list_at_ms = self.listing.list_at_ms.min(retry_at_ms);
+        if self.record.failures == CATALOG_FAILURES_MAX {
+            warn!("the catalog of backups can't be updated, so no old backup is deleted", error = refusal.to_string());
+        }
+    }
+
+    /// Whether a backup is another member's, and too new to be missed.
+    fn may_be_unlisted(&self, id: &str) -> bool {
+        let is_unseen = self.state.loss().is_none()
+            && self.state.newest().is_some_and(|seen| id > seen && self.listing.object(seen).is_some());
+        is_unseen && BackupId::parse(id).is_some_and(|name| name.taken_ms.abs_diff(unix_ms()) < LISTING_LAG_MS_MAX)
+    }
+
+    /// Whether another member may have deleted a backup without a note in the catalog.
     fn may_be_deleted(&self, id: &str) -> bool {
         let Some(name) = BackupId::parse(id) else { return true };
         // Members may differ a little in their clocks and flags.

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::{info, warn};
+use kuorum_plugin_host::PolicyKind;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
-use kuorum_state::policy::backup::{BackupPlan, deletable};
+use kuorum_policy::loaded_plugins::Readiness;
+use kuorum_state::policy::backup::BackupPlan;
 
 use super::BackupRunner;
+use crate::backup::catalog::{self, Deletions, Rule};
 use crate::backup::restore;
 use crate::backup::target::{ListedObject, Target, TargetError};
 
@@ -17,13 +20,55 @@ const DELETE_RETRY_MS: u64 = 3_600_000;
 const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
 impl BackupRunner {
+    /// The rule in force. `None` while a plugin that may be a schedule is being prepared.
+    pub(super) fn rule(&self) -> Option<Rule> {
+        match self.deps.plugins.table().decider(PolicyKind::BackupSchedule) {
+            None => Some(Rule::Native { keep_ms: self.deps.schedule.keep_ms }),
+            Some(plugin) if matches!(plugin.readiness(), Readiness::Preparing) => None,
+            Some(plugin) => Some(Rule::Plugin(plugin.rule_digest())),
+        }
+    }
+
+    /// Reduces the deletions that a rule requests to those that the catalog allows, and publishes how many backups are held.
+    pub(super) fn allowed(&self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
+        let is_current = rule == self.record.rule && rule == self.rule() && self.record.failures == 0;
+        let Some(rule) = rule.filter(|_| is_current) else { return Vec::new() };
+        let now = (rule, self.clocks.retention.time_ms);
+        let Deletions { ids, held } =
+            catalog::deletions(&self.record.target.chains, &self.listing.backups, requested, now);
+        if self.deps.handle.set_held(held) == 0 && held > 0 {
+            let message = "backups that an earlier schedule has kept are not deleted until `kuorum backup now --accept-retention`";
+            warn!(message, count = u64::from(held));
+        }
+        ids
+    }
+
+    /// Takes backups out of the catalog. Returns whether they may be deleted now.
+    fn release(&mut self, ids: &[String]) -> bool {
+        let mut chains = self.record.target.chains.clone();
+        catalog::trim(&mut chains, &self.listing.backups, ids);
+        let confirmed = self.record.confirm(&self.deps);
+        if self.rule() != self.record.rule {
+            return false;
+        }
+        let written = confirmed.and_then(|()| self.record.write(&self.deps, chains));
+        written.inspect_err(|refusal| self.retry_catalog(refusal)).is_ok()
+    }
+
     /// Deletes old backups, and what is left of unfinished ones.
     pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
-        let mut expired = deletable(&self.listing.backups, &plan.delete);
+        let mut expired = plan.delete.clone();
+        if !expired.is_empty() && !self.release(&expired) {
+            return;
+        }
         let count = self.listing.backups.len();
         let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
+        // A lost backup may only lack its metadata.
+        let has_no_loss = self.state.loss().is_none() && self.record.failures == 0;
         let is_abandoned = |object: &&ListedObject| {
-            !object.is_complete && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
+            has_no_loss
+                && !object.is_complete
+                && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
         };
         expired.extend(self.listing.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
         let markers: Vec<String> = restore::markers(&self.listing.objects)

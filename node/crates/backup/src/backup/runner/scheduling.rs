@@ -3,7 +3,7 @@
 use kuorum_base::clock::unix_ms;
 use kuorum_policy::jobs::backup_plan::{Backoff, PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::backup::{BackupAction, BackupAges, BackupPlan};
+use kuorum_state::policy::backup::{BackupAction, BackupPlan};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
@@ -44,7 +44,10 @@ impl BackupRunner {
         }
         self.collector.tap.open();
         let Some(mut chosen) = self.deps.targets.choose() else { return Ok(()) };
-        if self.now_ms() >= self.listing.list_at_ms {
+        // An operator may have agreed through another member.
+        let may_be_settled = self.deps.handle.awaits_consent() && self.record.is_stale(&self.deps);
+        let has_changed = self.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
+        if self.now_ms() >= self.listing.list_at_ms || has_changed || may_be_settled {
             self.list(&mut chosen)?;
         }
         let plan = self.plan();
@@ -89,7 +92,9 @@ impl BackupRunner {
         Ok(())
     }
 
-    fn plan(&mut self) -> BackupPlan {
+    /// Plans the next step. Its deletions are the allowed ones, in their order.
+    pub(super) fn plan(&mut self) -> BackupPlan {
+        let rule = self.rule();
         // A backup that failed verification must be replaced, even if nothing has changed.
         let (now_ms, has_changes) = (self.now_ms(), self.verifier.failure.is_some() || self.has_changes());
         let (is_urgent, keep_ms) = (self.is_urgent(), self.deps.schedule.keep_ms);
@@ -99,6 +104,7 @@ impl BackupRunner {
             ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.listing.backups)
         };
         let (plan, ages) = (self.planner.plan(input), input.ages);
+        let plan = BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan };
         match &self.verifier.failure {
             Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }

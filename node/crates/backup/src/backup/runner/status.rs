@@ -8,6 +8,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use crate::backup::selection::ChosenTarget;
+use crate::backup::status::Consent;
 use crate::backup::writer::BackupError;
 use crate::backup::{BackupRequest, TakenBackup};
 
@@ -15,6 +16,8 @@ use crate::backup::{BackupRequest, TakenBackup};
 const FRESH_MS: u64 = 10_000;
 /// How long a backup may be due before it is reported as overdue.
 const OVERDUE_MS: u64 = 1_800_000;
+/// The attempts to record an operator's consent, while other members change the catalog.
+const CONSENT_ATTEMPTS_MAX: u32 = 5;
 
 impl BackupRunner {
     /// Takes a backup for an operator, whoever's turn it is.
@@ -26,7 +29,10 @@ impl BackupRunner {
             };
             return (request.done)(Err(reason.to_owned()));
         };
-        let outcome = self.take_now(&mut chosen, &request).and_then(|taken| self.check_listed(&mut chosen, taken));
+        let outcome = self.list_with(&mut chosen, request.consent).and_then(|released| {
+            let taken = self.take_now(&mut chosen, &request)?;
+            Ok((self.check_listed(&mut chosen, taken)?, released))
+        });
         match &outcome {
             Ok(_) => self.deps.handle.health.lock().succeeded(unix_ms()),
             Err(_) => self.deps.handle.health.lock().attempted(),
@@ -36,12 +42,29 @@ impl BackupRunner {
         (request.done)(reply);
     }
 
-    fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
-        self.list(chosen)?;
-        if request.accepts_loss {
-            self.state.set_loss(None)?;
-            self.publish_loss();
+    /// Lists the target, and records what an operator agrees to. Returns the number of backups that are no longer held.
+    fn list_with(&mut self, chosen: &mut ChosenTarget, consent: Consent) -> Result<u32, BackupError> {
+        for _ in 0..CONSENT_ATTEMPTS_MAX {
+            self.list(chosen)?;
+            if consent == Consent::default() {
+                return Ok(0);
+            }
+            if consent.retention && self.record.rule.is_none() {
+                return Err(BackupError::new("the schedule is not ready on this member: see kuorum plugin list"));
+            }
+            self.plan();
+            let held = if consent.retention { self.deps.handle.held() } else { 0 };
+            if self.record.failures == 0 && self.update_catalog(consent)? {
+                // The new backup may need the space.
+                let plan = self.plan();
+                self.delete(&mut *chosen.target, &plan);
+                return Ok(held);
+            }
         }
+        Err(BackupError::new("the catalog of backups can't be changed now: check `kuorum status`, and try again"))
+    }
+
+    fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
         // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
         let Some(newest) = self.listing.newest.clone().filter(|_| !request.is_full) else {
@@ -63,7 +86,8 @@ impl BackupRunner {
         else {
             return;
         };
-        let outcome = self.list(&mut chosen);
+        // A plan counts the held backups.
+        let outcome = self.list(&mut chosen).map(|()| drop(self.plan()));
         // A successful listing says nothing about writes, so it clears no error. A known error is not counted again.
         if outcome.is_err() && self.deps.handle.problem().is_none() {
             self.record_outcome(outcome);

@@ -15,6 +15,7 @@ use crate::backup::TakenBackup;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::BackupRef;
+use crate::backup::status::Consent;
 use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
 use crate::snapshot::PreparedSnapshot;
@@ -59,7 +60,7 @@ impl BackupRunner {
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.deps.handle.health.lock().succeeded(unix_ms());
-        self.record_newest()?;
+        self.update_catalog(Consent::default())?;
         self.check_gaps(target)?;
         self.release_spool()?;
         Ok(taken)

@@ -1,0 +1,122 @@
+//! Reads and writes the [catalog](crate::backup::catalog) of this member's target.
+//!
+//! A listing is compared only with a catalog that has not changed since the listing began. Members find their common catalog by
+//! the backups that it names. Below its feature level, each member keeps one in a file.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kuorum_base::error;
+use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand, CatalogChain, TargetCatalog};
+use kuorum_state::admission::Admitter;
+use kuorum_state::cluster::Feature;
+use kuorum_state::policy::catalog::Catalog;
+use kuorum_state::refusal::Refusal;
+
+use super::{BackupParts, READ_INDEX_TIMEOUT};
+use crate::backup::catalog::{Restorable, Rule};
+use crate::backup::state::replace_file;
+
+const FILE_NAME: &str = "catalog";
+
+pub(super) struct TargetRecord {
+    local: Catalog,
+    path: PathBuf,
+    /// The catalog that the cached listing goes with.
+    seen: Arc<BackupCatalog>,
+    /// This target's part, as of the last update.
+    pub(super) target: TargetCatalog,
+    /// The rule at the last attempt to update it.
+    pub(super) rule: Option<Rule>,
+    /// The updates that have failed in a row. Nothing is deleted until one succeeds.
+    pub(super) failures: u32,
+}
+
+pub(super) fn is_replicated(deps: &BackupParts) -> bool {
+    deps.members.level().require(Feature::BackupCatalog).is_ok()
+}
+
+impl TargetRecord {
+    pub(super) fn open(dir: &Path) -> Self {
+        let (local, path) = (Catalog::default(), dir.join(FILE_NAME));
+        if !fs::read(&path)
+            .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |record| local.recover(&record))
+        {
+            error!("the catalog of backups can't be read, and is made anew", path = path.display().to_string());
+        }
+        Self { local, path, seen: Arc::default(), target: TargetCatalog::default(), rule: None, failures: 0 }
+    }
+
+    fn current(&self, deps: &BackupParts) -> Arc<BackupCatalog> {
+        if is_replicated(deps) { deps.registry.catalog().get() } else { self.local.get() }
+    }
+
+    pub(super) fn begin_listing(&mut self, deps: &BackupParts) {
+        self.seen = self.current(deps);
+    }
+
+    /// Selects the catalog that names a listed backup, or else the last one, or else a new one. Returns whether it is known
+    /// to have the deletions of the other members.
+    pub(super) fn select(&mut self, deps: &BackupParts, listed: &Restorable<'_>, last_id: Option<u64>) -> bool {
+        let find = |catalog: &BackupCatalog| {
+            let overlaps = |target: &&TargetCatalog| target.chains.iter().any(|chain| listed.has(&chain.full));
+            let shared = catalog.targets.iter().filter(overlaps).min_by_key(|target| target.id);
+            shared.or_else(|| find_by_id(catalog, last_id?)).cloned()
+        };
+        let found = find(&self.seen);
+        let is_complete = found.is_some() && (is_replicated(deps) || deps.members.list().len() == 1);
+        let found = found.or_else(|| find(&self.local.get()));
+        self.target =
+            found.unwrap_or_else(|| TargetCatalog { id: last_id.unwrap_or_else(rand::random), chains: Vec::new() });
+        is_complete
+    }
+
+    /// Whether another member has changed this target's catalog since the listing began.
+    pub(super) fn is_stale(&self, deps: &BackupParts) -> bool {
+        self.differs(&self.current(deps))
+    }
+
+    fn differs(&self, current: &BackupCatalog) -> bool {
+        let seen = find_by_id(&self.seen, self.target.id);
+        current.version != self.seen.version && (seen.is_none() || seen != find_by_id(current, self.target.id))
+    }
+
+    /// Checks that this member has all committed changes of the catalog and of the policies.
+    pub(super) fn confirm(&self, deps: &BackupParts) -> Result<(), Refusal> {
+        if is_replicated(deps) {
+            deps.consensus.read_index_and_wait(READ_INDEX_TIMEOUT)?;
+        }
+        if self.is_stale(deps) { Err(Refusal::StaleReads) } else { Ok(()) }
+    }
+
+    /// Replaces this target's chains.
+    ///
+    /// # Errors
+    /// `StaleReads` if another member was first.
+    pub(super) fn write(&mut self, deps: &BackupParts, chains: Vec<CatalogChain>) -> Result<(), Refusal> {
+        let (current, id) = (self.current(deps), self.target.id);
+        if self.differs(&current) {
+            return Err(Refusal::StaleReads);
+        }
+        let target = TargetCatalog { id, chains };
+        if find_by_id(&current, id).map_or(&[][..], |stored| &stored.chains) != target.chains {
+            let command = BackupCatalogCommand { expected_version: current.version, target: Some(target.clone()) };
+            if is_replicated(deps) {
+                deps.consensus.propose_and_wait(Admitter::catalog(command), READ_INDEX_TIMEOUT)?;
+            } else if let Some(Err(error)) = self.local.change(command).map(|record| replace_file(&self.path, &record))
+            {
+                // The disk may be full of backups, which must still be deleted. The next change writes all again.
+                error!("the catalog of backups can't be saved", error = error.to_string());
+            }
+            self.seen = Arc::new(BackupCatalog { version: current.version + 1, targets: vec![target.clone()] });
+        }
+        self.target = target;
+        Ok(())
+    }
+}
+
+fn find_by_id(catalog: &BackupCatalog, id: u64) -> Option<&TargetCatalog> {
+    catalog.targets.iter().find(|target| target.id == id)
+}

@@ -34,6 +34,12 @@ pub struct NoConfig {}
 /// Parses the configuration of `T` from `json`, or returns all its errors. An empty string counts as an empty object.
 pub(crate) fn parse<T: Plugin>(json: &str) -> Result<T::Config, Vec<FieldError>> {
     let json = if json.trim().is_empty() { "{}" } else { json };
+    // serde reads a struct from a list too, so `[]` would pass for a configuration without rules.
+    let wants_object =
+        || serde_json::from_str::<T::Config>("0").is_err_and(|error| error.to_string().contains("expected struct"));
+    if json.trim_start().starts_with('[') && wants_object() {
+        return Err(vec![FieldError::new(".", "expected an object, not a list")]);
+    }
     let mut reader = serde_json::Deserializer::from_str(json);
     let config: T::Config = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
         let path = error.path().to_string();

@@ -50,7 +50,7 @@ function Configure({ name }) {
   const loaded = useLoad(async (signal) => {
     const last = await lastRevision(name, signal);
     if (!last) throw new Error('there is no such plugin');
-    return { sha256: last.sha256, manifest: await call('Plugins/Describe', { sha256: last.sha256 }, { signal }), last };
+    return { sha256: last.sha256, manifest: { ...(await call('Plugins/Describe', { sha256: last.sha256 }, { signal })), name }, last };
   }, [name]);
   return whenLoaded(loaded, (component) => html`<${LoadForm} component=${component} />`);
 }

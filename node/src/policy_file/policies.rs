@@ -71,11 +71,8 @@ impl WantedPlugin {
         }
         let in_component = |problem| Error::msg(problem).context(location.to_string());
         let manifest = Manifest::of_file(&component).map_err(in_component)?;
-        if manifest.name != name {
-            bail!("{location} is the plugin {0}: name its table [plugins.{0}]", manifest.name);
-        }
         let requested = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-        manifest.allow(&name, &kv_read, &requested).map_err(Error::msg)?;
+        manifest.allow(&kv_read, &requested).map_err(Error::msg)?;
         manifest.allow_external(&outside).map_err(Error::msg)?;
         wildcard::check_manifest(&manifest);
         kv_read.iter().for_each(|prefix| wildcard::check("kv_read", prefix));

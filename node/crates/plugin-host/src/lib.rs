@@ -241,8 +241,7 @@ impl PluginHost {
     pub fn prepare(&self, revision: &PluginSource) -> Result<PreparedPlugin, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
-        let limits =
-            manifest.allow(&revision.name, &revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
+        let limits = manifest.allow(&revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
         manifest.allow_external(&revision.external).map_err(PrepareError::Manifest)?;
         let access = self.external.resolve(&revision.external, &manifest).map_err(PrepareError::Grant)?;
         let digest = Sha256::digest(&revision.component).into();
@@ -441,17 +440,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that the manifest has this name and requests every granted prefix. Returns the effective limits. The error is one
-    /// sentence.
-    pub fn allow(
-        &self,
-        name: &str,
-        grants: &[impl AsRef<[u8]>],
-        limits: &RequestedLimits,
-    ) -> Result<PluginLimits, String> {
-        if self.name != name {
-            return Err(format!("the manifest names the plugin {}, and it was loaded as {name}", self.name));
-        }
+    /// Checks that the manifest requests every granted prefix. Returns the effective limits. The error is one sentence.
+    pub fn allow(&self, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, String> {
         let requested = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
         if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
@@ -568,6 +558,11 @@ struct PreparedInner {
 }
 
 impl PreparedPlugin {
+    /// The name that it was loaded under.
+    pub fn name(&self) -> &str {
+        &self.0.template.plugin.name
+    }
+
     pub fn manifest(&self) -> &Manifest {
         &self.0.manifest
     }

@@ -239,6 +239,9 @@ pub(super) struct ReplayArgs {
     /// The component to run.
     #[arg(long, value_name = "COMPONENT")]
     new: PathBuf,
+    /// The name of the plugin in the recording (default: the manifest's).
+    #[arg(long = "as", value_name = "NAME")]
+    pub(super) alias: Option<String>,
     /// Compare with this component instead of the recorded outcomes.
     #[arg(long, value_name = "COMPONENT")]
     old: Option<PathBuf>,
@@ -286,6 +289,9 @@ pub(super) struct LoadArgs {
     /// Refuse the component if its manifest has another name.
     #[arg(long)]
     pub(super) name: Option<String>,
+    /// Load it under this name, with a configuration, a mode and a history of its own (default: the manifest's).
+    #[arg(long = "as", value_name = "NAME")]
+    pub(super) alias: Option<String>,
     #[command(flatten)]
     pub(super) config: ConfigFlags,
     /// Let the plugin read keys with this prefix, which its manifest must request. Write bytes as hex:00ff. Repeatable.

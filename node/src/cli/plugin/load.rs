@@ -40,7 +40,7 @@ pub(super) async fn load(
     let sha256 = Bytes::copy_from_slice(&Sha256::digest(&component));
     let uploaded = upload(connection, output, component.clone(), &sha256).await?;
     let request = PluginLoadRequest {
-        name: manifest.name.clone(),
+        name: load.alias.clone().unwrap_or_else(|| manifest.name.clone()),
         sha256: sha256.clone(),
         config: config.clone(),
         kv_read: load.kv_read.clone(),
@@ -105,9 +105,11 @@ fn check(component: &[u8], load: &LoadArgs, granted: &PluginOutside) -> Result<(
     let limits = PluginLimits::from(*limits);
     let in_component = |problem: String| anyhow!("{location}: {problem}");
     let manifest = Manifest::of_file(component).map_err(in_component)?;
-    let name = name.as_ref().unwrap_or(&manifest.name);
+    if let Some(name) = name.as_ref().filter(|name| **name != manifest.name) {
+        anyhow::bail!("{location}: the manifest names the plugin {}, and it was loaded as {name}", manifest.name);
+    }
     let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-    manifest.allow(name, kv_read, &limits).map_err(in_component)?;
+    manifest.allow(kv_read, &limits).map_err(in_component)?;
     manifest.allow_external(granted).map_err(in_component)?;
     let not_granted = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
     Ok((manifest, not_granted))

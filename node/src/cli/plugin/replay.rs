@@ -53,8 +53,9 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
         output::say("if a rule uses old values, it sees only those that `record --kv-read` saved at the start");
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
+    let name = replay.alias.clone().unwrap_or_else(|| new.manifest().name.clone());
     let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));
-    let mut comparison = Comparison { output, new, old, counts: ReplayCounts::default() };
+    let mut comparison = Comparison { output, name, new, old, counts: ReplayCounts::default() };
     let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
@@ -124,6 +125,8 @@ struct ReplayCounts {
 }
 
 struct Comparison<'a> {
+    /// The name of the plugin in the recording.
+    name: String,
     output: OutputFormat,
     new: Instances<'a>,
     /// `None` compares with the recorded outcomes.
@@ -146,7 +149,7 @@ impl Comparison<'_> {
                         self.counts.failed_open += 1;
                     }
                     let outcome = request.outcome.clone().unwrap_or_default();
-                    let Some(old) = recorded_verdict(&outcome, &self.new.prepared.manifest().name) else {
+                    let Some(old) = recorded_verdict(&outcome, &self.name) else {
                         return Ok(None);
                     };
                     (old, new.map(without_warning))
@@ -188,7 +191,7 @@ impl Comparison<'_> {
         let Some((kind, new_answer)) = call_fresh(new, input)? else { return Ok(None) };
         let old_answer = match &self.old {
             Some(old) => call_fresh(old.prepared, input)?.map(|(_, answer)| answer),
-            None => (input.plugin == new.manifest().name).then(|| recorded_answer(input)),
+            None => (input.plugin == self.name).then(|| recorded_answer(input)),
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
         self.counts.compared += 1;

@@ -247,13 +247,17 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
         let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
-        manifest.allow(&load.name, &load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
+        manifest.allow(&load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
         let outside = load.outside.unwrap_or_default();
         manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
         trusted_keys.check(component, &load.signature).map_err(Refusal::NotTrusted)?;
-        PluginScope::of(component).map_err(Refusal::InvalidPlugin)
+        Ok((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, manifest.name != load.name))
     };
-    if with_component(node, caller, sha256, check).await?.guards_deletes() {
+    let (scope, is_renamed) = with_component(node, caller, sha256, check).await?;
+    if is_renamed {
+        upgrade::require(node, Feature::PluginNames).await?;
+    }
+    if scope.guards_deletes() {
         upgrade::require(node, Feature::CheckedDeletes).await?;
     }
     Ok(())

@@ -46,7 +46,7 @@ impl PluginTarget {
     }
 
     fn label(&self) -> PluginLabel {
-        PluginLabel(self.0.manifest().name.clone())
+        PluginLabel(self.0.name().to_owned())
     }
 }
 

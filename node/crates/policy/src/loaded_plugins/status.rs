@@ -50,7 +50,7 @@ impl LoadedPlugins {
     pub fn update_quarantine_gauges(&self) {
         let quarantined = self.quarantined();
         for prepared in self.0.state.lock().values().filter_map(|state| state.outcome.as_ref()?.as_ref().ok()) {
-            let is_quarantined = quarantined.contains(&prepared.manifest().name);
+            let is_quarantined = quarantined.iter().any(|name| name == prepared.name());
             prepared.counts().quarantined.set(if is_quarantined { 1.0 } else { 0.0 });
         }
     }

@@ -35,6 +35,8 @@ pub enum Feature {
     CheckedRevocations,
     /// The cluster records which backups should exist.
     BackupCatalog,
+    /// A plugin's name may differ from that in its manifest.
+    PluginNames,
 }
 
 impl Feature {
@@ -47,6 +49,7 @@ impl Feature {
             Self::ValueFiles => (Level(3), "a store with value files"),
             Self::CheckedRevocations => (Level(4), "a validated lease revocation"),
             Self::BackupCatalog => (Level(4), "a replicated catalog of backups"),
+            Self::PluginNames => (Level(4), "a plugin with another name than its manifest has"),
         }
     }
 }

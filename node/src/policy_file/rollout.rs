@@ -186,7 +186,7 @@ impl Rollout<'_> {
             }
             Step::Remove(name) => {
                 (self.before_step)(&format!("removing {name}"))?;
-                let request = PluginRemoveRequest { name: name.to_owned() };
+                let request = PluginRemoveRequest { name: name.to_owned(), withdraw: None };
                 connection.call(async |client| client.remove(request).await).await?;
             }
         }

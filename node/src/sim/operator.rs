@@ -245,5 +245,6 @@ fn show(change: &plugin_command::Change) -> String {
         }
         Change::Rollback(rollback) => format!("rollback after {:?}", rollback.expected_policy_epoch),
         Change::Remove(_) => "remove".to_owned(),
+        Change::RevocableLoad(_) | Change::Withdraw(_) => unreachable!("the simulated operator withdraws no load"),
     }
 }

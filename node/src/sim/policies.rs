@@ -119,6 +119,7 @@ impl PolicyModel {
                 self.roll_back(rollback.allow_missing_members)?;
             }
             Change::Remove(_) => return Err(Refused),
+            Change::RevocableLoad(_) | Change::Withdraw(_) => unreachable!("the simulated operator withdraws no load"),
         }
         self.epoch += u64::from(self.enforced() != enforced);
         if self.enforced().is_none() {

@@ -63,7 +63,7 @@ pub(super) async fn roll_back(
 }
 
 pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
-    let request = PluginRemoveRequest { name: name.to_owned() };
+    let request = PluginRemoveRequest { name: name.to_owned(), withdraw: None };
     let response = connection.call(async |client| client.remove(request).await).await?;
     let value = json!({ "name": name, "policy_epoch": response.policy_epoch });
     output::json_or_line(output, &value, &format!("{name} is removed"));

@@ -117,6 +117,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
 
 fn change_row(change: &PluginChange) -> Vec<String> {
     let revision = match change.revision {
+        0 if change.change.ends_with("load") => String::new(),
         0 => "all revisions".to_owned(),
         revision => format!("revision {revision}"),
     };

@@ -21,7 +21,7 @@ use kuorum_proto::kuorum::v1::{
     PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode, PluginPreparation,
     PluginRecordRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse, PluginRevision, PluginRollback,
     PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest, PluginTailWhat,
-    PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
+    PluginUploadBegin, PluginUploadRequest, PluginUploadResponse, PluginWithdraw, PolicyFacts,
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::auth::AuthState;
@@ -50,7 +50,13 @@ pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListReq
     let standings = node.loaded_plugins.statuses(&plugins);
     let standings = backup_health::add_failures(&node, standings).await;
     let decision = node.plugins.quota().decision();
-    Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision })
+    let facts = Some(PolicyFacts {
+        feature_level: node.members.level().0,
+        auth_enabled: node.users.auth.view().is_enabled(),
+        has_backup_dir: !node.backup_target.directory.is_empty(),
+        backups: node.backups.count() as u64,
+    });
+    Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision, facts })
 }
 
 pub(crate) async fn inspect(
@@ -80,7 +86,15 @@ pub(crate) async fn set_mode(
     caller: Arc<Caller>,
     request: PluginSetModeRequest,
 ) -> Result<PluginChangeResponse> {
-    let PluginSetModeRequest { name, mode, revision, expected_policy_epoch, allow_missing_members } = request;
+    let PluginSetModeRequest { name, mode, mut revision, expected_policy_epoch, allow_missing_members } = request;
+    if mode == i32::from(PluginMode::Shadow) && revision == 0 {
+        node.consensus.read_barrier().await?;
+        let plugin = find_plugin(&node, &name)?;
+        match plugins::revision_to_shadow(&plugin, node.members.level()) {
+            Some(number) => revision = number,
+            None => return Ok(PluginChangeResponse { policy_epoch: node.plugins.epoch().get(), plugin: Some(plugin) }),
+        }
+    }
     if mode != i32::from(PluginMode::Off) {
         let Plugin { candidate, current, .. } = node.plugins.get(&name).unwrap_or_default();
         let is_named = |found: &PluginRevision| revision == 0 || found.number == revision;
@@ -108,8 +122,14 @@ pub(crate) async fn remove(
     caller: Arc<Caller>,
     request: PluginRemoveRequest,
 ) -> Result<PluginRemoveResponse> {
-    let remove = PluginRemove { name: request.name };
-    let (_, policy_epoch) = propose_logged(&node, Change::Remove(remove), &caller).await?;
+    let change = match request.withdraw {
+        Some(revision) => {
+            upgrade::require(&node, Feature::WithdrawnLoads).await?;
+            Change::Withdraw(PluginWithdraw { name: request.name, revision })
+        }
+        None => Change::Remove(PluginRemove { name: request.name }),
+    };
+    let (_, policy_epoch) = propose_logged(&node, change, &caller).await?;
     Ok(PluginRemoveResponse { policy_epoch })
 }
 
@@ -185,7 +205,8 @@ async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Re
 /// The name of a change, the plugin's name, and the revision that it names, or 0.
 fn describe_change(change: &Change) -> (&'static str, String, u64) {
     match change {
-        Change::Load(load) => ("load", load.name.clone(), 0),
+        Change::Load(load) | Change::RevocableLoad(load) => ("load", load.name.clone(), 0),
+        Change::Withdraw(withdraw) => ("refused load", withdraw.name.clone(), withdraw.revision),
         Change::SetMode(set) => {
             let what = match PluginMode::try_from(set.mode) {
                 Ok(PluginMode::Off) => "off",
@@ -425,7 +446,11 @@ impl LoadProgress {
         let changes = node.plugins_changed.clone();
         let wait_ms = if wait_ms == 0 { LOAD_WAIT_MS } else { wait_ms.min(LOAD_WAIT_MS_MAX) };
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
-        match propose_logged(&node, Change::Load(load), &caller).await? {
+        let change = match node.members.level().require(Feature::WithdrawnLoads) {
+            Ok(()) => Change::RevocableLoad(load),
+            Err(_) => Change::Load(load),
+        };
+        match propose_logged(&node, change, &caller).await? {
             (ChangeOutcome::Revision { number: revision, existed }, _) => {
                 Ok(Self { node, name, revision, was_there: existed, deadline, changes, last_sent: None })
             }

@@ -14,8 +14,11 @@ use crate::refusal::Refusal;
 pub(super) fn needs_space(command: &PluginCommand) -> bool {
     use plugin_command::Change;
     match command.change {
-        Some(Change::Chunk(_) | Change::Load(_)) => true,
-        Some(Change::Acknowledge(_) | Change::SetMode(_) | Change::Rollback(_) | Change::Remove(_)) | None => false,
+        Some(Change::Chunk(_) | Change::Load(_) | Change::RevocableLoad(_)) => true,
+        Some(
+            Change::Acknowledge(_) | Change::SetMode(_) | Change::Rollback(_) | Change::Remove(_) | Change::Withdraw(_),
+        )
+        | None => false,
     }
 }
 

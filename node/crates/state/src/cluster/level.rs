@@ -37,6 +37,8 @@ pub enum Feature {
     BackupCatalog,
     /// A plugin's name may differ from that in its manifest.
     PluginNames,
+    /// A load can be withdrawn, and is in the plugin's history even if it changes nothing.
+    WithdrawnLoads,
 }
 
 impl Feature {
@@ -49,6 +51,7 @@ impl Feature {
             Self::ValueFiles => (Level(3), "a store with value files"),
             Self::CheckedRevocations => (Level(4), "a validated lease revocation"),
             Self::BackupCatalog => (Level(4), "a replicated catalog of backups"),
+            Self::WithdrawnLoads => (Level(4), "the withdrawal of a load"),
             Self::PluginNames => (Level(4), "a plugin with another name than its manifest has"),
         }
     }

@@ -35,7 +35,7 @@ use crate::policy::epoch::PolicyEpoch;
 use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
-pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
+pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name, revision_to_shadow};
 pub use error::{PluginChangeError, UnreadyVoter};
 pub use saved::SavedPolicy;
 pub use signature::{TrustedKeys, parse_public_keys};
@@ -143,7 +143,7 @@ impl RegistryState {
 
 /// Every stored revision of a plugin, with the plugin's name.
 pub fn revisions_of(plugin: &Plugin) -> impl Iterator<Item = (&str, &PluginRevision)> {
-    let slots = [&plugin.current, &plugin.candidate, &plugin.previous];
+    let slots = [&plugin.current, &plugin.candidate, &plugin.previous, &plugin.displaced];
     slots.into_iter().flatten().map(|revision| (plugin.name.as_str(), revision))
 }
 

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent, PluginComponents,
-    PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, plugin_command,
+    PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, PluginWithdraw,
+    plugin_command,
 };
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -16,7 +17,7 @@ use super::{
     is_complete, plugin_key, revisions_of,
 };
 use crate::RecordChange;
-use crate::cluster::Member;
+use crate::cluster::{Feature, Level, Member};
 
 type Result<T, E = PluginChangeError> = std::result::Result<T, E>;
 
@@ -40,6 +41,13 @@ impl AppliedChange {
             note.revision = number;
         }
     }
+}
+
+/// The fate of a candidate that a load replaces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Displaced {
+    Dropped,
+    Kept,
 }
 
 /// The result that the caller gets.
@@ -111,7 +119,9 @@ impl RegistryState {
                 self.add_chunk(chunk, &mut changed)?;
                 return Ok(changed);
             }
-            Change::Load(load) => self.load(load, members, &mut changed)?,
+            Change::Load(load) => self.load(load, Displaced::Dropped, members, &mut changed)?,
+            Change::RevocableLoad(load) => self.load(load, Displaced::Kept, members, &mut changed)?,
+            Change::Withdraw(withdraw) => self.withdraw(withdraw, &mut changed)?,
             Change::Acknowledge(acknowledge) => self.acknowledge(acknowledge, members, &mut changed)?,
             Change::SetMode(set_mode) => self.set_mode(set_mode, members, &mut changed)?,
             Change::Rollback(rollback) => self.roll_back(rollback, members, &mut changed)?,
@@ -191,7 +201,13 @@ impl RegistryState {
 
     // ---- revisions
 
-    fn load(&mut self, load: &PluginLoad, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
+    fn load(
+        &mut self,
+        load: &PluginLoad,
+        displaced: Displaced,
+        members: &[Member],
+        changed: &mut AppliedChange,
+    ) -> Result<()> {
         check_load(load)?;
         let component_bytes = self.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
         let known = self.plugins.get(&load.name);
@@ -206,9 +222,16 @@ impl RegistryState {
             let is_current = plugin.current.as_ref().is_some_and(|current| current.number == number);
             if is_current && plugin.candidate.take_if(|candidate| candidate.mode() == PluginMode::Off).is_some() {
                 // Drops the candidate, so that the next activation means the revision that was just loaded.
+                plugin.displaced = None;
+                self.put(plugin, changed);
+            } else if is_current && displaced == Displaced::Kept {
+                changed.set_revision(number);
                 self.put(plugin, changed);
             }
             return Ok(());
+        }
+        if displaced == Displaced::Kept {
+            displace(&mut plugin);
         }
         plugin.last_number += 1;
         let number = plugin.last_number;
@@ -232,6 +255,21 @@ impl RegistryState {
         Ok(())
     }
 
+    fn withdraw(&mut self, withdraw: &PluginWithdraw, changed: &mut AppliedChange) -> Result<()> {
+        let mut plugin = self.plugin(&withdraw.name)?;
+        let is_meant =
+            |candidate: &PluginRevision| candidate.number == withdraw.revision && candidate.mode() == PluginMode::Off;
+        if plugin.candidate.as_ref().is_some_and(is_meant) {
+            plugin.candidate =
+                plugin.displaced.take().map(|before| PluginRevision { mode: plugin.displaced_mode, ..before });
+        }
+        if revisions_of(&plugin).next().is_none() {
+            return self.remove(&PluginRemove { name: plugin.name }, changed);
+        }
+        self.put(plugin, changed);
+        Ok(())
+    }
+
     fn acknowledge(
         &mut self,
         acknowledge: &PluginAcknowledge,
@@ -248,7 +286,7 @@ impl RegistryState {
             return Err(PluginChangeError::NoMember);
         }
         let mut plugin = self.plugin(name)?;
-        let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous];
+        let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous, &mut plugin.displaced];
         let found = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
         let revision = found.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
         revision.acks.retain(|known| known.member_id != ack.member_id && is_member(known.member_id));
@@ -260,7 +298,7 @@ impl RegistryState {
 
     fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
         let mode = PluginMode::try_from(set_mode.mode).map_err(|_| PluginChangeError::UnknownMode(set_mode.mode))?;
-        let mut plugin = self.plugin(&set_mode.name)?;
+        let mut plugin = Plugin { displaced: None, ..self.plugin(&set_mode.name)? };
         check_epoch(set_mode.expected_policy_epoch, changed.epoch)?;
         if mode == PluginMode::Off && set_mode.revision == 0 {
             let slots = [&mut plugin.current, &mut plugin.candidate];
@@ -351,6 +389,22 @@ impl RegistryState {
             self.save_components(changed);
         }
     }
+}
+
+/// Makes way for a new candidate.
+pub(super) fn displace(plugin: &mut Plugin) {
+    plugin.displaced_mode = plugin.candidate.as_ref().map_or(0, |candidate| candidate.mode);
+    plugin.displaced =
+        plugin.candidate.take().map(|candidate| PluginRevision { mode: PluginMode::Off.into(), ..candidate });
+}
+
+/// The revision that `shadow` means if none is named. `None` if that would end an enforcement after a load, which made no
+/// candidate since it changed nothing or was refused. Below the feature level, the history does not show such loads.
+pub fn revision_to_shadow(plugin: &Plugin, level: Level) -> Option<u64> {
+    let follows_load = plugin.changes.last().is_some_and(|last| last.change.ends_with("load"));
+    let may_follow_load = follows_load || level.require(Feature::WithdrawnLoads).is_err();
+    let revision = plugin.candidate.as_ref().or(plugin.current.as_ref())?;
+    (revision.mode() != PluginMode::Enforce || !may_follow_load).then_some(revision.number)
 }
 
 fn check_chunk(chunk: &PluginChunk) -> Result<()> {

@@ -15,7 +15,7 @@ use kuorum_store::mvcc::StoreExport;
 use kuorum_store::storage::{Record, StorageError};
 use prost::Message as _;
 
-use super::change::{enforced, identity};
+use super::change::{displace, enforced, identity};
 use super::{
     CHUNK_PREFIX, COMPONENT_BYTES_MAX, COMPONENTS_KEY, PLUGIN_PREFIX, PluginChangeError, RegistryState, check_name,
     chunk_count, chunk_key, plugin_key,
@@ -52,7 +52,7 @@ impl SavedPolicy {
         }
         let mut registry = RegistryState::from_records(components.as_deref(), plugins)?;
         for plugin in registry.plugins.values_mut() {
-            let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous];
+            let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous, &mut plugin.displaced];
             slots.into_iter().flatten().for_each(|revision| revision.acks.clear());
         }
         let is_bounded = |component: &PluginComponent| {
@@ -109,7 +109,10 @@ impl SavedPolicy {
             Some(Change::Acknowledge(acknowledge)) => return self.replay_acknowledge(acknowledge),
             Some(Change::SetMode(set_mode)) => set_mode.expected_policy_epoch = None,
             Some(Change::Rollback(rollback)) => rollback.expected_policy_epoch = None,
-            Some(Change::Chunk(_) | Change::Load(_) | Change::Remove(_)) | None => {}
+            Some(
+                Change::Chunk(_) | Change::Load(_) | Change::RevocableLoad(_) | Change::Withdraw(_) | Change::Remove(_),
+            )
+            | None => {}
         }
         let mut records = self.registry.change(&command, 0, &[])?.records;
         records.retain(|(key, _)| Self::is_chunk(key));
@@ -131,7 +134,9 @@ impl SavedPolicy {
         let (identity, mode) = (acknowledge.identity.clone(), PluginMode::Off.into());
         let reloaded = PluginRevision { number, identity, mode, ..same.clone() };
         plugin.last_number = number;
-        let replaced = plugin.candidate.replace(reloaded).map(|revision| revision.sha256);
+        let replaced = plugin.displaced.take().map(|revision| revision.sha256);
+        displace(plugin);
+        plugin.candidate = Some(reloaded);
         let chunks = self.drop_unused(|sha256| Some(sha256) == replaced.as_ref());
         Ok(chunks.into_iter().map(|key| (key, None)).collect())
     }

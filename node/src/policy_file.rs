@@ -12,6 +12,7 @@
 pub(crate) mod builtin;
 pub(crate) mod content;
 pub(crate) mod diff;
+pub(crate) mod effects;
 mod file;
 pub(crate) mod initial;
 pub(crate) mod loading;

@@ -35,7 +35,7 @@ pub(crate) struct MemberConnection {
     pub(crate) channel: Channel,
     has_token: bool,
     pub(crate) endpoint: String,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl MemberConnection {

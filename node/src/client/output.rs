@@ -28,6 +28,10 @@ pub(crate) fn say(text: &str) {
     super::say(&sanitize(text));
 }
 
+pub(crate) fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| say(&format!("warning: {warning}")));
+}
+
 /// Writes a line for people.
 pub(crate) fn line(text: &str) {
     try_line(&sanitize(text));

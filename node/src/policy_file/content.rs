@@ -33,7 +33,7 @@ impl fmt::Display for ComponentLocation {
 
 #[derive(Args, Clone, Default, PartialEq, Debug)]
 pub(crate) struct ConfigFlags {
-    /// A file with the plugin's configuration (default: {}).
+    /// A file with the plugin's configuration (default: {}; `load` keeps the present one).
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// The plugin's configuration, inline.

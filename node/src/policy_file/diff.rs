@@ -10,11 +10,49 @@ use crate::client::{output, units};
 
 /// A field whose value changes. `None` means that it is absent.
 #[derive(PartialEq, Debug)]
-struct FieldChange {
+pub(crate) struct FieldChange {
     /// A path, such as `config.protected[0].prefix`.
     field: String,
     before: Option<Value>,
     after: Option<Value>,
+}
+
+impl FieldChange {
+    pub(crate) fn line(&self) -> String {
+        match (&self.before, &self.after) {
+            (Some(before), Some(after)) => format!("    ~ {}: {before} -> {after}", self.field),
+            (None, Some(after)) => format!("    + {}: {after}", self.field),
+            (before, None) => format!("    - {}: {}", self.field, before.as_ref().unwrap_or(&Value::Null)),
+        }
+    }
+
+    pub(crate) fn json(self) -> Value {
+        let sides = [("field", Some(self.field.into())), ("before", self.before), ("after", self.after)];
+        Value::Object(sides.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
+    }
+}
+
+/// The differences between two revisions.
+pub(crate) fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
+    let [before, after] = [before, after].map(|content| fields(content.clone(), PluginMode::Off));
+    let mut changes = Vec::new();
+    compare("", Some(&before), Some(&after), &mut changes);
+    changes
+}
+
+/// The differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so that is all but
+/// a new grant, and a new rule in a list. A new field may be an exception.
+pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
+    let is_rules =
+        |value: &Value| value.as_array().map_or(value.is_object(), |items| items.iter().all(Value::is_object));
+    let describe = |FieldChange { field, before, after }| match (before, after) {
+        _ if field == "signature" => None,
+        (None, Some(added)) if is_rules(&added) || !field.starts_with("config") => None,
+        (None, _) => Some(format!("{field} is added")),
+        (Some(_), Some(_)) => Some(format!("{field} changes")),
+        (Some(_), None) => Some(format!("{field} is removed")),
+    };
+    between(before, after).into_iter().filter_map(describe).collect()
 }
 
 struct PluginDiff<'a> {
@@ -51,11 +89,9 @@ pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
     for PluginDiff { name, action, changes } in plugins(plan) {
         let (sign, words, _) = action.texts();
         lines.push(format!("{sign} {name}: {words}"));
-        lines.extend(changes.iter().map(|change| match (&change.before, &change.after) {
-            (Some(before), Some(after)) => format!("    ~ {}: {before} -> {after}", change.field),
-            (None, Some(after)) => format!("    + {}: {after}", change.field),
-            (Some(before), None) if matches!(action, Action::Unnamed) => format!("      {}: {before}", change.field),
-            (before, None) => format!("    - {}: {}", change.field, before.as_ref().unwrap_or(&Value::Null)),
+        lines.extend(changes.iter().map(|change| match (&change.before, action) {
+            (Some(before), Action::Unnamed) => format!("      {}: {before}", change.field),
+            _ => change.line(),
         }));
     }
     lines.extend(plan.quota.map(|size| format!("~ quota: {} -> {}", quota_text(plan.state.quota), quota_text(size))));
@@ -64,13 +100,9 @@ pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
 }
 
 pub(crate) fn json(plan: &Plan<'_>) -> Value {
-    let change = |FieldChange { field, before, after }| {
-        let sides = [("field", Some(field.into())), ("before", before), ("after", after)];
-        Value::Object(sides.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
-    };
     let plugin = |PluginDiff { name, action, changes }| {
         let changes = changes.into_iter().filter(|_| !matches!(action, Action::Unnamed));
-        json!({ "name": name, "action": action.texts().2, "changes": changes.map(change).collect::<Vec<_>>() })
+        json!({ "name": name, "action": action.texts().2, "changes": changes.map(FieldChange::json).collect::<Vec<_>>() })
     };
     json!({
         "changed": !plan.is_empty(),

@@ -48,6 +48,9 @@ impl InitialPolicies {
             let state = rollout::read_state(&mut connection).await?;
             let flags = RolloutFlags { expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
+            for warning in plan.effects() {
+                warn!("an initial policy may not do what it seems to", problem = warning);
+            }
             Rollout { flags, before_step }.run(&mut connection, &self.0, &plan).await.map(drop)
         })
     }

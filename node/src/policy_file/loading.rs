@@ -1,14 +1,17 @@
 //! Uploads a component, and follows the members while they prepare a revision.
 
 use std::io::{self, IsTerminal as _, Write as _};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{
-    PluginLoadProgress, PluginLoadRequest, PluginPreparation, PluginUploadBegin, PluginUploadRequest,
-    plugin_upload_request,
+    PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation, PluginRemoveRequest,
+    PluginSetModeRequest, PluginUploadBegin, PluginUploadRequest, plugin_upload_request,
 };
+use kuorum_state::cluster::Feature;
 
+use super::plan::{self, ClusterState};
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat, member_label};
 
@@ -16,6 +19,8 @@ use crate::client::output::{self, OutputFormat, member_label};
 const MESSAGE_BYTES: usize = 256 << 10;
 
 const MIB: usize = 1 << 20;
+/// The shortest wait for the members. None at all would mean a minute.
+pub(crate) const NO_WAIT: Duration = Duration::from_millis(1);
 
 /// Uploads a component. Returns whether the cluster needed its bytes.
 pub(crate) async fn upload(
@@ -53,12 +58,16 @@ pub(crate) async fn upload(
     Ok(!response.was_there)
 }
 
-/// Follows the members until all have acknowledged or the wait is over. Returns their last state.
-pub(crate) async fn follow(
+/// Loads a revision, and follows the members until all have acknowledged or the wait is over. Returns their last state.
+pub(crate) async fn load(
     connection: &mut MemberConnection,
     output: OutputFormat,
-    request: PluginLoadRequest,
+    content: PluginLoad,
+    wait: Duration,
 ) -> Result<PluginLoadProgress> {
+    let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
+    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    let request = PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside };
     let mut progress = connection.call(async |client| client.load(request).await).await?;
     let mut last: Option<PluginLoadProgress> = None;
     while let Some(next) = progress.message().await.map_err(|status| connection.error_of(&status))? {
@@ -68,6 +77,35 @@ pub(crate) async fn follow(
         last = Some(next);
     }
     last.context("the member ended the answer before it said anything")
+}
+
+/// Takes back the load of a revision, so that the plugin is as in `before`.
+pub(crate) async fn withdraw(
+    connection: &mut MemberConnection,
+    before: &ClusterState,
+    name: &str,
+    revision: u64,
+) -> Result<()> {
+    let withdraw = before.level().require(Feature::WithdrawnLoads).is_ok().then_some(revision);
+    let newest = before.get(name).and_then(|plugin| plugin.candidate.as_ref().or(plugin.current.as_ref()));
+    let (None, Some(newest)) = (withdraw, newest) else {
+        let request = PluginRemoveRequest { name: name.to_owned(), withdraw };
+        return connection.call(async |client| client.remove(request).await).await.map(drop);
+    };
+    // Below that feature level, the earlier content is loaded again. A candidate gets a new number.
+    let loaded = load(connection, OutputFormat::Json, plan::content_of(name, newest), connection.timeout).await;
+    let loaded = loaded.with_context(|| format!("revision {} of {name} can't be loaded again", newest.number))?;
+    if newest.mode() == PluginMode::Shadow && !loaded.was_there {
+        let request = PluginSetModeRequest {
+            name: name.to_owned(),
+            mode: newest.mode,
+            revision: loaded.revision,
+            expected_policy_epoch: Some(before.epoch),
+            allow_missing_members: true,
+        };
+        connection.call(async |client| client.set_mode(request).await).await?;
+    }
+    Ok(())
 }
 
 /// Prints the changes since the previous message.

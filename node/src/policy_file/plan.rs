@@ -6,10 +6,14 @@
 
 use anyhow::{Result, bail};
 use kuorum_plugin_host::PolicyKind;
-use kuorum_proto::kuorum::v1::{Plugin, PluginLoad, PluginMode, PluginRevision, PluginStanding, QuotaSize};
+use kuorum_proto::kuorum::v1::{
+    Plugin, PluginLoad, PluginMode, PluginRevision, PluginStanding, PolicyFacts, QuotaDecision, QuotaSize,
+};
+use kuorum_state::cluster::Level;
 use kuorum_state::policy::plugins::PLUGINS_MAX;
 use serde_json::Value;
 
+use super::effects::{self, InForce};
 use super::policies::{Policies, WantedPlugin};
 use crate::client::{output, units};
 
@@ -27,6 +31,9 @@ pub(crate) struct ClusterState {
     pub(crate) db_bytes: u64,
     /// Whether the alarm NOSPACE is raised.
     pub(crate) is_full: bool,
+    pub(crate) decision: Option<QuotaDecision>,
+    /// `None` from a member of an older release.
+    pub(crate) facts: Option<PolicyFacts>,
 }
 
 /// The treatment of plugins that the policies do not name.
@@ -85,8 +92,19 @@ impl ClusterState {
     /// Whether a plugin is enforced as this kind.
     fn enforces(&self, plugin: &Plugin, kind: PolicyKind) -> bool {
         let enforced = plugin.current.as_ref().filter(|current| current.mode() == PluginMode::Enforce);
-        let standing = enforced.and_then(|current| output::status_of(&self.standings, &plugin.name, current.number));
-        standing.is_some_and(|standing| standing.kinds.iter().any(|known| known == kind.as_str()))
+        enforced.is_some_and(|current| self.kinds(&plugin.name, current).contains(&kind))
+    }
+
+    /// A revision's kinds. Empty until the member has prepared it.
+    pub(crate) fn kinds(&self, name: &str, revision: &PluginRevision) -> Vec<PolicyKind> {
+        let names =
+            output::status_of(&self.standings, name, revision.number).map_or(&[][..], |standing| &standing.kinds);
+        PolicyKind::ALL.into_iter().filter(|kind| names.iter().any(|name| name == kind.as_str())).collect()
+    }
+
+    /// The feature level. 0 if the member does not tell it.
+    pub(crate) fn level(&self) -> Level {
+        Level(self.facts.map_or(0, |facts| facts.feature_level))
     }
 }
 
@@ -109,6 +127,19 @@ impl<'a> Plan<'a> {
             warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
         }
         Self { state, plugins, others, unnamed, quota, warnings }
+    }
+
+    /// The warnings of what the plan weakens, and of what can't take effect.
+    pub(crate) fn effects(&self) -> Vec<String> {
+        let (mut after, wanted) = (InForce::of(self.state), || self.plugins.iter().map(|plan| plan.wanted));
+        after.0.retain(|name, _| self.unnamed == Unnamed::Keep && wanted().all(|wanted| wanted.content.name != *name));
+        let enforced = wanted().filter(|wanted| wanted.mode == PluginMode::Enforce);
+        after.0.extend(
+            enforced.map(|wanted| (wanted.content.name.clone(), (wanted.content.clone(), wanted.kinds.clone()))),
+        );
+        let active = wanted().filter(|wanted| wanted.mode != PluginMode::Off);
+        let idle = active.flat_map(|wanted| effects::of_revision(self.state, &after, &wanted.content, &wanted.kinds));
+        effects::of_change(self.state, &after).into_iter().chain(idle).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

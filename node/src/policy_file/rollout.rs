@@ -1,18 +1,19 @@
 //! Carries out a plan. No mode changes until every revision is prepared, and each change names the policy epoch that the one
 //! before it left.
 
-use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use kuorum_base::clock::Stopwatch;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginListRequest, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation,
-    PluginRemoveRequest, PluginSetModeRequest, QuotaSetRequest, QuotaShowRequest, QuotaSize,
+    PluginListRequest, PluginListResponse, PluginMode, PluginPreparation, PluginRemoveRequest, PluginSetModeRequest,
+    QuotaSetRequest, QuotaShowRequest, QuotaSize,
 };
 use kuorum_state::policy::plugins::PluginChangeError;
 
+use super::effects::InForce;
 use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
 use super::{diff, loading};
@@ -21,6 +22,8 @@ use crate::client::output::{self, OutputFormat};
 use crate::client::units::seconds;
 
 const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
+/// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
+const LIMITS_POLL: Duration = Duration::from_millis(100);
 
 const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there is space or a \
                             higher quota, run `etcdctl alarm disarm`";
@@ -66,29 +69,48 @@ pub(crate) struct Rollout<'a> {
     pub(crate) before_step: &'a dyn Fn(&str) -> Result<()>,
 }
 
-/// The error for a revision that is loaded, and that too few members have prepared.
-#[derive(Debug)]
-pub(crate) struct NotPrepared(String);
-
-impl fmt::Display for NotPrepared {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 pub(crate) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
     let quota = connection.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await?;
-    let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
     Ok(ClusterState {
-        epoch: list.policy_epoch,
-        plugins: list.plugins,
-        standings: list.standings,
         member_ids: quota.members.iter().map(|member| member.id).collect(),
         quota: QuotaSize { bytes: quota.is_set.then_some(quota.quota_bytes) },
         quota_bytes: quota.quota_bytes,
         db_bytes: quota.members.iter().map(|member| member.db_bytes).max().unwrap_or(0),
         is_full: !quota.full_members.is_empty(),
+        ..read_plugins(connection).await?
     })
+}
+
+/// Reads the state without the quota, for which all members are asked.
+pub(crate) async fn read_plugins(connection: &mut MemberConnection) -> Result<ClusterState> {
+    let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
+    let PluginListResponse { policy_epoch: epoch, plugins, standings, decision, facts } = list;
+    Ok(ClusterState { epoch, plugins, standings, decision, facts, ..ClusterState::default() })
+}
+
+/// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the plugin's name
+/// whether the command has to do with it.
+pub(crate) async fn await_limits(
+    connection: &mut MemberConnection,
+    timeout: Duration,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<()> {
+    let waited = Stopwatch::start();
+    loop {
+        let state = read_plugins(connection).await?;
+        let decider = InForce::of(&state).decider(PolicyKind::Quota).map(|decider| decider.name.clone());
+        let Some(name) = decider.filter(|name| is_meant(name)) else { return Ok(()) };
+        let revision = state.get(&name).and_then(|plugin| plugin.current.as_ref()).map(|current| current.number);
+        if state.decision.is_some_and(|decision| decision.plugin == name && Some(decision.revision) == revision) {
+            return Ok(());
+        }
+        if waited.elapsed() > timeout {
+            bail!(
+                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin tail {name}` on the leader"
+            );
+        }
+        tokio::time::sleep(LIMITS_POLL).await;
+    }
 }
 
 impl Rollout<'_> {
@@ -103,8 +125,14 @@ impl Rollout<'_> {
         if plan.raises_quota() {
             self.set_quota(connection, plan.quota).await?;
         }
+        let mut loaded = Vec::new();
         for plugin in plan.plugins.iter().filter(|plugin| plugin.needs_load()) {
-            self.prepare(connection, plugin).await?;
+            if let Err(error) = self.prepare(connection, plugin, &mut loaded).await {
+                return Err(match self.undo(connection, plan, &loaded).await {
+                    Ok(()) => error,
+                    Err(second) => anyhow!("{error:#}; what was loaded could not be taken back: {second:#}"),
+                });
+            }
         }
         // Only now do all revisions have their numbers.
         let state = read_state(connection).await?;
@@ -128,11 +156,26 @@ impl Rollout<'_> {
         if !Plan::of(policies, &state, plan.unnamed).is_empty() {
             bail!(CHANGED_MEANWHILE);
         }
+        await_limits(connection, self.flags.wait, |name| policies.get(name).is_some()).await?;
         Ok(state.epoch)
     }
 
-    /// Loads a revision unless it exists, and waits until the voters have prepared it.
-    async fn prepare(&self, connection: &mut MemberConnection, plugin: &PluginPlan<'_>) -> Result<()> {
+    /// Takes back the new revisions and a raised quota.
+    async fn undo(&self, connection: &mut MemberConnection, plan: &Plan<'_>, loaded: &[(String, u64)]) -> Result<()> {
+        for (name, revision) in loaded {
+            loading::withdraw(connection, plan.state, name, *revision).await?;
+        }
+        // A full store needs the higher quota before its alarm can be disarmed, and anything be loaded.
+        self.set_quota(connection, (plan.raises_quota() && !plan.state.is_full).then_some(plan.state.quota)).await
+    }
+
+    /// Loads a revision unless it exists, and waits until the voters have prepared it. Adds a new one to `loaded`.
+    async fn prepare(
+        &self,
+        connection: &mut MemberConnection,
+        plugin: &PluginPlan<'_>,
+        loaded: &mut Vec<(String, u64)>,
+    ) -> Result<()> {
         let (name, wanted) = (plugin.name(), plugin.wanted);
         (self.before_step)(&format!("preparing {name} on the members"))?;
         let failed = |error| anyhow!("{}: {error:#}; no mode was changed", wanted.place);
@@ -142,8 +185,8 @@ impl Rollout<'_> {
             uploaded.map_err(failed)?;
         }
         let content = plugin.target.map_or_else(|| wanted.content.clone(), |target| plan::content_of(name, target));
-        let wait_ms = u64::try_from(self.flags.wait.as_millis()).unwrap_or(u64::MAX);
-        let progress = load_content(connection, content, wait_ms).await.map_err(failed)?;
+        let progress = loading::load(connection, OutputFormat::Json, content, self.flags.wait).await.map_err(failed)?;
+        loaded.extend((!progress.was_there).then(|| (name.to_owned(), progress.revision)));
         let voters = progress.members.iter().filter(|member| !member.is_learner);
         let (ready, unready): (Vec<&PluginPreparation>, Vec<_>) = voters.partition(|member| loading::is_ready(member));
         if unready.is_empty() || (self.flags.allow_missing_members && !ready.is_empty()) {
@@ -154,7 +197,7 @@ impl Rollout<'_> {
         let is_absence = !ready.is_empty() && unready.iter().all(|member| !member.acknowledged);
         let advice = if is_absence { "; --allow-missing-members goes on without them" } else { "" };
         let (place, states) = (&wanted.place, states.join("; "));
-        bail!(NotPrepared(format!("{place}: it is not ready on every voter ({states}); no mode was changed{advice}")))
+        bail!("{place}: it is not ready on every voter ({states}); no mode was changed{advice}")
     }
 
     /// Makes one change. Returns the policy epoch after it.
@@ -175,14 +218,12 @@ impl Rollout<'_> {
                     allow_missing_members: self.flags.allow_missing_members,
                 };
                 let changed = connection.call(async |client| client.set_mode(request).await).await?;
-                if mode != PluginMode::Enforce && changed.policy_epoch != epoch {
-                    warn_of_native_retention(connection, name).await;
-                }
                 return Ok(changed.policy_epoch);
             }
             Step::DropCandidate { name, current } => {
                 (self.before_step)(&format!("dropping the candidate of {name}"))?;
-                load_content(connection, plan::content_of(name, current), 1).await?;
+                loading::load(connection, OutputFormat::Json, plan::content_of(name, current), loading::NO_WAIT)
+                    .await?;
             }
             Step::Remove(name) => {
                 (self.before_step)(&format!("removing {name}"))?;
@@ -198,32 +239,5 @@ impl Rollout<'_> {
         (self.before_step)(&format!("setting the quota to {}", diff::quota_text(size)))?;
         let request = QuotaSetRequest { quota_bytes: size.bytes };
         connection.call(async |client| client.set_quota(request).await).await.map(drop)
-    }
-}
-
-async fn load_content(
-    connection: &mut MemberConnection,
-    content: PluginLoad,
-    wait_ms: u64,
-) -> Result<PluginLoadProgress> {
-    let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
-    let request = PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside };
-    loading::follow(connection, OutputFormat::Json, request).await
-}
-
-/// Warns if the plugin that was switched off is a backup schedule, and no other takes its place.
-pub(crate) async fn warn_of_native_retention(connection: &mut MemberConnection, name: &str) {
-    let request = PluginListRequest { serializable: true };
-    // The change is made, so a failure here is no error.
-    let Ok(list) = connection.call(async |client| client.list(request).await).await else { return };
-    let is_schedule = |name: &str| {
-        let mut standings = list.standings.iter().filter(|standing| standing.name == name);
-        standings.any(|standing| standing.kinds.iter().any(|kind| kind == PolicyKind::BackupSchedule.as_str()))
-    };
-    let is_enforced = |plugin: &Plugin| plugin.current.as_ref().is_some_and(|it| it.mode() == PluginMode::Enforce);
-    if is_schedule(name) && !list.plugins.iter().any(|plugin| is_enforced(plugin) && is_schedule(&plugin.name)) {
-        output::say(
-            "warning: no backup schedule is enforced, so members delete backups older than their --backup-keep",
-        );
     }
 }

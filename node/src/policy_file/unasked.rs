@@ -1,7 +1,7 @@
 //! Warns of admission rules that a member would never ask, in a manifest or in a configuration.
 //!
 //! Only the plugin knows what its configuration means. So this goes by convention: an object with a text `prefix` is a rule, and
-//! the words "put" and "delete" in its lists name operations.
+//! the words "put" and "delete" in its lists name operations. A text `expression` is CEL, as in admission-rules.
 
 use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
 use serde_json::{Map, Value};
@@ -11,6 +11,8 @@ use crate::client::output::{self, key_text};
 /// A large configuration may repeat one mistake in every rule.
 const WARNINGS_MAX: usize = 16;
 const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
+/// The variables of CEL rules that only puts have.
+const PUT_VARIABLES: [&str; 5] = ["value", "value_text", "value_bytes", "lease", "object"];
 
 /// Prints a line for each such rule of a component. `config` is JSON, or empty.
 pub(crate) fn warn(component: &[u8], manifest: &Manifest, config: &str) {
@@ -70,7 +72,7 @@ fn of_config(manifest: &Manifest, path: &str, config: &Value, warnings: &mut Vec
             }
         }
         Value::Object(fields) => {
-            if let Some(problem) = problem_of_rule(manifest, fields) {
+            if let Some(problem) = problem_of_rule(manifest, fields).or_else(|| skipped_deletes(fields)) {
                 let rule = if path.is_empty() { "its rule" } else { path };
                 warnings.push(format!("the configuration: {rule} is never asked about {problem}"));
             }
@@ -105,6 +107,67 @@ fn problem_of_rule(manifest: &Manifest, fields: &Map<String, Value>) -> Option<S
         "delete" | "plain-delete" => missing(manifest, OpKind::PlainDelete, &prefix),
         _ => None,
     })
+}
+
+/// Finds a CEL rule about who may write, which a variable of puts keeps from deletes.
+fn skipped_deletes(fields: &Map<String, Value>) -> Option<String> {
+    let variables = variables(fields.get("expression")?.as_str()?);
+    let of_puts = PUT_VARIABLES.iter().find(|name| variables.contains(name))?;
+    let is_explicit = fields.get("operations").is_some_and(Value::is_array) || variables.contains(&"operation");
+    let names_caller = ["user", "roles", "cert_cn"].iter().any(|name| variables.contains(name));
+    (names_caller && !is_explicit).then(|| {
+        format!(
+            "deletes, since it uses `{of_puts}`: add a rule for deletes, and give this one \"operations\": [\"put\"]"
+        )
+    })
+}
+
+/// Whether a configuration has a rule about users or roles.
+pub(crate) fn names_users(config: &Value) -> bool {
+    let is_about_users = |(name, value): (&String, &Value)| {
+        let is_list = name.ends_with("users") || name.ends_with("roles");
+        match value {
+            Value::String(text) if name == "expression" => {
+                variables(text).iter().any(|name| matches!(*name, "user" | "roles"))
+            }
+            Value::Array(items) if is_list => !items.is_empty(),
+            Value::Object(fields) if is_list => !fields.is_empty(),
+            // A JSON Schema describes values.
+            other => name != "schema" && names_users(other),
+        }
+    };
+    config.as_array().is_some_and(|items| items.iter().any(names_users))
+        || config.as_object().is_some_and(|fields| fields.iter().any(is_about_users))
+}
+
+/// The names in a CEL expression, without fields, comments and the content of strings.
+fn variables(expression: &str) -> Vec<&str> {
+    let is_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let (mut names, mut rest, mut last) = (Vec::new(), expression.trim_start(), "");
+    while let Some(first) = rest.chars().next() {
+        let length = match first {
+            '\'' | '"' => string_length(rest, last),
+            '/' if rest.starts_with("//") => rest.find('\n'),
+            '.' if rest.starts_with(".?") => Some(2),
+            _ if is_word(first) => rest.find(|letter| !is_word(letter)),
+            _ => Some(first.len_utf8()),
+        };
+        let (token, after) = rest.split_at(length.unwrap_or(rest.len()));
+        names.extend((is_word(first) && !last.starts_with('.')).then_some(token));
+        (last, rest) = (token, after.trim_start());
+    }
+    names
+}
+
+/// The length of the string literal that `text` begins with. `prefix` is the token before it.
+fn string_length(text: &str, prefix: &str) -> Option<usize> {
+    let quote = ["'''", "\"\"\"", "'", "\""].into_iter().find(|quote| text.starts_with(quote))?.as_bytes();
+    let is_raw = ["r", "br"].iter().any(|raw| prefix.eq_ignore_ascii_case(raw));
+    let mut rest = &text.as_bytes()[quote.len()..];
+    while !rest.starts_with(quote) {
+        rest = rest.get(if !is_raw && rest.starts_with(b"\\") { 2 } else { 1 }..)?;
+    }
+    Some(text.len() - rest.len() + quote.len())
 }
 
 /// Names puts or plain deletes, with what to do, if the manifest matches none under the prefix.
@@ -170,5 +233,18 @@ mod tests {
         check(&warnings("{ops = ['put', 'delete'], prefix = '/a/'}"), &expected);
         check(&warnings("{ops = ['put', 'plain-delete'], prefix = '/'}"), &[]);
         check(&warnings("{ops = ['plain-delete'], prefix = '/'}"), &["[1] is never asked about puts", "[2] is never"]);
+    }
+
+    #[test]
+    fn only_variables_make_a_rule_one_about_the_caller() {
+        let check = |expression: &str| {
+            let rule = serde_json::json!({ "expression": expression });
+            (names_users(&rule), skipped_deletes(rule.as_object().unwrap()).is_some())
+        };
+        assert_eq!(check("user == 'ann' && value_bytes <= 1000"), (true, true));
+        assert_eq!(check(r"value_text != r'\' && 'a' in roles"), (true, true));
+        assert_eq!(check("user == 'value' // value"), (true, false));
+        assert_eq!(check("user == 'ann' && (operation == 'delete' || lease == 0)"), (true, false));
+        assert_eq!(check(r"value.user == 'it\'s user' && value.?roles.hasValue() && 'open"), (false, false));
     }
 }

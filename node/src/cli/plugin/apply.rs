@@ -13,7 +13,7 @@ use crate::client::output::{self, OutputFormat};
 use crate::policy_file::diff;
 use crate::policy_file::plan::{self, Plan, Unnamed};
 use crate::policy_file::policies::{self, Policies};
-use crate::policy_file::rollout::{Rollout, RolloutFlags};
+use crate::policy_file::rollout::{Rollout, RolloutFlags, await_limits};
 
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {
@@ -48,7 +48,8 @@ pub(super) async fn apply(
 ) -> Result<bool> {
     let state = arguments.rollout.read_state(connection).await?;
     let unnamed = if arguments.prune { Unnamed::Remove } else { Unnamed::Keep };
-    let plan = Plan::of(policies, &state, unnamed);
+    let mut plan = Plan::of(policies, &state, unnamed);
+    plan.warnings.extend(plan.effects());
     plan::check(policies, &state, unnamed)?;
     plan::check_is_whole(policies, &state, unnamed)?;
     init_logging(Level::Error)?;
@@ -56,6 +57,10 @@ pub(super) async fn apply(
     policies::try_out(plan.new_revisions(), None)?;
     if format == OutputFormat::Table {
         diff::lines(&plan).iter().for_each(|line| output::line(line));
+    }
+    if plan.is_empty() && !arguments.dry_run {
+        // The last run may have been interrupted just before this.
+        await_limits(connection, arguments.rollout.wait, |name| policies.get(name).is_some()).await?;
     }
     let epoch = match arguments.dry_run || plan.is_empty() {
         true => state.epoch,

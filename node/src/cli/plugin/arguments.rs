@@ -74,7 +74,9 @@ pub(super) enum PluginCommand {
     /// The exit code is 0 if no verdict differs, 1 if some do, and 2 after an error.
     Replay(ReplayArgs),
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
-    Load(OnCluster<LoadArgs>),
+    ///
+    /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the diff.
+    Load(Box<OnCluster<LoadArgs>>),
     /// Bring the cluster to what a policy file says: plugins, configurations, grants, modes and the quota.
     ///
     /// Shows the diff first. No mode changes until the members have prepared every plugin. A second run changes nothing.
@@ -90,6 +92,8 @@ pub(super) enum PluginCommand {
     /// Copy a plugin's component from the cluster, or a built-in one from this binary, into a file.
     Export(OnCluster<super::export::ExportArgs>),
     /// Call the candidate, or else the current revision, and record its answers without enforcing them.
+    ///
+    /// After a `load` that made no candidate, an enforced revision stays enforced, unless --revision names it.
     Shadow(OnCluster<SetModeArgs>),
     /// Enforce the candidate, or else the current revision.
     Activate(OnCluster<SetModeArgs>),
@@ -301,6 +305,9 @@ pub(super) struct LoadArgs {
     pub(super) grants: GrantFlags,
     #[command(flatten)]
     pub(super) limits: LimitFlags,
+    /// Keep nothing of the loaded plugin's configuration, grants and limits.
+    #[arg(long)]
+    pub(super) reset: bool,
     /// The component's Ed25519 signature, for members that require one.
     #[arg(long, value_name = "FILE")]
     pub(super) signature: Option<PathBuf>,
@@ -384,7 +391,8 @@ mod tests {
     fn load_takes_grants_limits_and_endpoints() {
         let line = "load x.wasm --kv-read /a/ --kv-read hex:00ff --fuel 5 --wait=2m --http s=https://h/b \
                     --credentials s=key --files d=archive --endpoints a:1,https://b:2 --timeout 3";
-        let PluginCommand::Load(OnCluster { args, cluster }) = command(line) else { panic!("not a load") };
+        let PluginCommand::Load(load) = command(line) else { panic!("not a load") };
+        let OnCluster { args, cluster } = *load;
         let granted = PluginOutside {
             http: vec![PluginHttpGrant { name: "s".into(), url: "https://h/b".into(), credentials: "key".into() }],
             files: vec![PluginFilesGrant { name: "d".into(), directory: "archive".into() }],

@@ -1,20 +1,27 @@
 //! `load`: uploads a component to the cluster as a revision, and waits until the members have prepared it.
 //!
-//! Errors that can be found without compiling the file are reported before anything is uploaded.
+//! Errors that can be found without compiling the file are reported before anything is uploaded. A revision that the members
+//! refuse is withdrawn.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
-use kuorum_plugin_host::{Manifest, RequestedLimits, describe_component, read_interfaces};
-use kuorum_proto::kuorum::v1::{PluginLimits, PluginLoadRequest, PluginOutside, PluginPreparation};
+use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
+use kuorum_proto::kuorum::v1::{PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation};
+use kuorum_state::cluster::Feature;
+use kuorum_state::policy::plugins::check_name;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::arguments::{LoadArgs, PushArgs};
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat, hex};
-use crate::policy_file::content::{fetch, read, read_signature};
-use crate::policy_file::loading::{follow, is_ready, label, state, upload};
-use crate::policy_file::{builtin, registry, unasked, wildcard};
+use crate::policy_file::content::{ConfigFlags, fetch, read, read_signature};
+use crate::policy_file::diff::{self, FieldChange};
+use crate::policy_file::effects::{self, InForce};
+use crate::policy_file::loading::{self, is_ready, label, state, upload};
+use crate::policy_file::plan::{self, ClusterState};
+use crate::policy_file::rollout::read_plugins;
+use crate::policy_file::{builtin, policies, registry, unasked, wildcard};
 
 pub(super) async fn load(
     connection: &mut MemberConnection,
@@ -23,67 +30,202 @@ pub(super) async fn load(
     granted: PluginOutside,
 ) -> Result<bool> {
     let (component, source) = fetch(&load.component).await?;
-    let (manifest, not_granted) = check(&component, load, &granted)?;
-    wildcard::check_manifest(&manifest);
-    if output == OutputFormat::Table && !not_granted.is_empty() {
-        let prefixes = output::prefixes_text(&not_granted);
-        output::say(&format!("{} asks to read what it is not granted (--kv-read): {prefixes}", manifest.name));
-    }
-    let missing = manifest.external_not_granted(&granted);
-    if output == OutputFormat::Table && !missing.is_empty() {
-        let names = missing.join(" ");
-        output::say(&format!("{} asks for servers or directories that it is not granted: {names}", manifest.name));
-    }
-    let external_not_granted: Vec<String> = missing.into_iter().map(str::to_owned).collect();
-    let config = load.config.text()?;
-    let signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
-    let sha256 = Bytes::copy_from_slice(&Sha256::digest(&component));
-    let uploaded = upload(connection, output, component.clone(), &sha256).await?;
-    let request = PluginLoadRequest {
-        name: load.alias.clone().unwrap_or_else(|| manifest.name.clone()),
-        sha256: sha256.clone(),
-        config: config.clone(),
+    let in_component = |problem: String| anyhow!("{}: {problem}", load.component);
+    let manifest = Manifest::of_file(&component).map_err(in_component)?;
+    let scope = PluginScope::of(&component).map_err(in_component)?;
+    let kinds = PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect();
+    let name = load.alias.clone().unwrap_or_else(|| manifest.name.clone());
+    check_name(&name).map_err(anyhow::Error::msg)?;
+    let given = PluginLoad {
+        name: name.clone(),
+        sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
         kv_read: load.kv_read.clone(),
         limits: Some(load.limits.into()),
-        signature,
-        wait_ms: u64::try_from(load.wait.as_millis()).unwrap_or(u64::MAX),
-        source: source.clone(),
-        outside: (granted != PluginOutside::default()).then_some(granted),
+        source,
+        outside: Some(granted),
+        ..PluginLoad::default()
     };
-    let last = follow(connection, output, request).await.map_err(|error| builtin::explain_unsigned(error, &source))?;
-    let ready = last.members.iter().all(is_ready);
-    if ready {
-        unasked::warn(&component, &manifest, &config);
+    let state = read_plugins(connection).await?;
+    let before = state.get(&name).and_then(plan::leading_revision).map(|revision| plan::content_of(&name, revision));
+    let attempt = Attempt { output, load, component, manifest, kinds, state: &state, before };
+    let outcome = attempt.run(connection, given).await;
+    let is_bare = state.get(&name).is_some_and(|plugin| plugin.candidate.is_none());
+    if outcome.is_err() && is_bare && state.level().require(Feature::WithdrawnLoads).is_ok() {
+        // The note in the history keeps a following `shadow` from the enforced revision. The first error is the one to report.
+        loading::withdraw(connection, &state, &name, 0).await.ok();
     }
-    match output {
-        OutputFormat::Json => output::json(&json!({
-            "name": last.name,
-            "revision": last.revision,
-            "was_there": last.was_there,
-            "sha256": hex(&sha256),
-            "source": source,
-            "identity": hex(&last.identity),
-            "uploaded": uploaded,
-            "kv_read_not_granted": output::keys(&not_granted),
-            "outside_not_granted": external_not_granted,
-            "policy_epoch": last.policy_epoch,
-            "ready": ready,
-            "members": last.members.iter().map(member).collect::<Vec<_>>(),
-        })),
-        OutputFormat::Table if ready => {
-            output::line(&format!("{}: revision {} is ready on every member", last.name, last.revision));
+    outcome
+}
+
+struct Attempt<'a> {
+    output: OutputFormat,
+    load: &'a LoadArgs,
+    component: Bytes,
+    manifest: Manifest,
+    kinds: Vec<PolicyKind>,
+    state: &'a ClusterState,
+    /// The revision that stands for the plugin so far.
+    before: Option<PluginLoad>,
+}
+
+impl Attempt<'_> {
+    async fn run(&self, connection: &mut MemberConnection, given: PluginLoad) -> Result<bool> {
+        let content = self.complete(given)?;
+        if self.output == OutputFormat::Table {
+            let (name, (not_granted, external_not_granted)) = (&content.name, self.not_granted(&content));
+            if !not_granted.is_empty() {
+                let prefixes = output::prefixes_text(&not_granted);
+                output::say(&format!("{name} asks to read what it is not granted (--kv-read): {prefixes}"));
+            }
+            if !external_not_granted.is_empty() {
+                let names = external_not_granted.join(" ");
+                output::say(&format!("{name} asks for servers or directories that it is not granted: {names}"));
+            }
         }
-        OutputFormat::Table => {}
+        let uploaded = upload(connection, self.output, self.component.clone(), &content.sha256).await?;
+        let last = loading::load(connection, self.output, content.clone(), self.load.wait).await;
+        let last = last.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
+        // A revision that some member has prepared, or is still preparing, may yet be activated.
+        let is_refused = !last.members.iter().any(is_ready) && last.members.iter().any(|member| member.acknowledged);
+        let warnings = if is_refused { Vec::new() } else { self.warn(&content, &last) };
+        let ready = self.show(&content, &last, uploaded, &warnings);
+        if is_refused && !last.was_there {
+            loading::withdraw(connection, self.state, &last.name, last.revision).await?;
+        }
+        Ok(ready)
     }
-    if !ready {
-        let members = last.members.iter().filter(|member| !is_ready(member));
-        let missing: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
-        let (revision, name, missing) = (last.revision, &last.name, missing.join("; "));
-        output::say(&format!(
-            "kuorum plugin load: revision {revision} of {name} is not ready on every member: {missing}"
-        ));
+
+    /// Adds the files that the flags name, and what the plugin keeps. Checks the result against the manifest.
+    fn complete(&self, mut content: PluginLoad) -> Result<PluginLoad> {
+        let Self { load, manifest, .. } = self;
+        let in_component = |problem: String| anyhow!("{}: {problem}", load.component);
+        if let Some(name) = load.name.as_ref().filter(|name| **name != manifest.name) {
+            let problem = format!("the manifest names the plugin {}, and it was loaded as {name}", manifest.name);
+            return Err(in_component(format!("{problem}: --as gives it another name")));
+        }
+        wildcard::check_manifest(manifest);
+        let kept = self.before.as_ref().filter(|_| !load.reset);
+        content.config = match kept {
+            Some(kept) if load.config == ConfigFlags::default() => kept.config.clone(),
+            Some(kept) if plan::config_value(&kept.config) != json!({}) => policies::config_text(&load.config)?,
+            Some(_) | None => {
+                Some(load.config.text()?).filter(|text| !text.is_empty()).unwrap_or_else(|| "{}".to_owned())
+            }
+        };
+        content.signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
+        if let Some(kept) = kept {
+            inherit(&mut content, kept, manifest);
+        }
+        let limits = content.limits.unwrap_or_default();
+        let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
+        manifest.allow(&content.kv_read, &limits).map_err(in_component)?;
+        manifest.allow_external(content.outside.get_or_insert_default()).map_err(in_component)?;
+        content.outside.take_if(|outside| *outside == PluginOutside::default());
+        Ok(content)
     }
-    Ok(ready)
+
+    /// The prefixes, and the servers and directories, that the manifest asks for in vain.
+    fn not_granted(&self, content: &PluginLoad) -> (Vec<Bytes>, Vec<&str>) {
+        let prefixes = self.manifest.not_granted(&content.kv_read).into_iter().map(Bytes::copy_from_slice).collect();
+        (prefixes, self.manifest.external_not_granted(&content.outside.clone().unwrap_or_default()))
+    }
+
+    /// Prints the warnings. Returns those that depend on the cluster.
+    fn warn(&self, content: &PluginLoad, last: &PluginLoadProgress) -> Vec<String> {
+        unasked::warn(&self.component, &self.manifest, &content.config);
+        let mut after = InForce::of(self.state);
+        after.0.insert(content.name.clone(), (content.clone(), self.kinds.clone()));
+        let mut warnings = effects::of_revision(self.state, &after, content, &self.kinds);
+        warnings
+            .extend(effects::of_change(self.state, &after).iter().map(|effect| format!("once activated, {effect}")));
+        let candidate = self.state.get(&content.name).and_then(|plugin| plugin.candidate.as_ref());
+        if let Some(other) =
+            candidate.filter(|other| other.number != last.revision && other.mode() == PluginMode::Shadow)
+        {
+            let fate = if last.was_there { "stays, and `activate` would enforce that one" } else { "is replaced" };
+            warnings.push(format!("the candidate in shadow, revision {}, {fate}", other.number));
+        }
+        output::warn(&warnings);
+        warnings
+    }
+
+    /// Returns whether all members are ready.
+    fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, warnings: &[String]) -> bool {
+        let (PluginLoad { name, sha256, source, .. }, output) = (content, self.output);
+        let (not_granted, external_not_granted) = self.not_granted(content);
+        let changes = self.before.as_ref().map(|before| diff::between(before, content)).unwrap_or_default();
+        if output == OutputFormat::Table && self.before.is_some() {
+            output::say(&format!(
+                "{name} keeps its component, configuration, grants and limits{}",
+                if changes.is_empty() { "" } else { ", except:" }
+            ));
+            changes.iter().for_each(|change| output::say(&change.line()));
+        }
+        let ready = last.members.iter().all(is_ready);
+        match output {
+            OutputFormat::Json => output::json(&json!({
+                "name": last.name,
+                "revision": last.revision,
+                "was_there": last.was_there,
+                "sha256": hex(sha256),
+                "source": source,
+                "identity": hex(&last.identity),
+                "uploaded": uploaded,
+                "kv_read_not_granted": output::keys(&not_granted),
+                "outside_not_granted": external_not_granted,
+                "policy_epoch": last.policy_epoch,
+                "ready": ready,
+                "changes": changes.into_iter().map(FieldChange::json).collect::<Vec<_>>(),
+                "warnings": warnings,
+                "members": last.members.iter().map(member).collect::<Vec<_>>(),
+            })),
+            OutputFormat::Table if ready => {
+                output::line(&format!("{}: revision {} is ready on every member", last.name, last.revision));
+            }
+            OutputFormat::Table => {}
+        }
+        if !ready {
+            let members = last.members.iter().filter(|member| !is_ready(member));
+            let missing: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
+            let (revision, name, missing) = (last.revision, &last.name, missing.join("; "));
+            output::say(&format!(
+                "kuorum plugin load: revision {revision} of {name} is not ready on every member: {missing}"
+            ));
+        }
+        ready
+    }
+}
+
+/// Fills in the grants and limits that were not given, as far as the manifest still asks for them.
+fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest) {
+    if content.kv_read.is_empty() {
+        let is_asked = |grant: &&Bytes| manifest.kv_read.iter().any(|asked| grant.starts_with(&asked.0));
+        content.kv_read = kept.kv_read.iter().filter(is_asked).cloned().collect();
+    }
+    if content.signature.is_empty() && content.sha256 == kept.sha256 {
+        content.signature = kept.signature.clone();
+    }
+    let (limits, old) = (content.limits.get_or_insert_default(), kept.limits.unwrap_or_default());
+    let pairs = [
+        (&mut limits.fuel, old.fuel),
+        (&mut limits.memory_bytes, old.memory_bytes),
+        (&mut limits.deadline_ms, old.deadline_ms),
+    ];
+    pairs.into_iter().filter(|(limit, _)| **limit == 0).for_each(|(limit, old)| *limit = old);
+    let (outside, old) = (content.outside.get_or_insert_default(), kept.outside.clone().unwrap_or_default());
+    for grant in old.http.into_iter().filter(|grant| manifest.server_names().any(|asked| asked == grant.name)) {
+        match outside.http.iter_mut().find(|given| given.name == grant.name) {
+            // Credentials never follow to another URL.
+            Some(given) if given.url == grant.url && given.credentials.is_empty() => *given = grant,
+            Some(_) => {}
+            None => outside.http.push(grant),
+        }
+    }
+    for grant in old.files.into_iter().filter(|grant| manifest.files.iter().any(|asked| asked.name == grant.name)) {
+        if outside.files.iter().all(|given| given.name != grant.name) {
+            outside.files.push(grant);
+        }
+    }
 }
 
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
@@ -97,22 +239,6 @@ pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> 
     let value = json!({ "reference": to.to_string(), "pinned": pinned.to_string() });
     output::json_or_line(output, &value, &format!("{to} is {pinned}"));
     Ok(true)
-}
-
-/// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
-fn check(component: &[u8], load: &LoadArgs, granted: &PluginOutside) -> Result<(Manifest, Vec<Bytes>)> {
-    let LoadArgs { component: location, name, kv_read, limits, .. } = load;
-    let limits = PluginLimits::from(*limits);
-    let in_component = |problem: String| anyhow!("{location}: {problem}");
-    let manifest = Manifest::of_file(component).map_err(in_component)?;
-    if let Some(name) = name.as_ref().filter(|name| **name != manifest.name) {
-        anyhow::bail!("{location}: the manifest names the plugin {}, and it was loaded as {name}", manifest.name);
-    }
-    let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-    manifest.allow(kv_read, &limits).map_err(in_component)?;
-    manifest.allow_external(granted).map_err(in_component)?;
-    let not_granted = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
-    Ok((manifest, not_granted))
 }
 
 fn member(member: &PluginPreparation) -> serde_json::Value {

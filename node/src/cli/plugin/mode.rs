@@ -1,17 +1,21 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChangeResponse, PluginListRequest, PluginListResponse, PluginMode, PluginRemoveRequest,
-    PluginRevision, PluginRollbackRequest, PluginSetModeRequest,
+    Plugin, PluginChangeResponse, PluginMode, PluginRemoveRequest, PluginRevision, PluginRollbackRequest,
+    PluginSetModeRequest,
 };
+use kuorum_state::policy::plugins::revision_to_shadow;
 use serde_json::json;
 
 use super::arguments::{ChangeArgs, SetModeArgs};
 use super::view;
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat, mode_text};
-use crate::policy_file::rollout::warn_of_native_retention;
+use crate::policy_file::effects::{self, InForce};
+use crate::policy_file::plan::{self, ClusterState};
+use crate::policy_file::rollout::{await_limits, read_plugins};
 
 pub(super) async fn set(
     connection: &mut MemberConnection,
@@ -20,23 +24,32 @@ pub(super) async fn set(
     set: &SetModeArgs,
 ) -> Result<bool> {
     let ChangeArgs { name, expected_epoch, allow_missing_members } = &set.change;
-    let expected_policy_epoch = match (mode, *expected_epoch) {
-        // Concurrent changes must not keep an operator from switching a plugin off.
-        (PluginMode::Off, epoch) | (_, epoch @ Some(_)) => epoch,
-        (PluginMode::Shadow | PluginMode::Enforce, None) => Some(plugins(connection).await?.policy_epoch),
-    };
+    let before = read_plugins(connection).await?;
+    // Concurrent changes must not keep an operator from switching a plugin off.
+    let expected_policy_epoch = expected_epoch.or((mode != PluginMode::Off).then_some(before.epoch));
+    let mut revision = set.revision;
+    if let (PluginMode::Shadow, None, Some(plugin)) = (mode, revision, before.get(name)) {
+        revision = revision_to_shadow(plugin, before.level());
+        if let (None, Some(PluginRevision { number, .. })) = (revision, &plugin.current) {
+            let warning = format!(
+                "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add --revision {number}"
+            );
+            return show(
+                output,
+                PluginChangeResponse { policy_epoch: before.epoch, plugin: Some(plugin.clone()) },
+                &[warning],
+            );
+        }
+    }
     let request = PluginSetModeRequest {
         name: name.clone(),
         mode: mode.into(),
-        revision: set.revision.unwrap_or(0),
+        revision: revision.unwrap_or(0),
         expected_policy_epoch,
         allow_missing_members: *allow_missing_members,
     };
     let response = connection.call(async |client| client.set_mode(request).await).await?;
-    if mode == PluginMode::Off {
-        warn_of_native_retention(connection, name).await;
-    }
-    show(output, response)
+    finish(connection, output, &before, response).await
 }
 
 pub(super) async fn roll_back(
@@ -44,22 +57,18 @@ pub(super) async fn roll_back(
     output: OutputFormat,
     change: &ChangeArgs,
 ) -> Result<bool> {
-    let epoch = match change.expected_epoch {
-        Some(epoch) => epoch,
-        None => {
-            let plugins = plugins(connection).await?;
-            let plugin = plugins.plugins.iter().find(|plugin| plugin.name == change.name);
-            plugin.map_or(Ok(()), |plugin| refuse_second_rollback(plugin, plugins.policy_epoch))?;
-            plugins.policy_epoch
-        }
-    };
+    let before = read_plugins(connection).await?;
+    if let (None, Some(plugin)) = (change.expected_epoch, before.get(&change.name)) {
+        refuse_second_rollback(plugin, before.epoch)?;
+    }
+    let epoch = change.expected_epoch.unwrap_or(before.epoch);
     let request = PluginRollbackRequest {
         name: change.name.clone(),
         expected_policy_epoch: Some(epoch),
         allow_missing_members: change.allow_missing_members,
     };
     let response = connection.call(async |client| client.rollback(request).await).await?;
-    show(output, response)
+    finish(connection, output, &before, response).await
 }
 
 pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
@@ -83,15 +92,34 @@ fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> Result<()> {
     }
 }
 
-async fn plugins(connection: &mut MemberConnection) -> Result<PluginListResponse> {
-    let request = PluginListRequest { serializable: false };
-    connection.call(async |client| client.list(request).await).await
+/// Shows what a change has done, and returns when it is in force.
+async fn finish(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    before: &ClusterState,
+    response: PluginChangeResponse,
+) -> Result<bool> {
+    let Some(Plugin { name, current, .. }) = response.plugin.clone() else { return show(output, response, &[]) };
+    let (mut after, mut warnings) = (InForce::of(before), Vec::new());
+    let mut concerns_limits = after.0.remove(&name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Quota));
+    if let Some(current) = current.filter(|current| current.mode() == PluginMode::Enforce) {
+        let (content, kinds) = (plan::content_of(&name, &current), before.kinds(&name, &current));
+        warnings = effects::of_revision(before, &after, &content, &kinds);
+        concerns_limits |= kinds.contains(&PolicyKind::Quota);
+        after.0.insert(name, (content, kinds));
+    }
+    warnings.extend(effects::of_change(before, &after));
+    if concerns_limits {
+        await_limits(connection, connection.timeout, |_| true).await.inspect_err(|_| output::warn(&warnings))?;
+    }
+    show(output, response, &warnings)
 }
 
-fn show(output: OutputFormat, response: PluginChangeResponse) -> Result<bool> {
+fn show(output: OutputFormat, response: PluginChangeResponse, warnings: &[String]) -> Result<bool> {
+    output::warn(warnings);
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
-    let value = json!({ "policy_epoch": policy_epoch, "plugin": view::plugin(&plugin, &[]) });
+    let value = json!({ "policy_epoch": policy_epoch, "plugin": view::plugin(&plugin, &[]), "warnings": warnings });
     output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
     Ok(true)
 }

@@ -1,0 +1,128 @@
+//! Says what a change of the policies weakens, and which rules can't do what they seem to. Nothing here does I/O.
+//!
+//! Every command compares the plugins in force before and after it, so all word one effect alike.
+
+use std::collections::BTreeMap;
+
+use kuorum_plugin_host::PolicyKind;
+use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
+use kuorum_state::cluster::Feature;
+
+use super::plan::{self, ClusterState};
+use super::{diff, unasked};
+
+/// The fields that one warning names.
+const FIELDS_SHOWN_MAX: usize = 8;
+
+/// The enforced plugins by name, each with its content and its kinds.
+#[derive(Clone)]
+pub(crate) struct InForce(pub(crate) BTreeMap<String, (PluginLoad, Vec<PolicyKind>)>);
+
+impl InForce {
+    pub(crate) fn of(state: &ClusterState) -> Self {
+        let enforced = state.plugins.iter().filter_map(|plugin| {
+            let current = plugin.current.as_ref().filter(|current| current.mode() == PluginMode::Enforce)?;
+            let kinds = state.kinds(&plugin.name, current);
+            Some((plugin.name.clone(), (plan::content_of(&plugin.name, current), kinds)))
+        });
+        Self(enforced.collect())
+    }
+
+    /// The plugin that decides for a kind other than admission: the first by name.
+    pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&PluginLoad> {
+        self.0.values().find(|(_, kinds)| kinds.contains(&kind)).map(|(content, _)| content)
+    }
+}
+
+/// The warnings for a change from `state` to `after`.
+pub(crate) fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
+    let (before, mut warnings) = (InForce::of(state), Vec::new());
+    for (name, (content, kinds)) in &before.0 {
+        let Some((new, _)) = after.0.get(name) else {
+            let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
+            let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
+            warnings.push(format!("{name} is no longer enforced{ends}"));
+            continue;
+        };
+        let mut fields = diff::weakening_fields(content, new);
+        if fields.len() > FIELDS_SHOWN_MAX {
+            let more = fields.split_off(FIELDS_SHOWN_MAX).len();
+            fields.push(format!("and {more} more"));
+        }
+        warnings.extend((!fields.is_empty()).then(|| format!("this may weaken {name}: {}", fields.join(", "))));
+    }
+    for kind in PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission) {
+        let Some(decider) = after.decider(kind) else { continue };
+        let was_idle =
+            |name: &String| before.0.contains_key(name) && before.decider(kind).is_none_or(|old| old.name != *name);
+        let idle = after
+            .0
+            .iter()
+            .filter(|(name, (_, kinds))| kinds.contains(&kind) && **name != decider.name && !was_idle(name));
+        let (kind, decider) = (kind.as_str(), &decider.name);
+        warnings.extend(
+            idle.map(|(name, _)| {
+                format!("{name} has no effect: only one {kind} plugin decides, and that is {decider}")
+            }),
+        );
+    }
+    warnings.extend(of_schedule(state, [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule))));
+    warnings
+}
+
+fn end_of(kind: PolicyKind) -> &'static str {
+    match kind {
+        PolicyKind::Admission => "the writes that it refused pass",
+        PolicyKind::Compaction => "only --auto-compaction-retention compacts",
+        PolicyKind::Quota => "its prefix limits and its alarm end",
+        PolicyKind::BackupSchedule => "members delete new backups when those are older than their --backup-keep",
+        PolicyKind::BackupTarget => "only members with a --backup-dir take backups",
+    }
+}
+
+fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<String> {
+    let [old, new] = sides.map(|side| side.map(|content| (&content.sha256, plan::config_value(&content.config))));
+    let count = state.facts.map_or(0, |facts| facts.backups);
+    if old == new || (old.is_none() && count == 0) {
+        return None;
+    }
+    let backups = if count > 0 { format!("{count} backups") } else { "backups".to_owned() };
+    let kept = sides[0].map_or_else(
+        || "so far stay for their --backup-keep, or".to_owned(),
+        |old| format!("that {} has kept stay", old.name),
+    );
+    let unless = match state.level().require(Feature::BackupCatalog) {
+        Ok(()) => "",
+        Err(_) => "; BUT a member of an older release deletes them at once: see `kuorum upgrade status`",
+    };
+    Some(format!(
+        "the {backups} {kept} until `kuorum backup now --accept-retention` lets the new schedule delete them{unless}"
+    ))
+}
+
+/// The warnings for a revision that can't take effect in this cluster, beside the plugins of `after`.
+pub(crate) fn of_revision(
+    state: &ClusterState,
+    after: &InForce,
+    content: &PluginLoad,
+    kinds: &[PolicyKind],
+) -> Vec<String> {
+    let (Some(facts), name, mut warnings) = (state.facts, &content.name, Vec::new()) else { return Vec::new() };
+    if kinds.contains(&PolicyKind::Admission)
+        && !facts.auth_enabled
+        && unasked::names_users(&plan::config_value(&content.config))
+    {
+        warnings.push(format!(
+            "{name} has rules about users or roles, but authentication is off, so no client has any: run `etcdctl auth enable`"
+        ));
+    }
+    let has_target = facts.has_backup_dir
+        || kinds.contains(&PolicyKind::BackupTarget)
+        || after.decider(PolicyKind::BackupTarget).is_some();
+    if kinds.contains(&PolicyKind::BackupSchedule) && !has_target {
+        warnings.push(format!(
+            "{name} takes no backups on this member, which has no target: start it with --backup-dir, or activate a backup-target plugin"
+        ));
+    }
+    warnings
+}

@@ -183,7 +183,7 @@ soak: build
 
 # Three members go from the previous release to this build and back under load, and finalize: about three minutes. The first
 # run builds that release from git, unless PREVIOUS_BIN names its binary. Never part of `make test`.
-PREVIOUS ?= 01855d9
+PREVIOUS ?= 0339067
 PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: compile $(PREVIOUS_BIN)

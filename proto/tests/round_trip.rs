@@ -251,6 +251,8 @@ fn additions_travel_under_their_numbers() {
         quota: None,
         level: None,
         delete_bounds: Vec::new(),
+        lease_keys: None,
+        catalog: None,
     };
     // Tags 2000 (varint) and 2001 (length-delimited) are 0x80fd and 0x8afd, low seven bits first.
     let bytes = "08011201751803807d048a7d050a01611005".to_owned() + "8a7d050a01621006";

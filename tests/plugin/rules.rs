@@ -15,6 +15,7 @@ fn rules_and_schemas_hold_and_no_value_breaks_the_plugin() {
         "rules": [
             {"name": "replicas", "prefix": "/apps/", "expression": "value.replicas <= 10"},
             {"name": "pairs", "prefix": "/pairs/", "expression": "value.all(a, value.all(b, a == b))"},
+            {"name": "kept", "prefix": "/kept/", "operations": ["put"], "expression": "old_value == null || old_value.owner == value.owner"},
             {"name": "few", "expression": "deleted_keys <= 1"},
         ],
         "schemas": [{"prefix": "/apps/", "schema": {"properties": {"ports": {"items": {"maximum": 65535}}}}}],
@@ -36,6 +37,12 @@ fn rules_and_schemas_hold_and_no_value_breaks_the_plugin() {
         }
         put(&cluster, 0, "/apps/a", json!({"replicas": 10}).to_string()).await.unwrap();
         put(&cluster, 0, "/apps/b", json!({"notes": "n".repeat(1_500_000), "replicas": 1}).to_string()).await.unwrap();
+
+        // The old value needs no grant, and may be larger than what `kv_read` reads otherwise.
+        put(&cluster, 0, "/kept/a", json!({"owner": "ann", "notes": "n".repeat(1_200_000)}).to_string()).await.unwrap();
+        let refused = put(&cluster, 0, "/kept/a", json!({"owner": "bob"}).to_string()).await.unwrap_err();
+        assert!(refused.message().contains("rule \"kept\" refuses"), "{refused}");
+        put(&cluster, 0, "/kept/a", json!({"owner": "ann"}).to_string()).await.unwrap();
 
         let all = pb::DeleteRangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
         let refused = cluster.client(0).kv.delete_range(all).await.unwrap_err();

@@ -64,8 +64,7 @@ fn a_huge_table_is_refused_or_does_not_grow() {
 fn a_compile_bomb_is_refused_before_it_is_compiled() {
     let mut test = TestHost::new();
     // An attempt to compile would end in another error.
-    test.host.compiler =
-        Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new(), timeout: None };
+    test.host.compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new() };
     // Locals that change inside many loops keep a compiler busy for half a minute.
     let (locals, loops) = (1_000, 1_000);
     let mut body = "(local i32)".repeat(locals);

@@ -50,12 +50,13 @@ fn deletes_of(command: &Command) -> Vec<&DeleteRangeRequest> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+    use kuorum_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest};
     use kuorum_store::mvcc::revision::Revision;
 
     use super::super::tests::{applier_at, apply, level_entry};
     use super::*;
     use crate::command::AdmissionStamp;
+    use crate::lease::keys_digest;
     use crate::refusal::Refusal;
 
     fn delete(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
@@ -105,5 +106,23 @@ mod tests {
         let command = Command::DeleteRange(delete("a", ""));
         assert_eq!(refusal(1, &command, AdmissionStamp::with_epoch(7)), None);
         assert_eq!(refusal(2, &command, AdmissionStamp::with_epoch(7)), Some(Refusal::StalePolicy));
+    }
+
+    #[test]
+    fn a_revocation_holds_for_the_keys_and_the_epoch_of_its_check_and_an_expiry_always() {
+        let check = |epoch, lease_keys| {
+            let dir = tempfile::tempdir().unwrap();
+            let (_store, mut applier) = applier_at(Revision(1), &dir);
+            let put =
+                |key: &'static str| Command::Put(PutRequest { key: key.into(), lease: 7, ..PutRequest::default() });
+            for command in [Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }), put("a"), put("b")] {
+                apply(&mut applier, command.encode(0, AdmissionStamp::default())).unwrap().unwrap();
+            }
+            let stamp = AdmissionStamp { lease_keys, ..AdmissionStamp::with_epoch(epoch) };
+            apply(&mut applier, Command::LeaseRevoke(LeaseRevokeRequest { id: 7 }).encode(0, stamp)).unwrap().err()
+        };
+        assert_eq!(check(0, Some(keys_digest(&["a".into()]))), Some(Refusal::StaleReads));
+        assert_eq!(check(0, Some(keys_digest(&["a".into(), "b".into()]))), None);
+        assert_eq!([check(7, Some(0)), check(0, Some(0)), check(7, None)], [Some(Refusal::StalePolicy), None, None]);
     }
 }

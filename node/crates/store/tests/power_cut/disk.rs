@@ -101,9 +101,13 @@ pub(crate) fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> 
         let file = File::open(root.join(path)).unwrap();
         disk.sync(Path::new(&format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))));
     }
-    let (outcome, disk) = run_on(disk, work);
-    let mut disk = disk.lock();
-    (outcome, [Crash::PowerCut, Crash::Kill].map(|crash| disk.image(crash)))
+    let (crashed, _) = run_on(disk, || {
+        let (outcome, disk) = (work(), disk_of(&root.canonicalize().unwrap()).unwrap());
+        // A merge may still run. It waits for this lock at its next sync, so each image is of one moment.
+        let mut disk = disk.lock();
+        (outcome, [Crash::PowerCut, Crash::Kill].map(|crash| disk.image(crash)))
+    });
+    crashed
 }
 
 fn run_on<T>(disk: Disk, work: impl FnOnce() -> T) -> (T, Arc<Mutex<Disk>>) {

@@ -41,7 +41,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test
+.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -99,6 +99,10 @@ console-test:
 # `make test`.
 deployment-test: compile oracle
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/deployments.py
+
+# The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs. Never part of `make test`.
+kubernetes-rules: compile
+	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes_rules.py
 
 # Cheap checks first; the suites that start processes come last.
 test: setup lint alerts oracle compile unit package-test console-test blackbox

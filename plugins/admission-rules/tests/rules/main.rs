@@ -8,7 +8,7 @@ use kuorum_plugin_sdk::{
 };
 use serde_json::{Value, json};
 
-const README: &str = include_str!("../README.md");
+const README: &str = include_str!("../../README.md");
 const TOO_EXPENSIVE: &str = "too expensive to check";
 
 fn rules(config: Value) -> Rules {

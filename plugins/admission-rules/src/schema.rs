@@ -2,6 +2,7 @@
 
 mod draft;
 mod outline;
+mod patterns;
 
 use std::cmp::Ordering;
 
@@ -23,8 +24,9 @@ pub(crate) struct Schema {
 
 impl Schema {
     /// The error begins with a place in the schema.
-    pub(crate) fn compile(schema: Value) -> Result<Self, String> {
-        let outline = Outline::of(&schema)?;
+    pub(crate) fn compile(mut schema: Value) -> Result<Self, String> {
+        let (outline, pointers) = Outline::of(&schema)?;
+        patterns::rewrite(&mut schema, &pointers)?;
         let (mut compiler, mut compiled) = (Compiler::new(), Schemas::new());
         compiler.enable_format_assertions();
         let explain = |error| match error {

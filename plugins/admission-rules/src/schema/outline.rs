@@ -69,7 +69,8 @@ struct Depth {
 }
 
 impl Outline {
-    pub(super) fn of(schema: &Value) -> Result<Self, String> {
+    /// Also returns the sorted pointers of all subschemas.
+    pub(super) fn of(schema: &Value) -> Result<(Self, Vec<String>), String> {
         let mut reader = Reader { draft: Draft::of(schema), ..Reader::default() };
         reader.subschema(schema, String::new(), 0)?;
         let Reader { mut subschemas, indexes, references, .. } = reader;
@@ -81,11 +82,11 @@ impl Outline {
         }
         let outline = Self(subschemas);
         budget::start(0, 0);
-        for (pointer, index) in indexes {
+        for (pointer, &index) in &indexes {
             let visited = budget::scope(|| outline.visit(index, &Value::Null, Depth::default()));
-            visited.map_err(|_| format!("{}: its references form a loop, or are too many", place(&pointer)))?;
+            visited.map_err(|_| format!("{}: its references form a loop, or are too many", place(pointer)))?;
         }
-        Ok(outline)
+        Ok((outline, indexes.into_keys().collect()))
     }
 
     /// Pays for the validation of a value.
@@ -256,6 +257,6 @@ fn has(words: &str, word: &str) -> bool {
     words.split(' ').any(|known| known == word)
 }
 
-fn child(pointer: &str, name: &str) -> String {
+pub(super) fn child(pointer: &str, name: &str) -> String {
     format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1"))
 }

@@ -1,5 +1,7 @@
 //! Verdicts as a client sees them, and mistakes as an operator sees them.
 
+mod patterns;
+
 use admission_rules::Rules;
 use kuorum_plugin_sdk::{
     admission::{Admission, Code, DeleteOp, LeaseGrantOp, Op, PutOp, Request, Verdict},

@@ -8,7 +8,7 @@ use kuorum_plugin_sdk::{
     admission::{Code, Op},
 };
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::{
     expression::{self, Expression},
@@ -78,8 +78,7 @@ struct WrittenRule {
 struct WrittenSchema {
     name: Option<String>,
     prefix: Prefix,
-    #[serde(deserialize_with = "crate::json::without_repeats")]
-    schema: Value,
+    schema: Box<RawValue>,
     message: Option<String>,
     #[serde(default)]
     action: Action,
@@ -171,7 +170,7 @@ impl WrittenRule {
 
 impl WrittenSchema {
     fn compile(self, name: String) -> Result<Rule<Schema>, Mistake> {
-        let check = Schema::compile(self.schema).map_err(|why| ("schema", why))?;
+        let check = Schema::compile(self.schema.get()).map_err(|why| ("schema", why))?;
         let (operations, message) = (vec![Operation::Put], bounded(self.message)?);
         Ok(Rule {
             name,

@@ -5,6 +5,7 @@
 //! ```
 
 mod check;
+mod compare;
 mod functions;
 mod meter;
 mod parse;

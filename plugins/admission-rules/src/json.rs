@@ -2,7 +2,7 @@
 //!
 //! A repeated member name is refused. Parsers disagree on which one counts, so a rule might check another than a reader uses.
 
-use std::{borrow::Cow, collections::HashMap, fmt, marker::PhantomData};
+use std::{borrow::Cow, cell::Cell, collections::HashMap, fmt, marker::PhantomData};
 
 use cel::common::{
     types::{CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt},
@@ -11,7 +11,11 @@ use cel::common::{
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use crate::{budget, text};
+use crate::{
+    budget,
+    number::{self, Number},
+    text,
+};
 
 /// Nested arrays and objects. All code that walks a value is recursive.
 const DEPTH_MAX: usize = 100;
@@ -43,31 +47,59 @@ pub(crate) fn parse<'v, T: Tree<'v>>(json: &'v [u8]) -> Result<T, String> {
     budget::spend(FUEL_PER_BYTE * json.len() as u64)?;
     budget::hold(2 * json.len() as u64)?;
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let tree = Node { depth: 0, tree: PhantomData }.deserialize(&mut reader);
+    let numerals = Numerals { rest: Cell::new(json), passed: Cell::new(0) };
+    let tree = Node { depth: 0, numerals: &numerals, tree: PhantomData }.deserialize(&mut reader);
     tree.and_then(|tree| reader.end().map(|()| tree)).map_err(|error| match error.is_data() {
         true => error.to_string(),
         false => format!("the value is not JSON: {error}"),
     })
 }
 
-/// Reads JSON in a configuration. Of two equal keywords in a schema, serde would drop the first.
-pub(crate) fn without_repeats<'v, D: Deserializer<'v>>(reader: D) -> Result<Value, D::Error> {
-    // A configuration is far smaller than the largest request.
-    budget::start(0, u64::from(u32::MAX));
-    Node { depth: 0, tree: PhantomData }.deserialize(reader)
+/// Finds the text of a number, which serde does not give out. Only a large double needs it.
+struct Numerals<'v> {
+    rest: Cell<&'v [u8]>,
+    /// The count of numbers in `rest` that the parser has read.
+    passed: Cell<usize>,
 }
 
-struct Node<T> {
+impl<'v> Numerals<'v> {
+    fn pass(&self) {
+        self.passed.update(|count| count + 1);
+    }
+
+    /// The text of the number that the parser read last.
+    fn last(&self) -> Result<&'v [u8], budget::Exceeded> {
+        let bytes = self.rest.get().len();
+        let text = (0..self.passed.take()).fold(&[][..], |_, _| self.take());
+        budget::spend(FUEL_PER_BYTE * (bytes - self.rest.get().len()) as u64).map(|()| text)
+    }
+
+    fn take(&self) -> &'v [u8] {
+        let (mut rest, mut is_in_string) = (self.rest.get(), false);
+        while let [first, tail @ ..] = rest
+            && (is_in_string || !first.is_ascii_digit())
+        {
+            is_in_string ^= *first == b'"';
+            rest = if *first == b'\\' { tail.get(1..).unwrap_or_default() } else { tail };
+        }
+        let length = rest.iter().take_while(|it| matches!(it, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')).count();
+        self.rest.set(&rest[length..]);
+        &rest[..length]
+    }
+}
+
+struct Node<'n, 'v, T> {
     depth: usize,
+    numerals: &'n Numerals<'v>,
     tree: PhantomData<T>,
 }
 
-impl<T> Node<T> {
+impl<T> Node<'_, '_, T> {
     fn child<E: Error>(&self) -> Result<Self, E> {
         if self.depth == DEPTH_MAX {
             return Err(E::custom(format_args!("the value is nested more than {DEPTH_MAX} deep")));
         }
-        Ok(Self { depth: self.depth + 1, tree: PhantomData })
+        Ok(Self { depth: self.depth + 1, numerals: self.numerals, tree: PhantomData })
     }
 }
 
@@ -75,7 +107,7 @@ fn pay<E: Error>(bytes: u64) -> Result<(), E> {
     budget::spend(NODE_FUEL).and_then(|()| budget::hold(bytes)).map_err(E::custom)
 }
 
-impl<'v, T: Tree<'v>> DeserializeSeed<'v> for Node<T> {
+impl<'v, T: Tree<'v>> DeserializeSeed<'v> for Node<'_, 'v, T> {
     type Value = T;
 
     fn deserialize<D: Deserializer<'v>>(self, reader: D) -> Result<T, D::Error> {
@@ -84,7 +116,7 @@ impl<'v, T: Tree<'v>> DeserializeSeed<'v> for Node<T> {
     }
 }
 
-impl<'v, T: Tree<'v>> Visitor<'v> for Node<T> {
+impl<'v, T: Tree<'v>> Visitor<'v> for Node<'_, 'v, T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,14 +132,20 @@ impl<'v, T: Tree<'v>> Visitor<'v> for Node<T> {
     }
 
     fn visit_i64<E>(self, number: i64) -> Result<T, E> {
+        self.numerals.pass();
         Ok(T::scalar(number.into()))
     }
 
     fn visit_u64<E>(self, number: u64) -> Result<T, E> {
+        self.numerals.pass();
         Ok(T::scalar(number.into()))
     }
 
-    fn visit_f64<E>(self, number: f64) -> Result<T, E> {
+    fn visit_f64<E: Error>(self, number: f64) -> Result<T, E> {
+        self.numerals.pass();
+        if Number::Double(number).is_large() {
+            self.numerals.last().and_then(|text| number::record(number, text)).map_err(E::custom)?;
+        }
         Ok(T::scalar(number.into()))
     }
 
@@ -149,8 +187,10 @@ impl<'v> Tree<'v> for Value {
     type Members = Map<String, Value>;
     const OBJECT_BYTES: u64 = 400;
 
+    /// Turns `-0` and large doubles into integers where that is exact. boon's `uniqueItems` is right for those.
     fn scalar(scalar: Value) -> Self {
-        scalar
+        let double = Number::of_json(&scalar).filter(|it| scalar.is_f64() && (it.is_large() || it.double() == 0.0));
+        double.and_then(|it| serde_json::Number::from_i128(it.exact().ok()?.integer())).map_or(scalar, Self::Number)
     }
 
     fn string(text: Cow<'v, str>) -> Self {

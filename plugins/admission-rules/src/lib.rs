@@ -7,6 +7,7 @@ mod config;
 mod deletes;
 mod expression;
 mod json;
+mod number;
 mod pattern;
 mod schema;
 mod text;
@@ -57,6 +58,7 @@ impl Admission for Rules {
         let value_bytes =
             request.ops.iter().map(|op| if let Op::Put(put) = op { put.value_bytes.into() } else { 0_u64 });
         budget::start(request.ops.len(), value_bytes.sum());
+        number::take_rounded();
         let deletes = Deletes::of(request);
         // Warnings come last, so that their cost never denies a request.
         if let Some(denial) = self.violations(request, &deletes, Action::Deny).pop() {

@@ -1,6 +1,7 @@
 //! JSON Schemas.
 
 mod draft;
+mod numbers;
 mod outline;
 mod patterns;
 
@@ -9,7 +10,8 @@ use std::cmp::Ordering;
 use boon::{CompileError, Compiler, ErrorKind, InstanceToken, SchemaIndex, Schemas, ValidationError};
 use serde_json::Value;
 
-use crate::text::brief;
+use crate::{budget, json, number, text::brief};
+use numbers::Numbers;
 use outline::Outline;
 
 /// boon names every schema by a URL.
@@ -20,14 +22,20 @@ pub(crate) struct Schema {
     compiled: Schemas,
     root: SchemaIndex,
     outline: Outline,
+    numbers: Numbers,
 }
 
 impl Schema {
     /// The error begins with a place in the schema.
-    pub(crate) fn compile(mut schema: Value) -> Result<Self, String> {
+    pub(crate) fn compile(text: &str) -> Result<Self, String> {
+        // A configuration is far smaller than the largest request.
+        budget::start(0, u64::from(u32::MAX));
+        number::take_rounded();
+        let mut schema: Value = json::parse(text.as_bytes())?;
         let (outline, pointers) = Outline::of(&schema)?;
-        patterns::rewrite(&mut schema, &pointers)?;
         let (mut compiler, mut compiled) = (Compiler::new(), Schemas::new());
+        let numbers = Numbers::extract(&mut schema, &pointers, &mut compiler);
+        patterns::rewrite(&mut schema, &pointers)?;
         compiler.enable_format_assertions();
         let explain = |error| match error {
             CompileError::ValidationError { src, .. } => describe(&src),
@@ -35,13 +43,13 @@ impl Schema {
         };
         compiler.add_resource(URL, schema).map_err(explain)?;
         let root = compiler.compile(URL, &mut compiled).map_err(explain)?;
-        Ok(Self { compiled, root, outline })
+        Ok(Self { compiled, root, outline, numbers })
     }
 
     /// The error has the place in the value, and what is wrong there.
     pub(crate) fn validate(&self, value: &Value) -> Result<(), String> {
         self.outline.pay(value)?;
-        self.compiled.validate(value, self.root).map_err(|error| describe(&error))
+        self.numbers.during(|| self.compiled.validate(value, self.root).map_err(|error| describe(&error)))
     }
 }
 
@@ -70,6 +78,7 @@ fn describe_one(error: &ValidationError) -> String {
     let what = match &error.kind {
         // boon's text has the string, which may be a secret. Warnings go to the log.
         ErrorKind::Pattern { want, .. } => brief(format_args!("does not match the pattern {want}")),
+        ErrorKind::Format { want, err, .. } if want.starts_with(numbers::FORMAT) => err.to_string(),
         ErrorKind::Format { want, .. } => format!("is not a valid {want}"),
         ErrorKind::AnyOf | ErrorKind::OneOf(None) => "matches none of the alternatives".into(),
         ErrorKind::FalseSchema => "is not allowed".into(),

@@ -11,7 +11,10 @@ use cel::{
 };
 use kuorum_plugin_sdk::{KeyRange, Prefix};
 
-use super::meter::{self, Meter};
+use super::{
+    compare,
+    meter::{self, Meter},
+};
 use crate::{
     pattern::Pattern,
     variables::{RANGE_HAS_NO_KEY, Type},
@@ -76,8 +79,8 @@ pub(super) const FUNCTIONS: &[Function] = {
         row("replace", Member, &[&[String, String, String], &[String, String, String, Number]], String, Product),
         row("join", Member, &[&[List], &[List, String]], String, Product),
         row("split", Member, &[&[String, String], &[String, String, Number]], List, Split),
-        row("int", Global, &[&[Number], &[String]], Number, Copy),
-        row("uint", Global, &[&[Number], &[String]], Number, Copy),
+        row("int", Global, &[&[Number], &[String]], Number, Integer),
+        row("uint", Global, &[&[Number], &[String]], Number, Integer),
         row("double", Global, &[&[Number], &[String]], Number, Copy),
         row("bool", Global, &[&[Bool], &[String]], Bool, Copy),
         row("string", Global, &[&[Number], &[String], &[Bytes], &[Bool]], String, Copy),
@@ -100,6 +103,7 @@ pub(crate) fn environment() -> Arc<Env> {
     let mut environment = Env::stdlib();
     let declared = environment.add_extension(cel::extensions::strings).and_then(|()| {
         environment.add_overload(KEYS_START_WITH, KEYS_START_WITH, vec![DYN_TYPE, STRING_TYPE], keys_start_with)?;
+        compare::declare(&mut environment)?;
         meter::declare(&mut environment)
     });
     declared.expect("each function is declared once");

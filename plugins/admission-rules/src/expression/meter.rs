@@ -17,6 +17,7 @@ use cel::{
 
 use super::{
     check::string_of,
+    compare,
     functions::{self, KEYS_START_WITH, Outcome, failure},
 };
 use crate::budget::{self, Exceeded};
@@ -46,6 +47,8 @@ pub(super) enum Meter {
     /// Reads all of a list, or looks into a map.
     Search,
     Copy,
+    /// Like `Copy`, and fails on a number that was rounded.
+    Integer,
     /// Copies it once for each byte of the function's other arguments.
     Product,
     /// Makes an element of each byte, at worst.
@@ -55,9 +58,9 @@ pub(super) enum Meter {
 }
 
 impl Meter {
-    const ALL: [Self; 9] = {
+    const ALL: [Self; 10] = {
         use Meter::*;
-        [Peek, Scalar, Index, Read, Search, Copy, Product, Split, Loop]
+        [Peek, Scalar, Index, Read, Search, Copy, Integer, Product, Split, Loop]
     };
 
     fn function(self) -> (&'static str, Function) {
@@ -68,6 +71,7 @@ impl Meter {
             Self::Read => ("@read", |it| pay(it, |operand, _| Ok(read(operand).map(drop)?))),
             Self::Search => ("@search", |it| pay(it, |operand, _| search(operand))),
             Self::Copy => ("@copy", |it| pay(it, copy)),
+            Self::Integer => ("@integer", |it| pay(it, integer)),
             Self::Product => ("@product", |it| pay(it, copy)),
             Self::Split => ("@split", |it| pay(it, |operand, _| split(operand))),
             Self::Loop => ("@loop", iterate),
@@ -111,6 +115,7 @@ pub(super) fn instrument(node: &mut IdedExpr) -> u64 {
         Expr::Call(call) => {
             let copies_result = [operators::OPT_INDEX, operators::OPT_SELECT].contains(&call.func_name.as_str());
             let fuel = STEP_FUEL + instrument_call(call);
+            compare::replace(call);
             fuel + if copies_result { wrap(node, Meter::Copy, 1) } else { 0 }
         }
     }
@@ -198,6 +203,11 @@ fn copy(operand: &dyn Val, times: u64) -> Result<(), String> {
     let bytes = read(operand)?;
     budget::spend(FUEL_PER_BYTE * bytes * (times - 1))?;
     Ok(budget::hold(bytes * times)?)
+}
+
+fn integer(operand: &dyn Val, times: u64) -> Result<(), String> {
+    compare::number_of(operand).map(|number| number.exact()).transpose()?;
+    copy(operand, times)
 }
 
 fn split(operand: &dyn Val) -> Result<(), String> {

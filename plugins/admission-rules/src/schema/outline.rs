@@ -129,7 +129,7 @@ impl Outline {
     }
 }
 
-fn pay_for_hash(value: &Value) -> Result<(), Exceeded> {
+pub(super) fn pay_for_hash(value: &Value) -> Result<(), Exceeded> {
     budget::spend(3 * ELEMENT_FUEL + FUEL_PER_BYTE * value.as_str().map_or(0, str::len) as u64)?;
     match value {
         Value::Array(items) => items.iter().try_for_each(pay_for_hash),
@@ -229,10 +229,10 @@ fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), 
     match (keyword, argument.as_str().unwrap_or_default()) {
         ("pattern", source) => it.pattern = Some(Pattern::compile(source)?.cost),
         ("uniqueItems", _) => it.has_unique_items = true,
-        ("format", name) if has(FORMATS, name) => it.has_format = true,
+        ("format", name) if is_enforced_format(name) => it.has_format = true,
         ("format", name) if has(OPENAPI_FORMATS, name) => {}
         ("format", _) => return Err(format!("unknown format: there are {}", FORMATS.replace(' ', ", "))),
-        // boon divides floats, so 19.99 would be no multiple of 0.01.
+        // Fractions are doubles, so 19.99 would be no multiple of 0.01.
         ("multipleOf", _) if argument.as_f64().is_some_and(|factor| (factor * 1024.0).fract() != 0.0) => {
             return Err("decimal fractions cannot be checked exactly".into());
         }
@@ -244,6 +244,10 @@ fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), 
         _ => return Err("unknown keyword: correct it, or begin it with x- to have it ignored".into()),
     }
     Ok(())
+}
+
+pub(super) fn is_enforced_format(name: &str) -> bool {
+    has(FORMATS, name)
 }
 
 fn constrains(keyword: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Verdicts as a client sees them, and mistakes as an operator sees them.
 
+mod numbers;
 mod patterns;
 
 use admission_rules::Rules;

@@ -1,13 +1,16 @@
 //! The rules as an operator writes them, and compiled.
 
-use std::sync::Arc;
+use std::{fmt, marker::PhantomData, sync::Arc};
 
 use cel::Env;
 use kuorum_plugin_sdk::{
     FieldError, Prefix,
     admission::{Code, Op},
 };
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer,
+    de::{MapAccess, Visitor, value::MapAccessDeserializer},
+};
 use serde_json::value::RawValue;
 
 use crate::{
@@ -25,7 +28,7 @@ const MESSAGE_BYTES_MAX: usize = 256;
 
 /// A configuration. It is compiled as it is read, because the SDK both validates and constructs for each instance.
 #[derive(Deserialize)]
-#[serde(from = "WrittenConfig")]
+#[serde(from = "Object<WrittenConfig>")]
 pub struct Config {
     pub(crate) rules: Vec<Rule<Expression>>,
     pub(crate) schemas: Vec<Rule<Schema>>,
@@ -55,9 +58,9 @@ pub(crate) enum Action {
 #[serde(deny_unknown_fields)]
 struct WrittenConfig {
     #[serde(default)]
-    rules: Vec<WrittenRule>,
+    rules: Vec<Object<WrittenRule>>,
     #[serde(default)]
-    schemas: Vec<WrittenSchema>,
+    schemas: Vec<Object<WrittenSchema>>,
 }
 
 #[derive(Deserialize)]
@@ -84,6 +87,29 @@ struct WrittenSchema {
     action: Action,
 }
 
+/// A struct that must be written as an object. serde would also read its fields from an array, and `[]` as the defaults.
+struct Object<T>(T);
+
+struct ObjectVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(reader: D) -> Result<Self, D::Error> {
+        reader.deserialize_map(ObjectVisitor(PhantomData)).map(Self)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<T, A::Error> {
+        T::deserialize(MapAccessDeserializer::new(members))
+    }
+}
+
 /// A field of a rule, and what is wrong with it.
 type Mistake = (&'static str, String);
 
@@ -94,13 +120,13 @@ impl<Check> Rule<Check> {
     }
 }
 
-impl From<WrittenConfig> for Config {
-    fn from(written: WrittenConfig) -> Self {
+impl From<Object<WrittenConfig>> for Config {
+    fn from(Object(written): Object<WrittenConfig>) -> Self {
         let environment = expression::environment();
         let mut compiler = Compiler::default();
-        let rules = written.rules.into_iter().map(|mut rule| (rule.name.take(), rule)).collect();
+        let rules = written.rules.into_iter().map(|Object(mut rule)| (rule.name.take(), rule)).collect();
         let rules = compiler.list("rules", rules, |name, rule| rule.compile(name, &environment));
-        let schemas = written.schemas.into_iter().map(|mut schema| (schema.name.take(), schema)).collect();
+        let schemas = written.schemas.into_iter().map(|Object(mut schema)| (schema.name.take(), schema)).collect();
         let schemas = compiler.list("schemas", schemas, |name, schema| schema.compile(name));
         Self { rules, schemas, errors: compiler.errors }
     }

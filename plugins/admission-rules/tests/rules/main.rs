@@ -373,6 +373,18 @@ fn a_mistake_in_a_field_is_named() {
     }
 }
 
+#[test]
+fn an_array_does_not_stand_for_an_object() {
+    for config in [
+        json!([]),
+        json!([[], []]),
+        json!({"rules": [["a", "", null, "true", null]]}),
+        json!({"schemas": [["a", "", {}, null]]}),
+    ] {
+        check_mistake(config, "expected a JSON object");
+    }
+}
+
 /// Joins random words, from a fixed seed.
 fn babble(words: &str, count: usize) -> impl Iterator<Item = String> {
     let words: Vec<&str> = words.split(' ').collect();

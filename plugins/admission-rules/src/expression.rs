@@ -4,6 +4,7 @@
 //! source --parse--> syntax tree --check: names, types--> --meter: payments before costly steps--> Expression
 //! ```
 
+mod calendar;
 mod check;
 mod compare;
 mod functions;
@@ -19,7 +20,7 @@ use crate::{
     text::brief,
     variables::{Variable, Variables},
 };
-pub(crate) use functions::environment;
+pub(crate) use functions::{environment, failure};
 
 /// An expression that is known to be valid.
 pub(crate) struct Expression {

@@ -11,6 +11,7 @@ mod number;
 mod pattern;
 mod schema;
 mod text;
+mod time;
 mod variables;
 mod write;
 

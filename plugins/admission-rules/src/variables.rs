@@ -9,6 +9,7 @@ use cel::{
     },
     context::VariableResolver,
 };
+use chrono::DateTime;
 use kuorum_plugin_sdk::{
     KeyRange,
     admission::{Op, Request},
@@ -16,7 +17,7 @@ use kuorum_plugin_sdk::{
 };
 use serde::Deserialize;
 
-use crate::json::CelValue;
+use crate::{json::CelValue, time::Time};
 
 /// The first key and the end of an operation's keys, as a list of bytes. No source can spell this name.
 pub(crate) const KEYS: &str = "@keys";
@@ -75,6 +76,8 @@ pub(crate) enum Type {
     Number,
     Optional,
     String,
+    Timestamp,
+    Duration,
     /// The name of a type, such as `int`.
     Name,
 }
@@ -97,6 +100,8 @@ impl fmt::Display for Type {
             Self::Number => "a number",
             Self::Optional => "an optional",
             Self::String => "a string",
+            Self::Timestamp => "a timestamp",
+            Self::Duration => "a duration",
             Self::Name => "a type",
         })
     }
@@ -108,6 +113,7 @@ pub(crate) enum Variable {
     User,
     Roles,
     CertCn,
+    Now,
     Key,
     Value,
     ValueText,
@@ -120,13 +126,14 @@ pub(crate) enum Variable {
 }
 
 impl Variable {
-    pub(crate) const ALL: [Self; 13] = {
+    pub(crate) const ALL: [Self; 14] = {
         use Variable::*;
         [
             Operation,
             User,
             Roles,
             CertCn,
+            Now,
             Key,
             Value,
             ValueText,
@@ -147,6 +154,7 @@ impl Variable {
             Self::User => ("user", Type::String, &Operation::ALL),
             Self::Roles => ("roles", Type::List, &Operation::ALL),
             Self::CertCn => ("cert_cn", Type::String, &Operation::ALL),
+            Self::Now => ("now", Type::Timestamp, &Operation::ALL),
             Self::Key => ("key", Type::String, &[Put, Delete]),
             Self::Value => ("value", Type::Any, &[Put]),
             Self::ValueText => ("value_text", Type::String, &[Put]),
@@ -224,6 +232,9 @@ impl VariableResolver for Variables<'_> {
             (Variable::User, _) => string(self.request.user.as_deref().unwrap_or_default()),
             (Variable::Roles, _) => list(self.request.roles.iter().map(|role| string(role).into_owned()).collect()),
             (Variable::CertCn, _) => string(self.request.cert_cn.as_deref().unwrap_or_default()),
+            (Variable::Now, _) => CowVal::owned(
+                Time::timestamp(DateTime::from_timestamp_millis(self.request.ctx.now_ms.cast_signed())).ok()?,
+            ),
             (Variable::Key, _) => string(self.key?),
             (Variable::Value, _) => CowVal::Borrowed(self.value?.ok()?.as_ref()),
             (Variable::ValueText, _) => string(self.value_text?.ok()?),

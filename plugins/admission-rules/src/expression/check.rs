@@ -4,10 +4,11 @@
 
 use cel::{
     IdedExpr,
-    common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, operators},
+    common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SelectExpr, operators},
 };
 
 use super::{
+    calendar,
     functions::{self, FUNCTIONS, Function, KEYS_START_WITH, Patterns, Style},
     meter::Meter,
 };
@@ -65,6 +66,7 @@ impl Checker {
         let checked = match &mut node.expr {
             Expr::Literal(literal) => Ok(self.literal(literal)),
             Expr::Ident(name) => self.name(name),
+            Expr::Select(select) if self.names_time_type(select) => Ok(Type::Name),
             Expr::Select(select) => match self.node(&mut select.operand)? {
                 Type::Any | Type::Map | Type::Optional if select.test => Ok(Type::Bool),
                 Type::Any | Type::Map => Ok(Type::Any),
@@ -119,9 +121,22 @@ impl Checker {
         Err(format!("unknown variable `{name}`: there are {}", Variable::ALL.map(Variable::name).join(", ")))
     }
 
+    /// Whether this is `google.protobuf.Timestamp` or `google.protobuf.Duration`.
+    fn names_time_type(&self, select: &SelectExpr) -> bool {
+        let Expr::Select(package) = &select.operand.expr else { return false };
+        matches!(&package.operand.expr, Expr::Ident(name) if name == "google")
+            && !self.is_local("google")
+            && package.field == "protobuf"
+            && ["Timestamp", "Duration"].contains(&select.field.as_str())
+            && !select.test
+    }
+
+    fn is_local(&self, name: &str) -> bool {
+        self.locals.iter().any(|local| local.0 == name)
+    }
+
     fn is(&self, node: &IdedExpr, variable: Variable) -> bool {
-        matches!(&node.expr, Expr::Ident(name) if name == variable.name())
-            && !self.locals.iter().any(|(local, _)| local == variable.name())
+        matches!(&node.expr, Expr::Ident(name) if name == variable.name()) && !self.is_local(variable.name())
     }
 
     fn comprehension(&mut self, it: &mut ComprehensionExpr) -> Result<Type, Mistake> {
@@ -156,6 +171,11 @@ impl Checker {
         };
         if let Err(message) = overload(function, call, &types) {
             return Ok(Err(message));
+        }
+        if let [argument] = &call.args[..]
+            && let Some(text) = string_of(argument)
+        {
+            calendar::check_literal(function.name, text).map_err(|why| mistake(argument, why.into()))?;
         }
         self.constant_arguments(function, call, &types)?;
         if function.name == "startsWith"
@@ -266,9 +286,11 @@ fn operator(name: &str, types: &[Type]) -> Result<Type, String> {
         (CONDITIONAL, &[_, a, b]) => a.may_be(b).then_some(if a == b { a } else { Any }),
         (EQUALS | NOT_EQUALS, &[a, b]) => a.may_be(b).then_some(Bool),
         (LESS | LESS_EQUALS | GREATER | GREATER_EQUALS, _) => {
-            [Number, String, Bytes, Bool].into_iter().any(all).then_some(Bool)
+            [Number, String, Bytes, Bool, Timestamp, Duration].into_iter().any(all).then_some(Bool)
         }
-        (ADD, [Any, Any]) => Some(Any),
+        (ADD | SUBSTRACT, [Any, Any | Duration]) | (ADD, [Duration, Any]) | (SUBSTRACT, [Timestamp, Any]) => Some(Any),
+        (ADD | SUBSTRACT, [Timestamp, Duration | Any]) | (ADD, [Duration | Any, Timestamp]) => Some(Timestamp),
+        (ADD | SUBSTRACT, [Duration, Duration | Any]) | (SUBSTRACT, [Timestamp | Any, Timestamp]) => Some(Duration),
         (ADD, _) => [Number, String, Bytes, List].into_iter().find(|operands| all(*operands)),
         (SUBSTRACT | MULTIPLY | DIVIDE | MODULO | NEGATE, _) => all(Number).then_some(Number),
         (IN, &[_, container]) => is_container(container).then_some(Bool),

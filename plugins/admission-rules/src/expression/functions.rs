@@ -12,7 +12,7 @@ use cel::{
 use kuorum_plugin_sdk::{KeyRange, Prefix};
 
 use super::{
-    compare,
+    calendar, compare,
     meter::{self, Meter},
 };
 use crate::{
@@ -54,6 +54,8 @@ pub(super) const FUNCTIONS: &[Function] = {
     use Meter::*;
     use Style::*;
     use Type::*;
+    const DATE: &[&[Type]] = &[&[Timestamp], &[Timestamp, String]];
+    const CLOCK: &[&[Type]] = &[&[Timestamp], &[Timestamp, String], &[Duration]];
     const fn row(
         name: &'static str,
         style: Style,
@@ -79,12 +81,24 @@ pub(super) const FUNCTIONS: &[Function] = {
         row("replace", Member, &[&[String, String, String], &[String, String, String, Number]], String, Product),
         row("join", Member, &[&[List], &[List, String]], String, Product),
         row("split", Member, &[&[String, String], &[String, String, Number]], List, Split),
-        row("int", Global, &[&[Number], &[String]], Number, Integer),
+        row("int", Global, &[&[Number], &[String], &[Timestamp]], Number, Integer),
         row("uint", Global, &[&[Number], &[String]], Number, Integer),
         row("double", Global, &[&[Number], &[String]], Number, Copy),
         row("bool", Global, &[&[Bool], &[String]], Bool, Copy),
-        row("string", Global, &[&[Number], &[String], &[Bytes], &[Bool]], String, Copy),
+        row("string", Global, &[&[Number], &[String], &[Bytes], &[Bool], &[Timestamp], &[Duration]], String, Copy),
         row("bytes", Global, &[&[String], &[Bytes]], Bytes, Copy),
+        row("timestamp", Global, &[&[String], &[Number], &[Timestamp]], Timestamp, Scalar),
+        row("duration", Global, &[&[String], &[Duration]], Duration, Scalar),
+        row("getFullYear", Member, DATE, Number, Scalar),
+        row("getMonth", Member, DATE, Number, Scalar),
+        row("getDate", Member, DATE, Number, Scalar),
+        row("getDayOfMonth", Member, DATE, Number, Scalar),
+        row("getDayOfWeek", Member, DATE, Number, Scalar),
+        row("getDayOfYear", Member, DATE, Number, Scalar),
+        row("getHours", Member, CLOCK, Number, Scalar),
+        row("getMinutes", Member, CLOCK, Number, Scalar),
+        row("getSeconds", Member, CLOCK, Number, Scalar),
+        row("getMilliseconds", Member, CLOCK, Number, Scalar),
         row("type", Global, &[&[Any]], Name, Peek),
         row("dyn", Global, &[&[Any]], Any, Peek),
         row("hasValue", Member, &[&[Optional]], Bool, Peek),
@@ -103,6 +117,7 @@ pub(crate) fn environment() -> Arc<Env> {
     let mut environment = Env::stdlib();
     let declared = environment.add_extension(cel::extensions::strings).and_then(|()| {
         environment.add_overload(KEYS_START_WITH, KEYS_START_WITH, vec![DYN_TYPE, STRING_TYPE], keys_start_with)?;
+        calendar::declare(&mut environment)?;
         compare::declare(&mut environment)?;
         meter::declare(&mut environment)
     });
@@ -126,7 +141,7 @@ pub(super) fn context(environment: &Arc<Env>, patterns: Patterns) -> Context<'st
     context
 }
 
-pub(super) fn failure(message: impl ToString) -> ExecutionError {
+pub(crate) fn failure(message: impl ToString) -> ExecutionError {
     ExecutionError::function_error(OWN, message)
 }
 

@@ -2,6 +2,7 @@
 
 mod numbers;
 mod patterns;
+mod time;
 
 use admission_rules::Rules;
 use kuorum_plugin_sdk::{
@@ -291,7 +292,7 @@ fn a_mistake_in_an_expression_has_its_place() {
         ("key == 'é' &&\r\n  'é' == usr // why", "line 2, column 10: unknown variable `usr`"),
         ("roles.all(r, true) && r == ''", "column 23: unknown variable `r`"),
         ("key.startswith('a')", "column 5: unknown function `startswith`: write `startsWith`"),
-        ("timestamp(value.at) > 0", "column 1: unknown function `timestamp`"),
+        ("quantity(value.at) > 0", "column 1: unknown function `quantity`"),
         ("key.startsWith(1)", "column 5: `startsWith` takes a string and a string, not a string and a number"),
         ("has(value)", "syntax error: invalid argument to has"),
         ("roles.all(true)", "column 7: `all` has the wrong arguments"),

@@ -185,8 +185,9 @@ impl WrittenRule {
         if operations.contains(&Operation::LeaseGrant) && !self.prefix.0.is_empty() {
             return Err(("prefix", "a lease grant has no key: give it a rule without a prefix".into()));
         }
-        let checks_value =
-            [Variable::Value, Variable::ValueText, Variable::ValueBytes].iter().any(|it| check.uses(*it));
+        let checks_value = [Variable::Value, Variable::ValueText, Variable::ValueBytes, Variable::Object]
+            .iter()
+            .any(|it| check.uses(*it));
         let code = if checks_value { Code::InvalidArgument } else { Code::PermissionDenied };
         let one_line = || brief(self.expression.split_whitespace().collect::<Vec<_>>().join(" "));
         let message = bounded(self.message)?.or_else(|| Some(format!("{} must be true", one_line())));

@@ -18,8 +18,6 @@ use crate::{
 
 /// The cost of finding out whether a rule matches an operation.
 const MATCH_FUEL: u64 = 1_000;
-/// At this price a request stays below the 10,000 host calls that it may make.
-const HOST_CALL_FUEL: u64 = 500_000;
 
 pub(crate) struct Deletes<'a> {
     ops: &'a [Op],
@@ -44,7 +42,7 @@ impl<'a> Deletes<'a> {
     /// The host repeats the check if other clients add keys beyond a limit before the delete is applied. A wide limit spares
     /// a delete in a busy range those repeats.
     fn ask_host(&self, rule: &Rule<Expression>) -> Result<Impact, Exceeded> {
-        budget::spend(HOST_CALL_FUEL + MATCH_FUEL * self.ops.len() as u64)?;
+        budget::spend(MATCH_FUEL * self.ops.len() as u64)?;
         let up_to = |count| rule.check.constant_up_to(count);
         let (limit_of_all, limit_of_each) = match rule.action {
             Action::Deny => {
@@ -54,10 +52,11 @@ impl<'a> Deletes<'a> {
         };
         let deletes = || (0..).zip(self.ops).filter(|(_, op)| matches!(op, Op::Delete(_)));
         if deletes().all(|(_, op)| rule.matches(op)) {
+            budget::call_host()?;
             return Ok(delete_impact::of_all(limit_of_all));
         }
         deletes().filter(|(_, op)| rule.matches(op)).try_fold(Impact::NONE, |sum, (index, _)| {
-            budget::spend(HOST_CALL_FUEL)?;
+            budget::call_host()?;
             let one = delete_impact::of(index, limit_of_each);
             Ok(Impact { keys: sum.keys.saturating_add(one.keys), bytes: sum.bytes.saturating_add(one.bytes) })
         })

@@ -10,6 +10,7 @@ mod compare;
 mod functions;
 mod meter;
 mod parse;
+mod shapes;
 
 use std::sync::Arc;
 

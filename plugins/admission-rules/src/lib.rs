@@ -5,8 +5,10 @@
 mod budget;
 mod config;
 mod deletes;
+mod document;
 mod expression;
 mod json;
+mod kubernetes;
 mod number;
 mod pattern;
 mod schema;
@@ -79,7 +81,7 @@ impl Rules {
     fn violations(&self, request: &Request, deletes: &Deletes, action: Action) -> Vec<Violation<'_>> {
         let mut violations = Violations { action, found: Vec::new() };
         for (index, op) in (0..).zip(&request.ops) {
-            budget::scope(|| {
+            budget::operation(|| {
                 let write = Write::new(request, index, op);
                 write.validate(&self.0.schemas, &mut violations);
                 write.evaluate(&self.0.rules, deletes, &mut violations);

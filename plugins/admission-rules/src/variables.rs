@@ -17,7 +17,7 @@ use kuorum_plugin_sdk::{
 };
 use serde::Deserialize;
 
-use crate::{json::CelValue, time::Time};
+use crate::{document::Document, time::Time};
 
 /// The first key and the end of an operation's keys, as a list of bytes. No source can spell this name.
 pub(crate) const KEYS: &str = "@keys";
@@ -118,6 +118,12 @@ pub(crate) enum Variable {
     Value,
     ValueText,
     ValueBytes,
+    Object,
+    Exists,
+    OldValue,
+    OldValueText,
+    OldValueBytes,
+    OldObject,
     Lease,
     IsRange,
     DeletedKeys,
@@ -126,7 +132,7 @@ pub(crate) enum Variable {
 }
 
 impl Variable {
-    pub(crate) const ALL: [Self; 14] = {
+    pub(crate) const ALL: [Self; 20] = {
         use Variable::*;
         [
             Operation,
@@ -138,6 +144,12 @@ impl Variable {
             Value,
             ValueText,
             ValueBytes,
+            Object,
+            Exists,
+            OldValue,
+            OldValueText,
+            OldValueBytes,
+            OldObject,
             Lease,
             IsRange,
             DeletedKeys,
@@ -159,6 +171,12 @@ impl Variable {
             Self::Value => ("value", Type::Any, &[Put]),
             Self::ValueText => ("value_text", Type::String, &[Put]),
             Self::ValueBytes => ("value_bytes", Type::Number, &[Put]),
+            Self::Object => ("object", Type::Any, &[Put]),
+            Self::Exists => ("exists", Type::Bool, &[Put, Delete]),
+            Self::OldValue => ("old_value", Type::Any, &[Put, Delete]),
+            Self::OldValueText => ("old_value_text", Type::String, &[Put, Delete]),
+            Self::OldValueBytes => ("old_value_bytes", Type::Number, &[Put, Delete]),
+            Self::OldObject => ("old_object", Type::Any, &[Put, Delete]),
             Self::Lease => ("lease", Type::Number, &[Put]),
             Self::IsRange => ("is_range", Type::Bool, &[Delete]),
             Self::DeletedKeys => ("deleted_keys", Type::Number, &[Delete]),
@@ -184,67 +202,77 @@ impl Variable {
     }
 }
 
-/// A variable that takes work. `None` if the expression does not use it. The error says why it has no value.
-pub(crate) type Costly<'a, T> = Option<Result<T, &'a String>>;
-
 /// The values of the variables for one operation.
-pub(crate) struct Variables<'a> {
+pub(crate) struct Variables<'a, 'd> {
     pub(crate) request: &'a Request,
     pub(crate) op: &'a Op,
     /// A single key as text.
     pub(crate) key: Option<&'a str>,
-    pub(crate) value: Costly<'a, &'a CelValue<'a>>,
-    pub(crate) value_text: Costly<'a, &'a str>,
-    pub(crate) deleted: Costly<'a, Impact>,
+    pub(crate) new: &'a Document<'d>,
+    pub(crate) old: &'a Document<'d>,
+    /// `None` if the expression does not count.
+    pub(crate) deleted: Option<Result<Impact, String>>,
 }
 
-impl Variables<'_> {
+impl Variables<'_, '_> {
     /// The reason why an expression could not resolve `name`.
     pub(crate) fn why_missing(&self, name: &str) -> String {
-        let operation = Operation::of(self.op);
         let name = if name == KEYS { Variable::Key.name() } else { name };
-        let why = match Variable::named(name).filter(|variable| variable.exists_in(operation)) {
-            Some(Variable::Key) => Some(RANGE_HAS_NO_KEY),
-            Some(Variable::Value) => self.value.and_then(Result::err).map(String::as_str),
-            Some(Variable::ValueText) => self.value_text.and_then(Result::err).map(String::as_str),
-            Some(Variable::DeletedKeys | Variable::DeletedBytes) => {
-                self.deleted.and_then(Result::err).map(String::as_str)
-            }
-            _ => None,
-        };
-        why.map_or_else(|| format!("a {} has no `{name}`", operation.name()), str::to_owned)
+        Variable::named(name).and_then(|variable| self.get(variable).err()).unwrap_or_else(|| self.lacks(name))
     }
-}
 
-impl VariableResolver for Variables<'_> {
-    fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
+    fn lacks(&self, name: &str) -> String {
+        format!("a {} has no `{name}`", Operation::of(self.op).name())
+    }
+
+    fn get<'b>(&'b self, variable: Variable) -> Result<CowVal<'b, 'b>, String> {
         let string = |text: &'b str| CowVal::owned(CelString::from(text));
         let int = |number: i64| CowVal::owned(CelInt::from(number));
         let count = |number: u64| int(number.try_into().unwrap_or(i64::MAX));
-        let list = |elements: Vec<Box<dyn Val + 'b>>| CowVal::owned(CelList::from(elements));
+        let missing = || self.lacks(variable.name());
+        let deleted = || self.deleted.clone().ok_or_else(missing)?;
+        if !variable.exists_in(Operation::of(self.op)) {
+            return Err(missing());
+        }
+        Ok(match (variable, self.op) {
+            (Variable::Operation, op) => string(Operation::of(op).name()),
+            (Variable::User, _) => string(self.request.user.as_deref().unwrap_or_default()),
+            (Variable::Roles, _) => list(self.request.roles.iter().map(|role| string(role).into_owned()).collect()),
+            (Variable::CertCn, _) => string(self.request.cert_cn.as_deref().unwrap_or_default()),
+            (Variable::Now, _) => {
+                CowVal::owned(Time::timestamp(DateTime::from_timestamp_millis(self.request.ctx.now_ms.cast_signed()))?)
+            }
+            (Variable::Key, _) => string(self.key.ok_or(RANGE_HAS_NO_KEY)?),
+            (Variable::Value, _) => CowVal::Borrowed(self.new.json()?),
+            (Variable::ValueText, _) => string(self.new.text()?),
+            (Variable::ValueBytes, Op::Put(put)) => int(put.value_bytes.into()),
+            (Variable::Object, _) => CowVal::Borrowed(self.new.object()?),
+            (Variable::Exists, _) => CowVal::owned(CelBool::from(self.old.source.length()?.is_some())),
+            (Variable::OldValue, _) => CowVal::Borrowed(self.old.json()?),
+            (Variable::OldValueText, _) => string(self.old.text()?),
+            (Variable::OldValueBytes, _) => count(self.old.source.length()?.unwrap_or(0)),
+            (Variable::OldObject, _) => CowVal::Borrowed(self.old.object()?),
+            (Variable::Lease, Op::Put(put)) => int(put.lease),
+            (Variable::IsRange, _) => CowVal::owned(CelBool::from(self.key.is_none())),
+            (Variable::DeletedKeys, _) => count(deleted()?.keys),
+            (Variable::DeletedBytes, _) => count(deleted()?.bytes),
+            (Variable::Ttl, Op::LeaseGrant(grant)) => int(grant.ttl_s),
+            (Variable::ValueBytes | Variable::Lease | Variable::Ttl, _) => return Err(missing()),
+        })
+    }
+}
+
+impl VariableResolver for Variables<'_, '_> {
+    fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         if name == KEYS {
             let keys = keys_of(self.op)?;
             let bounds = [keys.key].into_iter().chain(keys.range_end);
             return Some(list(bounds.map(|bound| Box::new(CelBytes::from(bound)) as _).collect()));
         }
-        Some(match (Variable::named(name)?, self.op) {
-            (Variable::Operation, op) => string(Operation::of(op).name()),
-            (Variable::User, _) => string(self.request.user.as_deref().unwrap_or_default()),
-            (Variable::Roles, _) => list(self.request.roles.iter().map(|role| string(role).into_owned()).collect()),
-            (Variable::CertCn, _) => string(self.request.cert_cn.as_deref().unwrap_or_default()),
-            (Variable::Now, _) => CowVal::owned(
-                Time::timestamp(DateTime::from_timestamp_millis(self.request.ctx.now_ms.cast_signed())).ok()?,
-            ),
-            (Variable::Key, _) => string(self.key?),
-            (Variable::Value, _) => CowVal::Borrowed(self.value?.ok()?.as_ref()),
-            (Variable::ValueText, _) => string(self.value_text?.ok()?),
-            (Variable::ValueBytes, Op::Put(put)) => int(put.value_bytes.into()),
-            (Variable::Lease, Op::Put(put)) => int(put.lease),
-            (Variable::IsRange, Op::Delete(_)) => CowVal::owned(CelBool::from(self.key.is_none())),
-            (Variable::DeletedKeys, _) => count(self.deleted?.ok()?.keys),
-            (Variable::DeletedBytes, _) => count(self.deleted?.ok()?.bytes),
-            (Variable::Ttl, Op::LeaseGrant(grant)) => int(grant.ttl_s),
-            (Variable::ValueBytes | Variable::Lease | Variable::IsRange | Variable::Ttl, _) => return None,
-        })
+        self.get(Variable::named(name)?).ok()
     }
+}
+
+fn list<'b>(elements: Vec<Box<dyn Val + 'b>>) -> CowVal<'b, 'b> {
+    CowVal::owned(CelList::from(elements))
 }

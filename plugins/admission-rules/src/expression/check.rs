@@ -11,8 +11,10 @@ use super::{
     calendar,
     functions::{self, FUNCTIONS, Function, KEYS_START_WITH, Patterns, Style},
     meter::Meter,
+    shapes,
 };
 use crate::{
+    kubernetes::{OBJECT, Shape},
     pattern::Pattern,
     variables::{KEYS, Operation, Type, Variable},
 };
@@ -53,7 +55,7 @@ pub(super) fn check(tree: &mut IdedExpr) -> Result<Found, Mistake> {
 struct Checker {
     found: Found,
     /// The variables of the enclosing macros, the innermost last.
-    locals: Vec<(String, Type)>,
+    locals: Vec<(String, Type, Option<Shape>)>,
     depth: usize,
 }
 
@@ -91,7 +93,16 @@ impl Checker {
             Expr::Struct(_) | Expr::Unspecified => Err("there are no message types".into()),
         };
         self.depth -= 1;
-        checked.map_err(|message| mistake(node, message))
+        let known = checked.map_err(|message| mistake(node, message))?;
+        Ok(self.shape(node)?.filter(|_| known == Type::Any).map_or(known, shapes::type_of))
+    }
+
+    fn shape(&self, node: &IdedExpr) -> Result<Option<Shape>, Mistake> {
+        let of_name = |name: &str| match self.locals.iter().rfind(|(local, ..)| local == name) {
+            Some((.., shape)) => *shape,
+            None => matches!(Variable::named(name), Some(Variable::Object | Variable::OldObject)).then_some(OBJECT),
+        };
+        shapes::shape_of(node, &of_name).map_err(|message| mistake(node, message))
     }
 
     fn literal(&mut self, literal: &LiteralValue) -> Type {
@@ -108,7 +119,7 @@ impl Checker {
     }
 
     fn name(&mut self, name: &str) -> Result<Type, String> {
-        if let Some((_, known)) = self.locals.iter().rfind(|(local, _)| local == name) {
+        if let Some((_, known, _)) = self.locals.iter().rfind(|(local, ..)| local == name) {
             return Ok(*known);
         }
         if let Some(variable) = Variable::named(name) {
@@ -145,8 +156,9 @@ impl Checker {
             return Err(mistake(&it.iter_range, format!("a list or a map is needed, and this is {range}")));
         }
         let element = if self.is(&it.iter_range, Variable::Roles) { Type::String } else { Type::Any };
+        let shape = if let Some(Shape::List(shape)) = self.shape(&it.iter_range)? { Some(*shape) } else { None };
         let accumulator = self.node(&mut it.accu_init)?;
-        self.locals.extend([(it.accu_var.clone(), accumulator), (it.iter_var.clone(), element)]);
+        self.locals.extend([(it.accu_var.clone(), accumulator, None), (it.iter_var.clone(), element, shape)]);
         self.node(&mut it.loop_step)?;
         let result = self.node(&mut it.result)?;
         self.locals.truncate(self.locals.len() - 2);

@@ -1,6 +1,8 @@
 //! Verdicts as a client sees them, and mistakes as an operator sees them.
 
+mod kubernetes;
 mod numbers;
+mod old_values;
 mod patterns;
 mod time;
 

@@ -2,7 +2,10 @@
 //!
 //! A rule sees the sum of all deletes that it matches, so that a transaction of many small ones does not pass its bound.
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, btree_map::Entry},
+};
 
 use kuorum_plugin_sdk::{
     admission::{Op, Request},
@@ -23,11 +26,13 @@ pub(crate) struct Deletes<'a> {
     ops: &'a [Op],
     /// By the name of the rule.
     sums: RefCell<BTreeMap<String, Impact>>,
+    /// By the place of the delete. Denying rules ask first, so the host has the narrowest limit.
+    singles: RefCell<BTreeMap<u32, Impact>>,
 }
 
 impl<'a> Deletes<'a> {
     pub(crate) fn of(request: &'a Request) -> Self {
-        Self { ops: &request.ops, sums: RefCell::default() }
+        Self { ops: &request.ops, sums: RefCell::default(), singles: RefCell::default() }
     }
 
     pub(crate) fn sum(&self, rule: &Rule<Expression>) -> Result<Impact, String> {
@@ -56,8 +61,13 @@ impl<'a> Deletes<'a> {
             return Ok(delete_impact::of_all(limit_of_all));
         }
         deletes().filter(|(_, op)| rule.matches(op)).try_fold(Impact::NONE, |sum, (index, _)| {
-            budget::call_host()?;
-            let one = delete_impact::of(index, limit_of_each);
+            let one = match self.singles.borrow_mut().entry(index) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(place) => {
+                    budget::call_host()?;
+                    *place.insert(delete_impact::of(index, limit_of_each))
+                }
+            };
             Ok(Impact { keys: sum.keys.saturating_add(one.keys), bytes: sum.bytes.saturating_add(one.bytes) })
         })
     }

@@ -44,6 +44,13 @@ struct Violation<'a> {
     message: String,
 }
 
+/// The part of a request that violates a rule.
+enum Subject<'a> {
+    Op(&'a Op),
+    /// The lease that a put attaches to this key.
+    LeaseOn(&'a [u8]),
+}
+
 impl Plugin for Rules {
     type Config = Config;
 
@@ -100,21 +107,33 @@ impl<'a> Violations<'a> {
             && self.found.iter().all(|violation| !std::ptr::eq(violation.rule, rule.name.as_str()))
     }
 
-    fn add<Check>(&mut self, rule: &'a Rule<Check>, op: &Op, reason: Option<&str>) {
+    fn add<Check>(&mut self, rule: &'a Rule<Check>, subject: Subject, reason: Option<&str>) {
         let verb = if self.action == Action::Deny { "refuses" } else { "warns of" };
-        let operation = Operation::of(op).name();
-        let what = match keys_of(op).map(|keys| (quote(keys.key), keys.range_end)) {
-            None => "a lease grant".into(),
-            Some((key, None)) => format!("a {operation} of {key}"),
-            Some((key, Some([0]))) => format!("a {operation} of all keys from {key} on"),
-            Some((key, Some(end))) => format!("a {operation} of the range from {key} to {}", quote(end)),
-        };
+        let what = subject.describe();
         let why = match (rule.message.as_deref(), reason) {
             (Some(message), Some(reason)) => format!("{message} ({reason})"),
             (message, reason) => message.or(reason).unwrap_or_default().into(),
         };
         let message = format!("rule {:?} {verb} {what}: {why}", rule.name);
         self.found.push(Violation { rule: &rule.name, code: rule.code, message });
+    }
+}
+
+impl Subject<'_> {
+    fn describe(&self) -> String {
+        let op = match self {
+            Self::Op(op) => op,
+            Self::LeaseOn(key) => {
+                return format!("a put of {} with a lease, whose end would delete the key", quote(key));
+            }
+        };
+        let operation = Operation::of(op).name();
+        match keys_of(op).map(|keys| (quote(keys.key), keys.range_end)) {
+            None => "a lease grant".into(),
+            Some((key, None)) => format!("a {operation} of {key}"),
+            Some((key, Some([0]))) => format!("a {operation} of all keys from {key} on"),
+            Some((key, Some(end))) => format!("a {operation} of the range from {key} to {}", quote(end)),
+        }
     }
 }
 

@@ -1,10 +1,13 @@
 //! Checks one operation of a request.
 
-use kuorum_plugin_sdk::admission::{Op, Request};
+use kuorum_plugin_sdk::{
+    admission::{DeleteOp, Op, Request},
+    host::delete_impact::Impact,
+};
 use serde_json::Value;
 
 use crate::{
-    Violations, budget,
+    Subject, Violations, budget,
     config::Rule,
     deletes::Deletes,
     document::{Age, Document, Source},
@@ -36,7 +39,7 @@ impl<'a> Write<'a> {
                 if violations.wants(rule, self.op)
                     && let Err(reason) = budget::scope(|| rule.check.validate(value.as_ref()?))
                 {
-                    violations.add(rule, self.op, Some(&reason));
+                    violations.add(rule, Subject::Op(self.op), Some(&reason));
                 }
             }
         });
@@ -50,20 +53,36 @@ impl<'a> Write<'a> {
     ) {
         let key = keys_of(self.op).filter(|keys| keys.is_single()).map(|keys| String::from_utf8_lossy(keys.key));
         let (new, old) = (Document::of(&self.new), Document::of(&self.old));
+        let mut variables =
+            Variables { request: self.request, op: self.op, key: key.as_deref(), new: &new, old: &old, deleted: None };
         for rule in rules {
-            if !violations.wants(rule, self.op) {
-                continue;
-            }
-            let needs = |variable: Variable| rule.check.uses(variable) && variable.exists_in(Operation::of(self.op));
-            let counts = needs(Variable::DeletedKeys) || needs(Variable::DeletedBytes);
-            let deleted = counts.then(|| deletes.sum(rule));
-            let variables =
-                Variables { request: self.request, op: self.op, key: key.as_deref(), new: &new, old: &old, deleted };
-            match budget::scope(|| rule.check.evaluate(&variables)) {
-                Ok(true) => {}
-                Ok(false) => violations.add(rule, self.op, None),
-                Err(reason) => violations.add(rule, self.op, Some(&reason)),
+            if violations.wants(rule, self.op) {
+                let needs = |count: Variable| rule.check.uses(count) && count.exists_in(Operation::of(self.op));
+                let counts = needs(Variable::DeletedKeys) || needs(Variable::DeletedBytes);
+                variables.deleted = counts.then(|| deletes.sum(rule));
+                apply(rule, &variables, Subject::Op(self.op), violations);
             }
         }
+        // Nothing checks a lease's expiry. So the client must be allowed to delete what it puts under one.
+        if let Op::Put(put) = self.op
+            && put.lease != 0
+        {
+            let delete = Op::Delete(DeleteOp { key: put.key.clone(), range_end: None });
+            let impact = Impact { keys: 1, bytes: put.key.len() as u64 + u64::from(put.value_bytes) };
+            let variables = Variables { op: &delete, old: &new, deleted: Some(Ok(impact)), ..variables };
+            for rule in rules {
+                if violations.wants(rule, &delete) {
+                    apply(rule, &variables, Subject::LeaseOn(&put.key), violations);
+                }
+            }
+        }
+    }
+}
+
+fn apply<'r>(rule: &'r Rule<Expression>, variables: &Variables, subject: Subject, violations: &mut Violations<'r>) {
+    match budget::scope(|| rule.check.evaluate(variables)) {
+        Ok(true) => {}
+        Ok(false) => violations.add(rule, subject, None),
+        Err(reason) => violations.add(rule, subject, Some(&reason)),
     }
 }

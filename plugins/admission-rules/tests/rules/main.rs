@@ -1,6 +1,7 @@
 //! Verdicts as a client sees them, and mistakes as an operator sees them.
 
 mod kubernetes;
+mod leases;
 mod numbers;
 mod old_values;
 mod patterns;

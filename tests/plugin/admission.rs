@@ -165,7 +165,7 @@ fn a_plugin_that_denies_everything_does_not_lock_the_operator_out() {
             leading.move_leader(request).await.unwrap();
         }
 
-        load(&cluster, 2, &golden_path("probe"), &["--name", "probe"]).json();
+        load(&cluster, 2, &golden_path("probe"), &["--name", "probe", "--reset"]).json();
         ask(&cluster.members[2], &["activate", "probe"]).json();
         put(&cluster, 0, "a", "w").await.unwrap();
         ask(&cluster.members[0], &["rollback", "probe"]).json();

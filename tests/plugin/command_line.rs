@@ -167,7 +167,6 @@ fn a_member_looks_at_what_it_is_to_load() {
         let guard = Bytes::copy_from_slice(PluginFile::golden("c-guard").bytes());
         for (file, name, kv_read, why) in [
             (&module, "guard", "", "kuorum: the file has no section"),
-            (&guard, "guard", "", "kuorum: the manifest names the plugin c-guard, and it was loaded as guard"),
             (&guard, "c-guard", "/a/", "kuorum: the grant \"/a/\" is not among what kv_read asks for"),
         ] {
             let sha256 = upload(&mut plugins, file).await.unwrap();

@@ -139,7 +139,7 @@ fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
         put(&cluster, 0, "/elsewhere/a", vec![b'v'; 1]).await.unwrap();
 
         // Other revisions of the plugin are not blamed for it, and neither is a plugin that is never called.
-        load(&cluster, 0, &path, &[]).json();
+        load(&cluster, 0, &path, &["--reset"]).json();
         assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 1"));
         ask(member, &["activate", "guard"]).json();
         put(&cluster, 0, "/guarded/a", vec![b'v'; 1]).await.unwrap();

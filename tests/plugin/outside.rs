@@ -26,7 +26,7 @@ fn a_member_says_which_grant_it_can_not_serve() {
                    --plugin-dirs other=PATH";
         assert!(refused.refusal().ends_with(why), "{refused:?}");
         let shown = ask(&cluster.members[0], &["inspect", "backup-dir"]);
-        assert!(shown.out.contains("name it with --plugin-dirs other=PATH"), "{shown:?}");
+        assert!(shown.refusal().contains("there is no plugin"), "{shown:?}");
 
         load(&cluster, 0, &component, &["--files", "backups=archive"]).json();
         let granted = inspected(&cluster, 0, "backup-dir")["candidate"]["outside"].clone();

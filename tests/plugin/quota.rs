@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
+use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
+use kuorum_proto::kuorum::v1::{PluginMode, PluginSetModeRequest};
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{add_user, enable, grant_role, told};
@@ -134,7 +136,9 @@ async fn with_probe(answer: &str) -> Cluster {
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe-quota").with_manifest(&manifest));
     let config = json!({"quota": answer}).to_string();
     load(&cluster, 0, &file, &[["--config-json", &config], FAR_DEADLINE].concat()).json();
-    ask(&cluster.members[0], &["activate", "probe"]).json();
+    // The command would wait for a decision.
+    let request = PluginSetModeRequest { name: "probe".into(), mode: PluginMode::Enforce.into(), ..Default::default() };
+    PluginsClient::new(cluster.client(0).channel).set_mode(request).await.unwrap();
     cluster
 }
 
@@ -183,6 +187,7 @@ fn a_plugin_that_breaks_or_sets_too_many_limits_changes_nothing() {
                 tokio::time::sleep(POLL).await;
             }
             assert_eq!(shown(&cluster, 0)["decision"], Value::Null);
+            assert_eq!(ask(&cluster.members[0], &["activate", "probe", "--timeout=1"]).code, 1);
             put(&cluster, 0, "a", "v").await.unwrap();
         }
     });

@@ -73,8 +73,8 @@ struct SpaceThread {
     disks: Vec<WatchedDisk>,
     /// The store's commit that was running at the last tick.
     commit: Option<u64>,
-    /// The last request to shrink the WAL: the applied index, whether work had a claim, and the time.
-    shrunk: Option<((Index, bool), Stopwatch)>,
+    /// The last request to shrink the WAL, until it has shrunk. During a claim, it has the applied index and whether work ran.
+    shrunk: Option<(Option<(Index, bool)>, Stopwatch)>,
 }
 
 struct WatchedDisk {
@@ -104,13 +104,18 @@ impl SpaceThread {
             drop(ballast::claim());
             ballast::release_for_store();
         }
+        // The flush that lets the WAL shrink may fit only after the work has ended.
+        let has_wal_to_free = spaces.last().copied().flatten().is_some_and(DiskSpace::is_low)
+            && self.parts.wal.wal_bytes() > SHRUNK_BYTES_MAX;
+        if has_wal_to_free && (ballast::is_claimed() || self.shrunk.is_some()) {
+            self.shrink_wal();
+        } else {
+            self.shrunk = None;
+        }
         if is_low && ballast::is_claimed() {
             // A released ballast is lost to a program that fills the disk, so the free space is used first.
             if ballast::is_needed() && spaces[0].is_some_and(|space| space.free_bytes < space.ballast_bytes) {
                 ballast::release_for_store();
-            }
-            if spaces.last().copied().flatten().is_some_and(DiskSpace::is_low) {
-                self.shrink_wal();
             }
             return;
         }
@@ -138,10 +143,10 @@ impl SpaceThread {
     /// Has the WAL release all that the store has. Under load that takes two requests: the first ends the last segment.
     fn shrink_wal(&mut self) {
         // The flush for an earlier request may not have fitted. So the start and the end of work each repeat it.
-        let state = (self.parts.consensus.status().applied, ballast::is_needed());
+        let state = ballast::is_claimed().then(|| (self.parts.consensus.status().applied, ballast::is_needed()));
         let is_due = self.shrunk.is_none_or(|(before, at)| before != state || at.elapsed() > RETRY_PAUSE);
         // If the channel is full, the next tick tries again.
-        if is_due && self.parts.wal.wal_bytes() > SHRUNK_BYTES_MAX && self.parts.durability.try_send(()).is_ok() {
+        if is_due && self.parts.durability.try_send(()).is_ok() {
             self.shrunk = Some((state, Stopwatch::start()));
         }
     }

@@ -409,6 +409,8 @@ fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
         assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
         assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
         assert!(!compare(&mut client, (0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
+        // With a whole sector gone, what is left of the value proves nothing.
+        File::options().write(true).open(&places[0].0).unwrap().write_all_at(&[0; 512], places[0].1).unwrap();
         client = crash_and_flip(&mut cluster, &places[0]).await;
         for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
             assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");

@@ -319,7 +319,7 @@ impl Applier {
         self.is_repeatable
     }
 
-    /// Whether an entry since the last call has kept a large value, or ordered one. A checksum could not decide its replay.
+    /// Whether an entry since the last call has kept a large value, or compared one. Its replay would need the value again.
     pub fn take_needed_large_value(&mut self) -> bool {
         std::mem::take(&mut self.has_needed_large_value)
     }

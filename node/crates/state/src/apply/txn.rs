@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::slice::Iter;
 
 use kuorum_base::metrics;
+use kuorum_proto::etcdserverpb::compare::CompareTarget;
 use kuorum_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
 use kuorum_proto::etcdserverpb::response_op::Response::{
     self, ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn,
@@ -77,17 +78,17 @@ pub(super) fn read_kept_value(txn: &WriteTxn<'_>, request: &mut PutRequest) -> R
     Ok(())
 }
 
-/// Whether a transaction orders or keeps a value that may be in a value file, in any branch.
+/// Whether a transaction compares or keeps a value that may be in a value file, in any branch.
 pub(super) fn may_need_large_value(txn: &WriteTxn<'_>, request: &TxnRequest) -> bool {
-    let orders = |compare: &Compare| {
-        compare::needs_whole_value(compare) && (!compare.range_end.is_empty() || may_be_large(txn, &compare.key))
+    let compares = |compare: &Compare| {
+        compare.target() == CompareTarget::Value && (!compare.range_end.is_empty() || may_be_large(txn, &compare.key))
     };
     let keeps = |operation: &RequestOp| match &operation.request {
         Some(RequestPut(put)) => keeps_large_value(txn, put),
         Some(RequestTxn(nested)) => may_need_large_value(txn, nested),
         Some(RequestRange(_) | RequestDeleteRange(_)) | None => false,
     };
-    request.compare.iter().any(orders) || request.success.iter().chain(&request.failure).any(keeps)
+    request.compare.iter().any(compares) || request.success.iter().chain(&request.failure).any(keeps)
 }
 
 pub(super) fn keeps_large_value(txn: &WriteTxn<'_>, request: &PutRequest) -> bool {

@@ -444,3 +444,22 @@ fn a_refusal_for_a_damaged_value_is_final() {
         assert_eq!(put(&mut client, "next", "").await.unwrap(), revision + 1);
     });
 }
+
+#[test]
+fn a_store_with_an_older_keyspace_is_refused() {
+    block_on(async {
+        for keyspace in ["1", "2"] {
+            let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+            fill(&mut cluster, 2, SMALL).await;
+            let member = &cluster.members[0];
+            let (dir, older) =
+                (member.data_dir().join("member/store/keyspaces").join(keyspace), member.home().join("older"));
+            assert!(std::process::Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
+            fill(&mut cluster, 4, SMALL).await;
+            fs::remove_dir_all(&dir).unwrap();
+            fs::rename(older, dir).unwrap();
+            cluster.members[0].start();
+            until("the start is refused", async || cluster.members[0].log().contains("older than the others")).await;
+        }
+    });
+}

@@ -38,6 +38,8 @@ pub(crate) struct Salvage {
     pub(crate) snapshot: PreparedSnapshot,
     pub(crate) left_out: Vec<LeftOut>,
     pub(crate) ranges: Vec<UnreadableRange>,
+    /// Whether the tables are from different times.
+    pub(crate) is_stale: bool,
     pub(crate) wal: WalReplay,
     /// The snapshot may still read it.
     _store: Store,
@@ -112,7 +114,7 @@ fn salvage_locked(config: &Config, member_dir: &Path, work_dir: &Path) -> Result
     copy_readable(&source, &copy).with_context(|| format!("copying {} to {}", source.display(), copy.display()))?;
     let unusable = || format!("{} can't be salvaged", source.display());
     let damaged = DamagedStore::open(&copy, &member_dir.join(checkpoint_name(&name))).with_context(unusable)?;
-    let applied = damaged.applied();
+    let (applied, is_stale) = (damaged.applied(), damaged.is_stale());
     let (entries, mut wal) = read_wal(config, (applied.index, mark.map(|mark| mark.index)), work_dir)?;
 
     let placeholder = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
@@ -131,7 +133,7 @@ fn salvage_locked(config: &Config, member_dir: &Path, work_dir: &Path) -> Result
     wal.doubts = replay(config, (&store, writer, applied), entries, &placeholder)?;
     let left_out = left_out(&store, &placeholder)?;
     let snapshot = PreparedSnapshot::read_without(&store, Some(placeholder), work_dir, &|| true)?;
-    Ok(Salvage { snapshot, left_out, ranges, wal, _store: store })
+    Ok(Salvage { snapshot, left_out, ranges, is_stale, wal, _store: store })
 }
 
 /// Copies a directory. Sectors that the disk can't read become zeros, which then fail their checksums.

@@ -51,8 +51,9 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
         save::check_fits(&out, salvaged.snapshot.file_bytes())?;
         let report = report(&salvaged);
         let (revision, lost) = (salvaged.snapshot.revision, salvaged.left_out.len());
-        let has_unnamed =
-            salvaged.wal.fault.is_some() || salvaged.ranges.iter().any(|range| range.unnamed != Unnamed::Nothing);
+        let has_unnamed = salvaged.is_stale
+            || salvaged.wal.fault.is_some()
+            || salvaged.ranges.iter().any(|range| range.unnamed != Unnamed::Nothing);
         let lost = if has_unnamed { format!("at least {lost}") } else { lost.to_string() };
         let (mut out, hash) = salvaged.snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
         let written = out.write_all(&hash).and_then(|()| out.flush()).and_then(|()| out.get_ref().sync_all());
@@ -61,9 +62,12 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
     })
 }
 
-fn report(Salvage { snapshot, left_out, ranges, wal, .. }: &Salvage) -> String {
+fn report(Salvage { snapshot, left_out, ranges, is_stale, wal, .. }: &Salvage) -> String {
     let WalReplay { entries, uncommitted, doubts, fault } = wal;
     let mut lines: Vec<String> = left_out.iter().map(left_out_text).chain(ranges.iter().map(range_text)).collect();
+    lines.extend(
+        is_stale.then(|| "The tables are from different times. Any key may be missing or outdated.".to_owned()),
+    );
     lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
     lines.extend(doubts.iter().map(doubt_text));
     lines.extend(fault.iter().map(|fault| {

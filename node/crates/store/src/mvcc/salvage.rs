@@ -86,6 +86,11 @@ impl DamagedStore {
         Ok(Self { view, state, removed, retained, index, _storage: storage })
     }
 
+    /// Whether the tables of versions are older than the rest of the store.
+    pub fn is_stale(&self) -> bool {
+        matches!(startup::stale_keyspace(&self.view), Ok(Some(Keyspace::Kv)))
+    }
+
     pub fn applied(&self) -> LastApplied {
         self.state.applied
     }

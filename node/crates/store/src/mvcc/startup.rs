@@ -99,6 +99,12 @@ pub fn open_with(
     }
     let retained_from = read_retained(&view)?;
     let compaction = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?;
+    // A corrupt table is for the scrub to find, and must not keep a member from starting.
+    if let Ok(Some(_)) = stale_keyspace(&view) {
+        return Err(CorruptRecord {
+            what: "a directory in store/keyspaces is older than the others, as in a mixed copy",
+        });
+    }
     let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
     remove_uncommitted(&storage, &view, state.revision)?;
     drop(view);
@@ -164,6 +170,39 @@ pub(super) fn read_state(view: &StorageView) -> Result<(StoreState, Revision), S
         None => StoreState::EMPTY,
     };
     Ok((state, read_revision(view, COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1))))
+}
+
+/// Finds that `kv` or `rev` lacks the last committed change, which the other has. No crash leaves that, since `sys` is flushed
+/// last. For an intact store this takes two lookups.
+pub(super) fn stale_keyspace(view: &StorageView) -> Result<Option<Keyspace>, StorageError> {
+    let (StoreState { revision, .. }, compacted) = read_state(view)?;
+    let mut checked = compacted.max(read_retained(view)?).max(Revision(1));
+    if checked >= revision {
+        return Ok(None);
+    }
+    let [after, last] = [checked, revision].map(|revision| record::rev_key(ChangeId::end_of(revision)));
+    if let Some((key, value)) =
+        view.scan_back(Keyspace::Rev, (Bound::Excluded(&after), Bound::Included(&last))).next().transpose()?
+    {
+        let (id, change) = record::parse_rev_key(&key).zip(ChangeRecord::decode(&value)).ok_or(BAD_CHANGE)?;
+        let version = record::kv_key(&change.key, id);
+        if view.scan(Keyspace::Kv, (Bound::Included(&version), Bound::Included(&version))).next().transpose()?.is_none()
+        {
+            return Ok(Some(Keyspace::Kv));
+        }
+        checked = id.main;
+    }
+    if checked == revision {
+        return Ok(None);
+    }
+    // A restore may have raised the revision without a change, so only a version is proof.
+    for found in view.scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded)) {
+        let main = record::split_kv_key(&found?.0).ok_or(BAD_KV_KEY)?.1.main;
+        if checked < main && main <= revision {
+            return Ok(Some(Keyspace::Rev));
+        }
+    }
+    Ok(None)
 }
 
 /// The first revision from which `rev` has all changes.

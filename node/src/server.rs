@@ -121,6 +121,7 @@ pub fn run(config: Config) -> Result<()> {
     }
     background::exit_if_store_lacks_space(Arc::clone(&member.node));
     api_server.stop();
+    member.node.store.get().rescue_deleted_files();
     member.stop()?;
     info!("stopped");
     kuorum_base::logging::flush();

@@ -463,3 +463,17 @@ fn a_store_with_an_older_keyspace_is_refused() {
         }
     });
 }
+
+#[test]
+fn a_value_file_that_is_deleted_under_a_lone_member_outlives_a_stop() {
+    block_on(async {
+        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+        fill(&mut cluster, 2, LARGE).await;
+        start_intact(&mut cluster).await;
+        fs::remove_file(place(&cluster.members[0], 0).0).unwrap();
+        cluster.members[0].signal("TERM");
+        assert!(cluster.members[0].exited_within(std::time::Duration::from_secs(120)).is_some());
+        cluster.start().await;
+        assert_eq!(read(&mut cluster.client(0), 0).await.unwrap(), value(0, LARGE));
+    });
+}

@@ -87,6 +87,7 @@ impl Scrubber {
     fn poll(&mut self, report: &mut impl FnMut(&Findings)) {
         let is_corrupt = self.findings.table.is_some();
         self.polls_since_scrub += 1;
+        self.is_scrub_due |= self.store.rescue_deleted_files();
         // A compaction may have removed the corrupt table.
         self.is_scrub_due |= self.store.take_corruption_flag()
             || self.polls_since_scrub >= SCRUB_POLLS

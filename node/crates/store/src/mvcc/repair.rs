@@ -137,11 +137,7 @@ impl Store {
         if self.0.storage.layout() == Layout::Inline {
             return Ok(());
         }
-        if !self.0.storage.view().values().are_files_intact() {
-            self.collect_or_warn();
-            // What is still only in a deleted file is lost at the next start, and so counts as damaged.
-            self.0.storage.view().values().close_damaged_files();
-        }
+        self.replace_damaged_files();
         let mut failed = BTreeSet::new();
         for pointer in self.live_values(&mut |_, _| ())? {
             // A view for each value, so that garbage collection can delete files meanwhile.
@@ -153,6 +149,25 @@ impl Store {
             }
         }
         if failed.is_empty() { Ok(()) } else { self.note_damage(&failed) }
+    }
+
+    /// Writes anew the value files that another program has deleted, which works only while they are open. Returns whether
+    /// there were any.
+    pub fn rescue_deleted_files(&self) -> bool {
+        let has_deleted = self.0.storage.view().values().has_deleted_files();
+        if has_deleted {
+            warn!("another program has deleted a value file; what is still open of it is written again");
+            self.replace_damaged_files();
+        }
+        has_deleted
+    }
+
+    fn replace_damaged_files(&self) {
+        if !self.0.storage.view().values().are_files_intact() {
+            self.collect_or_warn();
+            // What is still only in a deleted file is lost at the next start, and so counts as damaged.
+            self.0.storage.view().values().close_damaged_files();
+        }
     }
 
     /// Finds the versions of these values, and notes those that still fail. A compaction may have freed the others.

@@ -309,6 +309,13 @@ impl ValueReader {
         !files.0.iter().any(|file| file.is_damaged())
     }
 
+    /// Whether another program has deleted a file that is still open, or is not known to be damaged.
+    pub(crate) fn has_deleted_files(&self) -> bool {
+        let Some((dir, files)) = &self.0 else { return false };
+        let mut deleted = files.0.iter().filter(|file| matches!(file.path.try_exists(), Ok(false)));
+        deleted.any(|file| !file.is_damaged() || dir.open.peek(&file.path).is_some())
+    }
+
     /// Later reads open damaged files by their names.
     pub(crate) fn close_damaged_files(&self) {
         let Some((dir, files)) = &self.0 else { return };

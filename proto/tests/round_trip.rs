@@ -27,7 +27,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 10] = [
+const ADDED: [&str; 12] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -37,6 +37,8 @@ const ADDED: [&str; 10] = [
     "field etcdserverpb.RequestHeader 2005 quota kuorum.v1.QuotaCommand optional",
     "field etcdserverpb.RequestHeader 2006 level kuorum.v1.LevelCommand optional",
     "field etcdserverpb.RequestHeader 2007 delete_bounds kuorum.v1.DeleteBound repeated",
+    "field etcdserverpb.RequestHeader 2008 lease_keys fixed64 oneof:_lease_keys",
+    "field etcdserverpb.RequestHeader 2009 catalog kuorum.v1.BackupCatalogCommand optional",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
 ];
 

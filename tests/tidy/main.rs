@@ -101,6 +101,7 @@ const EDGES: [Edge; 8] = [
             "raft/consensus",
             "policy/jobs/periodic_plugins",
             "policy/jobs/backup_plan",
+            "backup/backup/runner/cataloging",
             "backup/backup/runner/lineage",
             "api/service",
             "node/server",

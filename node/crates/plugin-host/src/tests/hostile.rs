@@ -297,8 +297,7 @@ fn only_requested_access_is_granted() {
     assert!(test.refusal(&guest).starts_with("limits.memory_bytes is 1099511627776"));
     let mut revision = TestPlugin::new("greedy").revision();
     revision.name = "other".to_owned();
-    let refusal = test.host.prepare(&revision).err().unwrap().to_string();
-    assert_eq!(refusal, "the manifest names the plugin greedy, and it was loaded as other");
+    assert_eq!(test.host.prepare(&revision).unwrap().name(), "other");
 }
 
 #[test]

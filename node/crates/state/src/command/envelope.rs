@@ -109,7 +109,7 @@ mod tests {
             vec![field(6, b""), field(HEADER_TAG, &field(2999, b""))],
             vec![field(HEADER_TAG, &field(2999, b"")), placeholder.clone()],
             // A new kind of plugin change, and a new field in a known one.
-            vec![field(HEADER_TAG, &field(2003, &field(7, b"")))],
+            vec![field(HEADER_TAG, &field(2003, &field(99, b"")))],
             vec![field(HEADER_TAG, &field(2003, &field(6, &field(9, b"new"))))],
             vec![field(HEADER_TAG, &field(2, b"root"))],
             vec![placeholder],

@@ -102,3 +102,30 @@ fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
         until("the report ends on all members", || reports(0)).await;
     });
 }
+
+#[test]
+fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_nothing() {
+    block_on(async {
+        let home = tempfile::tempdir().unwrap();
+        let [dir, archive, away] = ["dir", "archive", "away"].map(|name| home.path().join(name));
+        [&dir, &archive].into_iter().for_each(|path| std::fs::create_dir(path).unwrap());
+        let flags = [format!("--backup-dir={}", dir.display()), format!("--plugin-dirs=archive={}", archive.display())];
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flags[0], &flags[1], "--backup-keep=1s"]).await;
+        let member = &cluster.members[0];
+        let run = |lines: &[&str]| {
+            lines.iter().for_each(|line| drop(ask(member, &line.split(' ').collect::<Vec<_>>()).json()))
+        };
+        run(&["load builtin:backup-retention", "activate backup-retention"]);
+        let old = take_full(&cluster, 0).await;
+        run(&["load builtin:backup-dir --files=backups=archive", "activate backup-dir"]);
+        take_full(&cluster, 0).await;
+        std::fs::rename(&dir, &away).and_then(|()| std::fs::create_dir(&dir)).unwrap();
+        run(&["off backup-dir", "off backup-retention"]);
+        until("the loss is reported", || backups(member, &["list"])["targetLost"] == true).await;
+        backups(member, &["now", "--accept-loss"]);
+        take_full(&cluster, 0).await;
+        std::fs::rename(away.join(&old), dir.join(&old)).unwrap();
+        until("the old backup is held", || backups(member, &["list"])["held"] == 1).await;
+        assert!(files(&dir).contains(&old));
+    });
+}

@@ -155,7 +155,14 @@ impl BackupRunner {
         let Self { deps, collector, state, listing, .. } = self;
         self.listing.history = Lineage { deps, collector, state, listing }.choose_history(&all)?;
         self.select_history(&all);
+        let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
+        if had_backups && all.is_empty() && self.state.newest().is_none() {
+            warn!(
+                "the target's settings have changed, and it has none of the earlier backups",
+                target = chosen.name.as_str()
+            );
+        }
         self.listing.postpone(self.now_ms(), self.deps.schedule.increment_interval_ms, took_ms);
         self.update_catalog(Consent::default())?;
         self.check_gaps(&mut *chosen.target)?;

@@ -15,8 +15,8 @@ pub(super) struct ChosenTarget {
     pub(super) dir: Option<PathBuf>,
     /// Changes when the operator chooses another target.
     pub(super) name: String,
-    /// The digest of a plugin's configuration and grants.
-    pub(super) settings: Option<u64>,
+    /// The digest of a plugin's configuration and grants, or of the directory's path.
+    pub(super) settings: u64,
 }
 
 /// The targets that this member can use.
@@ -55,11 +55,13 @@ impl BackupTargets {
                 target: Box::new(PluginTarget::new(prepared.clone())),
                 dir: None,
                 name,
-                settings: Some(plugin.settings_digest()),
+                settings: plugin.settings_digest(),
             });
         }
         let dir = self.dir.as_ref()?;
         let name = dir.display().to_string();
-        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name, settings: None })
+        let path: PathBuf = std::path::absolute(dir).unwrap_or_else(|_| dir.clone()).components().collect();
+        let settings = crc32c::crc32c(path.as_os_str().as_encoded_bytes()).into();
+        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name, settings })
     }
 }

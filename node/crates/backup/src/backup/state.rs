@@ -72,14 +72,17 @@ struct StateFile {
     /// The newest backup in that target, whichever member took it.
     newest: Option<String>,
     loss: Option<LostBackups>,
-    /// The digest of the target plugin's configuration and grants.
+    /// The digest of the target's settings.
     settings: Option<u64>,
-    /// The id of the target's catalog.
-    catalog: Option<u64>,
+    /// Recent targets, the last one first: that digest, and the id of the catalog.
+    #[serde(default)]
+    catalogs: VecDeque<(u64, u64)>,
 }
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
 const INVALID_MAX: usize = 16;
+/// How many targets are remembered.
+const TARGETS_MAX: usize = 16;
 
 pub(super) struct BackupState {
     path: PathBuf,
@@ -129,12 +132,11 @@ impl BackupState {
 
     /// Records the target. A new target is not expected to have the backups of the previous one. A plugin's new revision with the
     /// same settings is the same target.
-    pub(super) fn set_target(&mut self, target: &str, settings: Option<u64>) -> io::Result<()> {
+    pub(super) fn set_target(&mut self, target: &str, settings: u64) -> io::Result<()> {
         self.update(|content| {
-            let is_same =
-                std::mem::replace(&mut content.settings, settings).is_some_and(|before| Some(before) == settings);
-            if content.place.replace(target.to_owned()).is_some_and(|before| before != target) && !is_same {
-                (content.newest, content.loss, content.catalog) = (None, None, None);
+            let is_renamed = content.place.replace(target.to_owned()).is_some_and(|before| before != target);
+            if content.settings.replace(settings).map_or(is_renamed, |before| before != settings) {
+                (content.newest, content.loss) = (None, None);
             }
         })
     }
@@ -144,11 +146,16 @@ impl BackupState {
     }
 
     pub(super) fn catalog(&self) -> Option<u64> {
-        self.content.catalog
+        self.content.catalogs.iter().find(|(settings, _)| Some(*settings) == self.content.settings).map(|(_, id)| *id)
     }
 
     pub(super) fn set_catalog(&mut self, id: u64) -> io::Result<()> {
-        self.update(|content| content.catalog = Some(id))
+        self.update(|content| {
+            let settings = content.settings.unwrap_or_default();
+            content.catalogs.retain(|(other, _)| *other != settings);
+            content.catalogs.push_front((settings, id));
+            content.catalogs.truncate(TARGETS_MAX);
+        })
     }
 
     pub(super) fn newest(&self) -> Option<&str> {

@@ -2,6 +2,8 @@
 //!
 //! A listing is compared only with a catalog that has not changed since the listing began. Members find their common catalog by
 //! the backups that it names. Below its feature level, each member keeps one in a file.
+//!
+//! An accepted loss begins a new catalog. So members that still have those backups keep the old one, with its rules.
 
 use std::fs;
 use std::io;
@@ -57,30 +59,53 @@ impl TargetRecord {
         self.seen = self.current(deps);
     }
 
-    /// Selects the catalog that names a listed backup, or else the last one, or else a new one. Returns whether it is known
-    /// to have the deletions of the other members.
+    /// Selects the catalog that names the newest listed chain, or else the last one, or else a new one. Returns whether it is
+    /// known to have the deletions of the other members.
     pub(super) fn select(&mut self, deps: &BackupParts, listed: &Restorable<'_>, last_id: Option<u64>) -> bool {
         let find = |catalog: &BackupCatalog| {
-            let overlaps = |target: &&TargetCatalog| target.chains.iter().any(|chain| listed.has(&chain.full));
-            let shared = catalog.targets.iter().filter(overlaps).min_by_key(|target| target.id);
+            let overlaps = catalog.targets.iter().filter_map(|target| {
+                let newest = target.chains.iter().rfind(|chain| listed.has(&chain.full))?;
+                Some(((&newest.full, target.since_version), target))
+            });
+            let shared = overlaps.max_by_key(|(rank, _)| *rank).map(|(_, target)| target);
             shared.or_else(|| find_by_id(catalog, last_id?)).cloned()
         };
         let found = find(&self.seen);
         let is_complete = found.is_some() && (is_replicated(deps) || deps.members.list().len() == 1);
         let found = found.or_else(|| find(&self.local.get()));
         self.target =
-            found.unwrap_or_else(|| TargetCatalog { id: last_id.unwrap_or_else(rand::random), chains: Vec::new() });
+            found.unwrap_or_else(|| TargetCatalog { id: last_id.unwrap_or_else(rand::random), ..Default::default() });
         is_complete
     }
 
-    /// Whether another member has changed this target's catalog since the listing began.
+    /// Continues under a new id, and leaves the stored catalog as it is.
+    pub(super) fn fork(&mut self, deps: &BackupParts) {
+        if !self.is_stale(deps) {
+            self.target.id = rand::random();
+        }
+    }
+
+    /// Gives a chain that is new here the rules that another catalog has for it.
+    pub(super) fn inherit_rules(&self, deps: &BackupParts, chains: &mut [CatalogChain]) {
+        let catalog = self.current(deps);
+        let rules = |target: &TargetCatalog, full: &String| {
+            let known = &target.chains[target.chains.binary_search_by(|chain| chain.full.cmp(full)).ok()?];
+            Some((known.schedule, known.keep_ms))
+        };
+        for chain in chains.iter_mut().filter(|chain| rules(&self.target, &chain.full).is_none()) {
+            (chain.schedule, chain.keep_ms) =
+                catalog.targets.iter().rev().find_map(|target| rules(target, &chain.full)).unwrap_or_default();
+        }
+    }
+
+    /// Whether another member has changed this target's catalog, or begun one, since the listing began.
     pub(super) fn is_stale(&self, deps: &BackupParts) -> bool {
         self.differs(&self.current(deps))
     }
 
     fn differs(&self, current: &BackupCatalog) -> bool {
-        let seen = find_by_id(&self.seen, self.target.id);
-        current.version != self.seen.version && (seen.is_none() || seen != find_by_id(current, self.target.id))
+        let has_new = current.targets.iter().any(|target| target.since_version > self.seen.version);
+        has_new || find_by_id(&self.seen, self.target.id) != find_by_id(current, self.target.id)
     }
 
     /// Checks that this member has all committed changes of the catalog and of the policies.
@@ -100,8 +125,13 @@ impl TargetRecord {
         if self.differs(&current) {
             return Err(Refusal::StaleReads);
         }
-        let target = TargetCatalog { id, chains };
-        if find_by_id(&current, id).map_or(&[][..], |stored| &stored.chains) != target.chains {
+        let stored = find_by_id(&current, id);
+        let target = TargetCatalog {
+            id,
+            chains,
+            since_version: stored.map_or(current.version + 1, |stored| stored.since_version),
+        };
+        if stored.map_or(&[][..], |stored| &stored.chains) != target.chains {
             let command = BackupCatalogCommand { expected_version: current.version, target: Some(target.clone()) };
             if is_replicated(deps) {
                 deps.consensus.propose_and_wait(Admitter::catalog(command), READ_INDEX_TIMEOUT)?;

@@ -119,15 +119,38 @@ impl BackupRunner {
         let time_ms = self.clocks.retention.time_ms;
         let is_over = matches!(self.record.rule, Some(Rule::Native { .. }))
             && reported.is_some_and(|loss| time_ms > loss.until_ms);
+        // Backups that were taken while the disk was not mounted are now below its mount point.
+        let back = reported.filter(|loss| listed.has(&loss.id));
+        let is_hidden = |chain: &mut CatalogChain| {
+            back.is_some_and(|back| chain.full > back.id && chain.length > 0 && !listed.has(&chain.full))
+        };
+        let hidden: u32 = chains.extract_if(.., is_hidden).map(|chain| chain.length).sum();
+        if hidden > 0 {
+            warn!(
+                "the backups from the time of the loss are gone; look below the mount point",
+                count = u64::from(hidden)
+            );
+        }
+        let mut is_given_up = false;
         for chain in chains.iter_mut().filter(|chain| listed.lost(chain) > 0) {
             let expiry_ms = BackupId::parse(&chain.last).map_or(0, |id| id.taken_ms.saturating_add(chain.keep_ms));
             let has_expired = is_over && chain.schedule == NO_SCHEDULE && time_ms > expiry_ms;
             let is_reported = reported.is_some_and(|loss| loss.id == chain.last);
-            if consent.loss || has_expired || (!is_complete && !is_reported && self.may_be_deleted(&chain.last)) {
+            // Retention deletes a chain from its end.
+            let is_deleted = !is_complete
+                && !is_reported
+                && self.listing.object(&chain.last).is_none()
+                && self.may_be_deleted(&chain.last);
+            is_given_up |= consent.loss;
+            if consent.loss || has_expired || is_deleted {
                 listed.adopt(chain);
             }
         }
         listed.update(&mut chains, &self.listing.backups);
+        self.record.inherit_rules(&self.deps, &mut chains);
+        if is_given_up {
+            self.record.fork(&self.deps);
+        }
         if let Some(rule) = self.record.rule {
             for chain in &mut chains {
                 if consent.retention {

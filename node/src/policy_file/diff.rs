@@ -41,13 +41,11 @@ pub(crate) fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChang
 }
 
 /// The differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so that is all but
-/// a new grant, and a new rule in a list. A new field may be an exception.
+/// a new grant or limit. Even a new rule may be an exception.
 pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
-    let is_rules =
-        |value: &Value| value.as_array().map_or(value.is_object(), |items| items.iter().all(Value::is_object));
     let describe = |FieldChange { field, before, after }| match (before, after) {
         _ if field == "signature" => None,
-        (None, Some(added)) if is_rules(&added) || !field.starts_with("config") => None,
+        (None, _) if !field.starts_with("config") => None,
         (None, _) => Some(format!("{field} is added")),
         (Some(_), Some(_)) => Some(format!("{field} changes")),
         (Some(_), None) => Some(format!("{field} is removed")),

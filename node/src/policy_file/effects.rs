@@ -37,14 +37,15 @@ impl InForce {
 /// The warnings for a change from `state` to `after`.
 pub(crate) fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
     let (before, mut warnings) = (InForce::of(state), Vec::new());
-    for (name, (content, kinds)) in &before.0 {
-        let Some((new, _)) = after.0.get(name) else {
-            let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
-            let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
-            warnings.push(format!("{name} is no longer enforced{ends}"));
-            continue;
-        };
-        let mut fields = diff::weakening_fields(content, new);
+    for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
+        let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
+        let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
+        warnings.push(format!("{name} is no longer enforced{ends}"));
+    }
+    for (name, (new, _)) in &after.0 {
+        // The current revision is the last one that was enforced, even if it is off for a while.
+        let Some(current) = state.get(name).and_then(|plugin| plugin.current.as_ref()) else { continue };
+        let mut fields = diff::weakening_fields(&plan::content_of(name, current), new);
         if fields.len() > FIELDS_SHOWN_MAX {
             let more = fields.split_off(FIELDS_SHOWN_MAX).len();
             fields.push(format!("and {more} more"));

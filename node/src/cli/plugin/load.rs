@@ -3,6 +3,8 @@
 //! Errors that can be found without compiling the file are reported before anything is uploaded. A revision that the members
 //! refuse is withdrawn.
 
+use std::path::Path;
+
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
@@ -15,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use super::arguments::{LoadArgs, PushArgs};
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat, hex};
-use crate::policy_file::content::{ConfigFlags, fetch, read, read_signature};
+use crate::policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
 use crate::policy_file::diff::{self, FieldChange};
 use crate::policy_file::effects::{self, InForce};
 use crate::policy_file::loading::{self, is_ready, label, state, upload};
@@ -29,32 +31,43 @@ pub(super) async fn load(
     load: &LoadArgs,
     granted: PluginOutside,
 ) -> Result<bool> {
-    let (component, source) = fetch(&load.component).await?;
-    let in_component = |problem: String| anyhow!("{}: {problem}", load.component);
-    let manifest = Manifest::of_file(&component).map_err(in_component)?;
-    let scope = PluginScope::of(&component).map_err(in_component)?;
-    let kinds = PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect();
-    let name = load.alias.clone().unwrap_or_else(|| manifest.name.clone());
-    check_name(&name).map_err(anyhow::Error::msg)?;
-    let given = PluginLoad {
-        name: name.clone(),
-        sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
-        kv_read: load.kv_read.clone(),
-        limits: Some(load.limits.into()),
-        source,
-        outside: Some(granted),
-        ..PluginLoad::default()
-    };
     let state = read_plugins(connection).await?;
-    let before = state.get(&name).and_then(plan::leading_revision).map(|revision| plan::content_of(&name, revision));
-    let attempt = Attempt { output, load, component, manifest, kinds, state: &state, before };
-    let outcome = attempt.run(connection, given).await;
+    let read = read_component(&load.component).await;
+    let of_file = || Some(Path::new(&load.component.to_string()).file_stem()?.to_str()?.to_owned());
+    let own = read.as_ref().ok().map(|(_, _, manifest, _)| manifest.name.clone());
+    let name = load.alias.clone().or(load.name.clone()).or(own).or_else(of_file).unwrap_or_default();
+    let outcome = async {
+        let (component, source, manifest, kinds) = read?;
+        let given = PluginLoad {
+            name: name.clone(),
+            sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
+            kv_read: load.kv_read.clone(),
+            limits: Some(load.limits.into()),
+            source,
+            outside: Some(granted),
+            ..PluginLoad::default()
+        };
+        let before =
+            state.get(&name).and_then(plan::leading_revision).map(|revision| plan::content_of(&name, revision));
+        let attempt = Attempt { output, load, component, manifest, kinds, state: &state, before };
+        attempt.run(connection, given).await
+    }
+    .await;
     let is_bare = state.get(&name).is_some_and(|plugin| plugin.candidate.is_none());
     if outcome.is_err() && is_bare && state.level().require(Feature::WithdrawnLoads).is_ok() {
         // The note in the history keeps a following `shadow` from the enforced revision. The first error is the one to report.
         loading::withdraw(connection, &state, &name, 0).await.ok();
     }
     outcome
+}
+
+/// A component with its source, its manifest and its kinds.
+async fn read_component(location: &ComponentLocation) -> Result<(Bytes, String, Manifest, Vec<PolicyKind>)> {
+    let (component, source) = fetch(location).await?;
+    let in_component = |problem: String| anyhow!("{location}: {problem}");
+    let manifest = Manifest::of_file(&component).map_err(in_component)?;
+    let scope = PluginScope::of(&component).map_err(in_component)?;
+    Ok((component, source, manifest, PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect()))
 }
 
 struct Attempt<'a> {
@@ -103,6 +116,7 @@ impl Attempt<'_> {
             let problem = format!("the manifest names the plugin {}, and it was loaded as {name}", manifest.name);
             return Err(in_component(format!("{problem}: --as gives it another name")));
         }
+        check_name(&content.name).map_err(anyhow::Error::msg)?;
         wildcard::check_manifest(manifest);
         let kept = self.before.as_ref().filter(|_| !load.reset);
         content.config = match kept {
@@ -139,11 +153,10 @@ impl Attempt<'_> {
         warnings
             .extend(effects::of_change(self.state, &after).iter().map(|effect| format!("once activated, {effect}")));
         let candidate = self.state.get(&content.name).and_then(|plugin| plugin.candidate.as_ref());
-        if let Some(other) =
-            candidate.filter(|other| other.number != last.revision && other.mode() == PluginMode::Shadow)
-        {
-            let fate = if last.was_there { "stays, and `activate` would enforce that one" } else { "is replaced" };
-            warnings.push(format!("the candidate in shadow, revision {}, {fate}", other.number));
+        if let Some(other) = candidate.filter(|other| other.number != last.revision) {
+            let stays = last.was_there && other.mode() == PluginMode::Shadow;
+            let fate = if stays { "stays, and `activate` would enforce that one" } else { "is dropped" };
+            warnings.push(format!("the pending candidate, revision {}, {fate}", other.number));
         }
         output::warn(&warnings);
         warnings

@@ -99,8 +99,17 @@ async fn finish(
     before: &ClusterState,
     response: PluginChangeResponse,
 ) -> Result<bool> {
-    let Some(Plugin { name, current, .. }) = response.plugin.clone() else { return show(output, response, &[]) };
+    let Some(Plugin { name, current, candidate, .. }) = response.plugin.clone() else {
+        return show(output, response, &[]);
+    };
     let (mut after, mut warnings) = (InForce::of(before), Vec::new());
+    let ended = current.as_ref().filter(|current| after.0.contains_key(&name) && current.mode() != PluginMode::Enforce);
+    warnings.extend(ended.zip(candidate).map(|(ended, candidate)| {
+        format!(
+            "`activate` would enforce the candidate, revision {}: add --revision {} to go back",
+            candidate.number, ended.number
+        )
+    }));
     let mut concerns_limits = after.0.remove(&name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Quota));
     if let Some(current) = current.filter(|current| current.mode() == PluginMode::Enforce) {
         let (content, kinds) = (plan::content_of(&name, &current), before.kinds(&name, &current));

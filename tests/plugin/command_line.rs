@@ -88,7 +88,7 @@ fn people_get_tables_and_refusals_in_words() {
         let answered = lists.find(|list| list.code == 0).expect("the second endpoint answers");
         assert_eq!(answered.json()["policy_epoch"], 1);
         let unanswered = plugin(&["load", one, "--output", "json", "--timeout", "1", "--endpoints", &silence]);
-        assert!(unanswered.refusal().contains("broke before all of the answer came"), "{unanswered:?}");
+        assert!(unanswered.refusal().contains("did not answer within 1 s"), "{unanswered:?}");
 
         let refusals = [
             (&["rollback", "guard"][..], "kuorum plugin rollback: plugin guard has no revision to go back to"),

@@ -52,7 +52,7 @@ fn the_steps_of_the_manual_make_room_on_any_full_disk() {
 async fn recover_by_the_manual(seed: u64) {
     let (mut member, mut random) = (Member::new(&Subject::kuorum(), &[]), Random::new(seed));
     // With the WAL elsewhere, the store alone has to make the room.
-    let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 216), (Small::StoreAlone, DISK_MIB)]);
+    let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 256), (Small::StoreAlone, DISK_MIB)]);
     let Some(disk) = small.mount(&mut member, mebibytes) else { return };
     member.start();
     // Values from before this would be converted, which takes their space twice.

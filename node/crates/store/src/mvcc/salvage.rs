@@ -12,13 +12,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
+use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, BAD_VERSION, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::writer::{STATE_RECORD, StoreState};
+use crate::mvcc::writer::StoreState;
 use crate::mvcc::{LastApplied, LoadedCheckpoint, MvccOptions, Store, StoreWriter, import, startup};
 use crate::storage::{DamagedValue, Keyspace, Record, RecordFilter, RecordScan, Storage, StorageError, StorageView};
 
@@ -120,7 +120,8 @@ impl DamagedStore {
             Some(record) => Ok(Some((Keyspace::Kv, record))),
             None => Ok(sys.next().transpose()?.map(|record| (Keyspace::Sys, record))),
         };
-        let (store, writer, _) = import(path, (STATE_RECORD, self.state.encode()), options, &mut next)?;
+        let retained = self.state.revision.next().0.to_be_bytes().to_vec();
+        let (store, writer, _) = import(path, (RETAINED_RECORD, retained), options, &mut next)?;
         Ok((store, writer, versions.ranges))
     }
 

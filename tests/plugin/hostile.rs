@@ -370,9 +370,9 @@ fn a_member_that_could_not_prepare_a_plugin_tries_again() {
         // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
         let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
         let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
-        let refused = load(&cluster, 0, &file, &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"]);
+        let failure = crate::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
         killing.join().unwrap();
-        assert!(refused.refusal().contains("the compiler was killed"), "{refused:?}");
+        assert!(failure.contains("the compiler was killed"), "{failure}");
         prepared(&cluster, 0, ("probe", "candidate"), 1).await;
         ask(&cluster.members[0], &["activate", "probe"]).json();
 

@@ -1,8 +1,6 @@
 //! One plugin from its first upload to its removal, on three members.
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_proto::kuorum::v1::PluginLoadRequest;
-use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::PluginFile;
@@ -96,12 +94,7 @@ fn what_can_not_be_prepared_is_not_put_in_force() {
         let printed: serde_json::Value = serde_json::from_str(&failed.out).unwrap();
         assert_eq!((&printed["ready"], &printed["members"][0]["state"]), (&json!(false), &json!("failed")));
         assert_eq!(ask(&cluster.members[1], &["list"]).json()["plugins"], json!([]));
-        // The command withdraws the revision. A caller of the API need not.
-        let mut plugins = PluginsClient::new(cluster.client(0).channel);
-        let sha256 = crate::upload(&mut plugins, &std::fs::read(path).unwrap().into()).await.unwrap();
-        let request = PluginLoadRequest { name: "tiny-admission".into(), sha256, ..Default::default() };
-        let mut progress = plugins.load(request).await.unwrap().into_inner();
-        while progress.message().await.unwrap().is_some() {}
+        crate::load_by_api(&cluster, &path, "tiny-admission", "").await;
         assert!(ask(&cluster.members[1], &["inspect", "tiny-admission"]).out.contains(why));
         let force = ["activate", "tiny-admission", "--allow-missing-members"];
         for words in [&["shadow", "tiny-admission"][..], &force[..2], &force] {

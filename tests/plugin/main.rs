@@ -72,7 +72,7 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_proto::kuorum::v1::{PluginUploadBegin, PluginUploadRequest};
+use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::plugin_command::{Printed, ask, metrics};
@@ -130,6 +130,18 @@ async fn upload(plugins: &mut PluginsClient<Channel>, file: &Bytes) -> Result<By
     let begin = PluginUploadBegin { sha256, component_bytes: file.len() as u64 };
     let parts = [Part::Begin(begin), Part::Chunk(file.clone())].map(|part| PluginUploadRequest { part: Some(part) });
     Ok(plugins.upload(tokio_stream::iter(parts)).await?.into_inner().sha256)
+}
+
+/// Loads a file without the command line, which would withdraw a revision that fails. Returns the first member's failure.
+async fn load_by_api(cluster: &Cluster, file: &std::path::Path, name: &str, config: &str) -> String {
+    let mut plugins = PluginsClient::new(cluster.client(0).channel);
+    let sha256 = upload(&mut plugins, &std::fs::read(file).unwrap().into()).await.unwrap();
+    let request = PluginLoadRequest { name: name.into(), sha256, config: config.into(), ..Default::default() };
+    let (mut progress, mut failure) = (plugins.load(request).await.unwrap().into_inner(), String::new());
+    while let Some(mut next) = progress.message().await.unwrap() {
+        failure = next.members.remove(0).failure;
+    }
+    failure
 }
 
 /// A plugin as a member knows it.

@@ -75,8 +75,12 @@ fn a_damaged_value_becomes_a_deletion_and_the_wal_is_replayed() {
         for (key, value) in [("lost", &old), ("lost", &lost), ("overwritten", &outdated), ("kept", &kept)] {
             put_all(&member.client(), [(key.into(), value.clone())]).await;
         }
-        restart(&mut member).await;
-        let store = member.data_dir().join("member/store");
+        member.signal("TERM");
+        member.exited_within(Duration::from_secs(120)).unwrap();
+        let (store, unflushed) = (member.data_dir().join("member/store"), member.home().join("unflushed"));
+        assert!(std::process::Command::new("cp").arg("-a").args([&store, &unflushed]).status().unwrap().success());
+        member.start();
+        member.ready().await;
         flip(&store, &outdated[100..132]);
         let file = member.home().join("saved.db");
         let refused = run_with(&[], &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
@@ -94,6 +98,9 @@ fn a_damaged_value_becomes_a_deletion_and_the_wal_is_replayed() {
         member.client().kv.txn(pb::TxnRequest { compare: vec![compare], success: Vec::new(), failure }).await.unwrap();
 
         member.kill();
+        // A lone member flushes after such a compare. This is the store of a crash just before that.
+        fs::remove_dir_all(&store).and_then(|()| fs::rename(unflushed, &store)).unwrap();
+        flip(&store, &outdated[100..132]);
         flip(&store, &lost[100..132]);
         fs::write(member.data_dir().join("member/damaged"), "found earlier").unwrap();
         let before = files(member.data_dir());

@@ -210,7 +210,9 @@ async fn compare((name, config): (&str, &str)) -> Decided {
     assert!(events(&report, "held-back").count() > 0, "no guard rail is compared");
 
     let (backs_up, target) = (name == BACKS_UP.0, format!("--backup-dir={}", backups.display()));
-    let mut cluster = Cluster::new(&Subject::kuorum(), 1, backs_up.then_some(target.as_str()).as_slice());
+    // The first backup may come before the plugin, and then stays for its --backup-keep.
+    let flags = [target.as_str(), "--backup-keep=1h"];
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, if backs_up { &flags } else { &[] });
     let clock = ShortenedClock::of(&mut cluster.members[0]);
     cluster.start().await;
     let member = &cluster.members[0];

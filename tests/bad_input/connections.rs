@@ -1,6 +1,6 @@
 //! Bytes on the client port that are not gRPC.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn send_and_wait(side: &Side, bytes: &[u8], wait: Duration) -> Vec<u8> {
     let mut answer = Vec::new();
     if stream.write_all(bytes).is_ok() {
         let mut buffer = [0; 4096];
-        while let Ok(count @ 1..) = stream.read(&mut buffer) {
+        while let Ok(count @ 1..) = kuorum_tests::socket::read(&stream, &mut buffer) {
             answer.extend_from_slice(&buffer[..count]);
             if answer.len() > 1 << 20 {
                 break;

@@ -1,6 +1,6 @@
 //! Clients that connect to a TLS port and send nothing, another protocol, or too much.
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -59,9 +59,9 @@ fn silent_handshakes_hold_up_nobody() {
         let longest = put(&mut standing).await.max(put(&mut member.client()).await);
         assert!(longest < PUT_WITHIN, "a put took {longest:?} beside {SILENT} silent handshakes");
         // Each connection is closed within the handshake timeout.
-        let mut last = silent.into_iter().next_back().unwrap();
+        let last = silent.into_iter().next_back().unwrap();
         last.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-        let ended = last.read(&mut [0; 64]);
+        let ended = kuorum_tests::socket::read(&last, &mut [0; 64]);
         let is_closed =
             ended.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |count| *count == 0);
         assert!(is_closed, "{ended:?}");

@@ -56,6 +56,7 @@ pub mod script;
 pub mod shrink;
 pub mod side;
 pub mod small_disk;
+pub mod socket;
 pub mod subject;
 pub mod watch_log;
 pub mod watches;

@@ -1,6 +1,6 @@
 //! Messages that no client library would write. Kuorum must read the bytes like etcd.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ fn a_client_may_call_its_server_anything() {
                 while messages.is_none() {
                     socket.write_all(&std::mem::take(&mut wire.out)).unwrap();
                     let mut bytes = [0; 4_096];
-                    let count = socket.read(&mut bytes).unwrap();
+                    let count = kuorum_tests::socket::read(&socket, &mut bytes).unwrap();
                     assert!(count > 0, "{}: the connection was closed", subject.name);
                     wire.input.extend_from_slice(&bytes[..count]);
                     let heard = wire.hear(|said| {

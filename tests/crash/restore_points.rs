@@ -379,6 +379,20 @@ fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
     });
 }
 
+#[test]
+fn lost_backups_are_reported_without_a_quorum() {
+    block_on(async {
+        let target = Target::new();
+        let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[&target.flag]).await;
+        put(&cluster.members[0], "value").await;
+        now(&cluster.members[0], &["--full"]);
+        cluster.members[1].kill();
+        std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
+        std::fs::create_dir(&target.dir).unwrap();
+        until("the loss is not reported", || has_metric(&cluster.members[0], "kuorum_backup_target_lost 1")).await;
+    });
+}
+
 /// Checks that a revision is refused, and that each name in the refusal leads to one of these values.
 async fn check_two_histories(target: &Target, revision: i64, values: [&str; 2]) {
     let revision = revision.to_string();

@@ -79,7 +79,13 @@ impl BackupRunner {
             loss.as_ref().map(|loss| (&loss.id, loss.count)) != self.state.loss().map(|loss| (&loss.id, loss.count));
         // A member that lags may not know of a deletion yet.
         let confirmed = if is_news { self.record.confirm(&self.deps) } else { Ok(()) };
+        let is_certain = confirmed.is_ok() || lost().any(|chain| !self.may_be_deleted(&chain.last));
         if let Err(refusal) = confirmed.and_then(|()| self.record.write(&self.deps, chains)) {
+            // Without a quorum the backups matter most. The loss is persisted once the catalog can be updated.
+            match loss.filter(|_| is_certain && refusal != Refusal::StaleReads) {
+                Some(loss) => self.deps.handle.set_loss(Some(loss.to_string())),
+                None => self.publish_loss(),
+            }
             self.retry_catalog(&refusal);
             return Ok(false);
         }

@@ -20,6 +20,7 @@ mod connection_slots;
 mod console;
 mod error;
 mod establish;
+mod event_batch;
 mod frame;
 mod gateway;
 mod grpc;

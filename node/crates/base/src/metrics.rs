@@ -26,7 +26,7 @@ use ::metrics::Counter;
 pub use backup::BackupMetrics;
 pub use group::{
     ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, RepairMetrics,
-    ServerMetrics, WatchMetrics,
+    ServerMetrics, WatchLagMetrics, WatchMetrics,
 };
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
@@ -55,6 +55,7 @@ pub struct Metrics {
     /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
+    watch_lag: OnceLock<WatchLagMetrics>,
     repairs: OnceLock<RepairMetrics>,
     audit_lines_lost: OnceLock<Counter>,
     policies: OnceLock<PolicyMetrics>,
@@ -168,6 +169,7 @@ impl Metrics {
             latencies: Latencies::default(),
             alarms: Mutex::default(),
             client_buffer: OnceLock::new(),
+            watch_lag: OnceLock::new(),
             repairs: OnceLock::new(),
             audit_lines_lost: OnceLock::new(),
             policies: OnceLock::new(),
@@ -270,6 +272,10 @@ impl Metrics {
     /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
     pub fn client_buffer(&self) -> &ClientBufferMetrics {
         self.client_buffer.get_or_init(|| ClientBufferMetrics::register(&self.registrar))
+    }
+
+    pub fn watch_lag(&self) -> &WatchLagMetrics {
+        self.watch_lag.get_or_init(|| WatchLagMetrics::register(&self.registrar))
     }
 
     pub fn repairs(&self) -> &RepairMetrics {

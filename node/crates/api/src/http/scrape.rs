@@ -67,6 +67,7 @@ fn sample(node: &Node) {
     let client_buffer = metrics.client_buffer();
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);
+    metrics.watch_lag().seconds.set(node.watch.lag().as_secs_f64());
     let mvcc = &metrics.mvcc;
     let sizes = node.sizes();
     mvcc.db_bytes.set(sizes.allocated_bytes as f64);

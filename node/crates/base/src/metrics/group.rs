@@ -249,6 +249,26 @@ impl ClientBufferMetrics {
     }
 }
 
+pub struct WatchLagMetrics {
+    pub seconds: Gauge,
+    pub delayed_writes: Counter,
+}
+
+impl WatchLagMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
+            seconds: r.gauge(
+                "kuorum_watch_lag_seconds",
+                "The longest time that this member has lately taken to prepare an event. Slow clients do not count.",
+            ),
+            delayed_writes: r.counter(
+                "kuorum_watch_delayed_writes_total",
+                "Writes that waited because this member was behind with reading previous values for watchers.",
+            ),
+        }
+    }
+}
+
 /// Metrics of the health endpoints. The series of each check are in [`super::Metrics::count_health_check`].
 pub struct HealthMetrics {
     pub successes: Counter,

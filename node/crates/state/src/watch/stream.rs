@@ -43,6 +43,8 @@ pub(super) struct WatchStream {
     pub(super) progress: ProgressNotifications,
     /// True when the outbox is full. The stream's watchers stay unsynced until the client has read.
     pub(super) full: bool,
+    /// The sweeps in a row at which the outbox was full and the client had read nothing.
+    pub(super) stalled_sweeps: u32,
 }
 
 impl ProgressNotifications {
@@ -83,6 +85,7 @@ impl WatchStream {
             is_half_closed: false,
             progress: ProgressNotifications { next_ms: next_progress_ms, wanted: BTreeMap::new(), round_from: None },
             full: false,
+            stalled_sweeps: 0,
         }
     }
 

@@ -327,13 +327,13 @@ impl Store {
         Ok(true)
     }
 
-    /// The version of a key at a revision. `None` when the key did not exist then. `id` names that version, if it is known.
-    pub fn get_at(&self, key: &[u8], at: Revision, id: Option<ChangeId>) -> Result<Option<KeyValue>, ReadError> {
+    /// The version of a key at a revision. `None` when the key did not exist then.
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
         let compacted = self.compacted();
         if at < compacted {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
-        let found = version_at(&self.0.storage.view(), key, at, id.filter(|id| id.main <= at));
+        let found = version_at(&self.0.storage.view(), key, at, None);
         if at < self.compacted() { Err(self.compacted_error()) } else { Ok(found?) }
     }
 
@@ -594,7 +594,7 @@ pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlF
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
-fn version_at(
+pub(super) fn version_at(
     view: &StorageView,
     key: &[u8],
     at: Revision,

@@ -16,9 +16,9 @@ use tonic::Code;
 
 use super::audited::AuditedCall;
 use super::client::ClientState;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{Encoding, Inflater};
-use super::io_workers::{ApiContext, becomes_true};
 use crate::service;
 use crate::service::caller::Caller;
 
@@ -215,7 +215,7 @@ impl CallRecorder {
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
         let stream = (method.kind() != StreamingType::Unary).then(|| (Arc::clone(&call.api), Arc::clone(&call.caller)));
-        Self { method, started, is_open: true, audited: AuditedCall::begin(call), stream }
+        Self { method, started, is_open: true, audited: AuditedCall::begin(&call.api, &call.caller, method), stream }
     }
 
     pub(super) fn received(&self) {

@@ -10,6 +10,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::{poll_fn, ready};
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Context;
@@ -30,13 +31,14 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tower::Service as _;
 
-use super::client::{ClientState, OpenCall};
+use super::client::{CONNECTION_WINDOW_BYTES, ClientState, OpenCall};
+use super::connection_slots::ConnectionSlot;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::establish::{Established, HttpSocket, establish};
 use super::gateway::UpgradeTask;
 use super::inbound::{CountedBody, InboundSocket, PollCounter};
-use super::io_workers::{AcceptedSocket, ApiContext, becomes_true};
-use super::listen::ListenerRole;
+use super::listen::{ListenEndpoint, ListenerRole};
 use super::reply::{self, OpenReply, ReplyBody};
 use super::{console, gateway, grpc};
 use crate::http::{self, ForeignOrigin};
@@ -50,7 +52,6 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 const GRPC: &[u8] = b"application/grpc";
 /// The flow control window of a stream. It fits the largest message at the default limit, which saves a round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// Bytes of all headers of one request.
@@ -65,6 +66,14 @@ const ORIGIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 thread_local! {
     /// When this I/O worker last logged one.
     static ORIGIN_LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// An accepted socket, queued for an I/O worker.
+pub(super) struct AcceptedSocket {
+    pub(super) socket: std::net::TcpStream,
+    pub(super) address: SocketAddr,
+    pub(super) endpoint: ListenEndpoint,
+    pub(super) slot: ConnectionSlot,
 }
 
 /// The HTTP routers for each kind of listener. Cheap to clone.

@@ -25,10 +25,10 @@ use tonic::{Code, Status};
 
 use super::call::{Call, CallRecorder};
 use super::client::ClientState;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{MessageDecoder, RequestStream};
 use super::inbound::CountedBody;
-use super::io_workers::{ApiContext, becomes_true};
 use super::reply::{self, ReplyBody};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 
 use super::authority::HeaderBlock;
 use super::client::ClientState;
-use super::io_workers::{ApiContext, becomes_true};
+use super::context::{ApiContext, becomes_true};
 
 /// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames fit
 /// into them, which is below h2's limit.

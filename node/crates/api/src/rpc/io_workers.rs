@@ -18,13 +18,14 @@ use kuorum_base::{files, info, metrics, warn};
 use kuorum_raft::consensus::pending::Mailboxes;
 use kuorum_state::command::TXN_STACK_BYTES;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::RpcOptions;
 use super::client::{CHECK_INTERVAL, CallCounter, ClientState, WorkerConnections};
-use super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::connection::AcceptedSocket;
+use super::connection_slots::ConnectionSlots;
+use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
 use super::listener::Listener;
 use super::partial::PartialRequests;
@@ -43,29 +44,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const LEADERLESS_CHECKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
 const FOLD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The state that every call uses. Each I/O worker has its own copy in its own `Arc`, so that cores do not contend on one
-/// reference count.
-#[derive(Clone)]
-pub(super) struct ApiContext {
-    pub(super) node: Arc<Node>,
-    pub(super) options: RpcOptions,
-    /// Becomes true when the node stops.
-    pub(super) stopping: watch::Receiver<bool>,
-    /// True while there has been no leader for some time.
-    pub(super) leaderless: watch::Receiver<bool>,
-    pub(super) gateway_permits: Arc<Semaphore>,
-    pub(super) partials: PartialRequests,
-    pub(super) calls: Arc<CallCounter>,
-}
-
-/// An accepted socket, queued for an I/O worker.
-pub(super) struct AcceptedSocket {
-    pub(super) socket: std::net::TcpStream,
-    address: SocketAddr,
-    pub(super) endpoint: ListenEndpoint,
-    pub(super) slot: ConnectionSlot,
-}
 
 type SocketQueue = mpsc::Sender<AcceptedSocket>;
 
@@ -296,11 +274,6 @@ impl IoWorker {
         // Tasks that outlast the grace period are aborted with the set.
         drop(tokio::time::timeout(STOP_GRACE, drained).await);
     }
-}
-
-/// Resolves once the value is true or its sender is dropped.
-pub(super) async fn becomes_true(mut value: watch::Receiver<bool>) {
-    drop(value.wait_for(|value| *value).await);
 }
 
 /// Tells streams that require a leader when there has been none for [`LEADERLESS_CHECKS_MAX`] election timeouts.

@@ -18,7 +18,6 @@ use kuorum_base::budget::Budget;
 use prost::Message;
 use tonic::Status;
 
-use super::call::Call;
 use super::client::{ClientState, OpenCall};
 use super::error::RpcError;
 use super::event_batch::EventBatch;
@@ -298,8 +297,8 @@ pub(super) struct StreamAccount {
 }
 
 impl StreamAccount {
-    pub(super) fn of(call: &Call) -> Self {
-        Self { client: Arc::clone(&call.client) }
+    pub(super) fn of(client: &Arc<ClientState>) -> Self {
+        Self { client: Arc::clone(client) }
     }
 
     /// Counts a chunk that no other stream shares.

@@ -224,7 +224,7 @@ where
     });
     match opened.await {
         Ok(source) => {
-            let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call) };
+            let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call.client) };
             respond(steps, recorder)
         }
         Err(error) => refuse(recorder, &error),

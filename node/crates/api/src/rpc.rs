@@ -2,11 +2,12 @@
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
 //! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered bytes.
-//! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inbound`] and [`authority`] rewrite input for h2.
+//! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).
+//! - [`http2`] runs h2. [`inbound`] and [`authority`] rewrite its input, and [`outbound`] buffers its output.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in JSON.
 //! - [`reply`] frames responses, and [`audited`] reports calls to the audit log.
 //!
-//! gRPC framing is our own, on top of hyper. Only the status type comes from tonic.
+//! gRPC framing is our own, on top of h2. hyper serves HTTP/1.1. Only the status type comes from tonic.
 //!
 //! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound bytes per
 //! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`partial`]).
@@ -25,12 +26,15 @@ mod event_batch;
 mod frame;
 mod gateway;
 mod grpc;
+mod http2;
 mod inbound;
 mod io_workers;
 mod listen;
 mod listener;
+mod outbound;
 mod partial;
 mod reply;
+mod request_body;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use inbound::fuzz;

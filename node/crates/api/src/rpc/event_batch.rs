@@ -1,7 +1,6 @@
 //! Watch responses that are sent together. Small ones are copied, and the events of large ones stay shared with other streams.
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
 use std::sync::Arc;
 
 use bytes::Buf;
@@ -54,14 +53,6 @@ impl EventBatch {
         client.count_small(self.own.len(), false);
         self.client = Some(Arc::clone(client));
     }
-
-    fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        let (mut from, last) = (self.sent, self.shared.back().map_or(self.sent, |(offset, _)| *offset));
-        let shared = self.shared.iter().flat_map(move |(offset, events)| {
-            std::iter::once(&self.own[std::mem::replace(&mut from, *offset)..*offset]).chain(events.slices())
-        });
-        shared.chain([&self.own[last..]]).filter(|slice| !slice.is_empty())
-    }
 }
 
 impl Buf for EventBatch {
@@ -70,11 +61,11 @@ impl Buf for EventBatch {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.slices().next().unwrap_or_default()
-    }
-
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        slices.iter_mut().zip(self.slices()).map(|(slot, slice)| *slot = IoSlice::new(slice)).count()
+        match self.shared.front() {
+            Some((offset, events)) if *offset == self.sent => events.chunk(),
+            Some((offset, _)) => &self.own[self.sent..*offset],
+            None => &self.own[self.sent..],
+        }
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -119,10 +110,7 @@ mod tests {
             }
             let mut written = Vec::new();
             while batch.has_remaining() {
-                let mut slices = [IoSlice::new(&[]); 5];
-                let count = batch.chunks_vectored(&mut slices);
-                let ahead: Vec<u8> =
-                    slices[..count].iter().flat_map(|slice| slice.iter().copied()).take(step).collect();
+                let ahead = batch.chunk()[..step.min(batch.chunk().len())].to_vec();
                 batch.advance(ahead.len());
                 written.extend(ahead);
             }

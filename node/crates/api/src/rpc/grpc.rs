@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
@@ -28,8 +27,8 @@ use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{MessageDecoder, RequestStream};
-use super::inbound::CountedBody;
-use super::reply::{self, ReplyBody};
+use super::reply::{self, ReplyBody, ResponseFuture};
+use super::request_body::CountedBody;
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
@@ -39,9 +38,6 @@ use crate::service::{
     Node, activity, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin,
     quota, upgrade,
 };
-
-/// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
-pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 type Messages = MessageDecoder<RequestStream>;
 

@@ -4,12 +4,12 @@
 //! tracked (see [`super::client`]).
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -31,6 +31,9 @@ const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 pub(super) const HEADER_BYTES: usize = 5;
 /// Messages up to this size are encoded on the I/O worker: a tenth of a millisecond, or more if they have many fields.
 const INLINE_ENCODE_BYTES_MAX: usize = 128 << 10;
+
+/// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
+pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 /// The response body of one request, for gRPC or HTTP.
 pub(crate) enum ReplyBody {
@@ -191,10 +194,10 @@ pub(super) fn header(bytes: usize) -> [u8; HEADER_BYTES] {
     [0, a, b, c, d]
 }
 
-fn ok_trailers() -> Frame<BodyChunk> {
+pub(super) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(STATUS, STATUS_OK);
-    Frame::trailers(trailers)
+    trailers
 }
 
 impl Body for ReplyBody {
@@ -208,7 +211,7 @@ impl Body for ReplyBody {
         let (frame, last) = match &mut *self {
             Self::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
                 Some(piece) => (Frame::data(piece), false),
-                None => (ok_trailers(), true),
+                None => (Frame::trailers(ok_trailers()), true),
             },
             Self::Stream(messages) => match ready!(messages.poll_next_unpin(cx)) {
                 Some(Ok(chunk)) => (Frame::data(chunk), false),
@@ -217,7 +220,7 @@ impl Body for ReplyBody {
                     put_status(&status, &mut trailers);
                     (Frame::trailers(trailers), true)
                 }
-                None => (ok_trailers(), true),
+                None => (Frame::trailers(ok_trailers()), true),
             },
             Self::Done => return Poll::Ready(None),
             Self::Http(body, client) => {
@@ -355,26 +358,6 @@ impl Buf for BodyChunk {
         }
     }
 
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        match self {
-            Self::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
-                slices[0] = IoSlice::new(&header[*sent..]);
-                slices[1] = IoSlice::new(message);
-                2
-            }
-            Self::Pieces(pieces) => {
-                let filled = slices.iter_mut().zip(pieces);
-                filled.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
-            }
-            Self::Events(batch) => batch.chunks_vectored(slices),
-            Self::Whole(_) | Self::Framed { .. } => {
-                let Some(first) = slices.first_mut() else { return 0 };
-                *first = IoSlice::new(self.chunk());
-                1
-            }
-        }
-    }
-
     fn advance(&mut self, count: usize) {
         match self {
             Self::Whole(bytes) => bytes.advance(count),
@@ -417,14 +400,5 @@ mod tests {
             }
             assert_eq!(written, b"\0\0\0\0\x07message", "in steps of {step}");
         }
-    }
-
-    #[test]
-    fn a_vectored_write_offers_header_and_message_at_once() {
-        let mut chunk = BodyChunk::framed(Bytes::from_static(b"message"));
-        chunk.advance(2);
-        let mut slices = [IoSlice::new(&[]); 4];
-        assert_eq!(chunk.chunks_vectored(&mut slices), 2);
-        assert_eq!((&*slices[0], &*slices[1]), (&b"\0\0\x07"[..], &b"message"[..]));
     }
 }

@@ -1,6 +1,5 @@
 //! Encoded events, as a cursor over pieces. Large values are pieces of their own, so that nothing copies them before the socket.
 
-use std::io::IoSlice;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -71,10 +70,6 @@ impl Buf for EventBytes {
 
     fn chunk(&self) -> &[u8] {
         self.slices().next().unwrap_or_default()
-    }
-
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        slices.iter_mut().zip(self.slices()).map(|(slot, slice)| *slot = IoSlice::new(slice)).count()
     }
 
     fn advance(&mut self, count: usize) {

@@ -178,7 +178,7 @@ impl Node {
             return self.is_learner();
         }
         // If the leader does not answer in time, the local state decides.
-        let _caught_up = tokio::time::timeout(PROMOTION_TIMEOUT, self.consensus.read_barrier()).await;
+        let _caught_up = Box::pin(tokio::time::timeout(PROMOTION_TIMEOUT, self.consensus.read_barrier())).await;
         self.is_learner()
     }
 

@@ -13,6 +13,7 @@ mod group;
 mod latency;
 mod method;
 mod peer;
+mod per_worker;
 mod plugin;
 mod process;
 mod registrar;
@@ -198,8 +199,8 @@ impl Metrics {
     /// The request counter for this request type and API version. Clients choose the version, so the caller must bound the
     /// number of versions.
     pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
-        self.registrar
-            .labelled_counter("etcd_server_client_requests_total", [("type", kind), ("client_api_version", version)])
+        let labels = [("type", kind), ("client_api_version", version)];
+        self.registrar.per_worker(self.registrar.labelled_counter("etcd_server_client_requests_total", labels))
     }
 
     /// Records a change of the cluster version.
@@ -332,6 +333,7 @@ impl Metrics {
 
     /// Renders all metrics, including the process metrics, in Prometheus' text format.
     pub fn render(&self) -> String {
+        self.registrar.fold_counters();
         let mut text = self.handle.render();
         self.latencies.append(&mut text);
         process::append(&mut text);

@@ -225,7 +225,7 @@ struct IoWorker {
 
 impl IoWorker {
     fn run(self, runtime: Runtime, sockets: mpsc::Receiver<AcceptedSocket>) {
-        kuorum_base::io_worker::enter();
+        kuorum_base::io_worker::enter(self.number);
         runtime.block_on(self.serve(sockets));
         // Blocking tasks that still run have no caller left.
         runtime.shutdown_background();

@@ -254,13 +254,16 @@ impl Store {
         }
         let values = query.wants_values();
         let count = if at == ChangeId::end_of(current) {
-            let count = published.index.count(keys);
+            // One search of the index both counts and finds a single key.
+            let single = matches!(keys, KeyRange::One(_)).then(|| KeyStates::collect(&published.index, keys, 1));
+            let count = single.as_ref().map_or_else(|| published.index.count(keys), |single| single.states.len());
             let wanted = if query.count_only { 0 } else { params.limit.unwrap_or(count).min(count) };
             if wanted > budget.keys {
                 return Err(ReadError::OverBudget);
             }
             if wanted <= INDEX_KEYS_MAX {
-                let states = KeyStates::collect(&published.index, keys, wanted);
+                let states =
+                    single.filter(|_| wanted > 0).unwrap_or_else(|| KeyStates::collect(&published.index, keys, wanted));
                 drop(published);
                 if !self.load(&states, values, budget, sink)? {
                     return Ok(None);

@@ -86,6 +86,8 @@ pub struct RecentLoad {
     /// The latencies of writes by this member's clients, from the proposal to the response.
     pub writes: LatencyWindow,
     pub fsyncs: LatencyWindow,
+    /// The values that were repaired since the start.
+    pub repaired_values: AtomicU64,
     writes_per_s: AtomicU32,
     growth_bytes_per_s: AtomicI64,
     puts: AtomicU64,
@@ -226,6 +228,26 @@ impl Metrics {
     pub fn set_etcd_size_estimate(&self, bytes: f64) {
         let help = "Estimated size of the same data in etcd.";
         self.registrar.labelled_gauge("kuorum_etcd_db_size_estimate_bytes", help, []).set(bytes);
+    }
+
+    pub fn set_problem(&self, code: &str, severity: i32) {
+        let help =
+            "The severity of each problem of `kuorum status` on this member: 0 none, 1 note, 2 warning, 3 critical.";
+        self.registrar.labelled_gauge("kuorum_problem", help, [("code", code)]).set(severity);
+    }
+
+    pub fn set_disk(&self, free_bytes: f64, wal_wait_seconds: f64) {
+        self.registrar
+            .labelled_gauge("kuorum_disk_free_bytes", "Free space on the disk of the store.", [])
+            .set(free_bytes);
+        let help = "The age of the oldest unfinished write or fsync of the WAL.";
+        self.registrar.labelled_gauge("kuorum_disk_oldest_fsync_seconds", help, []).set(wal_wait_seconds);
+    }
+
+    pub fn set_certificate_expiry(&self, role: &str, unix_seconds: f64) {
+        let (name, help) =
+            ("kuorum_certificate_expiry_timestamp_seconds", "When the first certificate of this role expires.");
+        self.registrar.labelled_gauge(name, help, [("role", role)]).set(unix_seconds);
     }
 
     /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.

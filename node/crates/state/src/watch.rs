@@ -41,14 +41,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kuorum_proto::etcdserverpb::WatchCreateRequest;
+use kuorum_proto::kuorum::v1::{CallerName, LaggingWatcher};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use self::core::{HISTORY_READS_MAX, PREFETCHES_MAX, WatchCore, WatchCounts, WatchInput};
 pub use self::encode::EncodedWatchResponse;
 pub use self::event_bytes::EventBytes;
-use self::lag::{PrefetchTimer, WatchLag};
+use self::lag::WatchLag;
 use self::reads::StoreRead;
 use kuorum_base::budget::Budget;
+use kuorum_base::clock::in_flight::Operation;
 use kuorum_base::clock::{Stopwatch, now_ms};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
@@ -99,7 +102,9 @@ struct WatchQueue {
     next_stream: AtomicU64,
     /// The lowest revision that an unsynced watcher needs, as last measured. 0 when all are synced.
     slowest: AtomicI64,
-    lag: Arc<WatchLag>,
+    lag: WatchLag,
+    // A lock, since the watch thread replaces the list and I/O workers copy it.
+    lagging: Mutex<Vec<LaggingWatcher>>,
 }
 
 enum WatchMessage {
@@ -125,7 +130,8 @@ impl WatchQueue {
             waiting_bytes: AtomicUsize::new(0),
             next_stream: AtomicU64::new(0),
             slowest: AtomicI64::new(0),
-            lag: Arc::default(),
+            lag: WatchLag::default(),
+            lagging: Mutex::default(),
         }
     }
 
@@ -192,7 +198,7 @@ pub fn start(
     Ok((hub, feed, WatchThread { queue, threads }))
 }
 
-type ReadQueue = crossbeam_channel::Sender<(StoreRead, Option<PrefetchTimer>)>;
+type ReadQueue = crossbeam_channel::Sender<(StoreRead, Option<Operation>)>;
 
 struct ReadPools {
     prefetches: ReadQueue,
@@ -208,7 +214,12 @@ fn start_pool(
 ) -> std::io::Result<ReadQueue> {
     let (sender, reads): (ReadQueue, _) = crossbeam_channel::bounded(PREFETCHES_MAX);
     for (queue, reads) in std::iter::repeat_n((Arc::clone(queue), reads), count) {
-        let run = move || reads.iter().for_each(|(read, _timer)| queue.run(read));
+        let run = move || {
+            for (read, prefetch) in reads {
+                queue.run(read);
+                prefetch.inspect(|prefetch| queue.lag.record(prefetch.begun.elapsed()));
+            }
+        };
         threads.push(std::thread::Builder::new().name(name.into()).spawn(run)?);
     }
     Ok(sender)
@@ -288,6 +299,8 @@ impl WatchLoop {
             let slowest = self.core.sweep().map_or(0, |revision| revision.0);
             self.queue.slowest.store(slowest, Ordering::Relaxed);
             self.queue.lag.sweep();
+            let lagging = self.core.lagging();
+            *self.queue.lagging.lock() = lagging;
         }
         self.has_work = self.core.run_turn() || !self.requests.is_empty();
         self.core.take_reads().into_iter().for_each(|read| self.begin_read(read));
@@ -297,7 +310,7 @@ impl WatchLoop {
     fn begin_read(&self, read: StoreRead) {
         let Some(pools) = &self.pools else { return self.queue.run(read) };
         let queued = match read {
-            StoreRead::Prefetch(..) => pools.prefetches.try_send((read, Some(self.queue.lag.begin_prefetch()))),
+            StoreRead::Prefetch(..) => pools.prefetches.try_send((read, Some(self.queue.lag.prefetches.begin()))),
             StoreRead::History(..) => pools.histories.try_send((read, None)),
         };
         assert!(queued.is_ok(), "the core has requested more reads than its bound");
@@ -387,6 +400,11 @@ impl WatchHub {
         self.queue.lag.recent()
     }
 
+    /// The watchers that lag most, the slowest first, as of the last sweep.
+    pub fn lagging(&self) -> Vec<LaggingWatcher> {
+        self.queue.lagging.lock().clone()
+    }
+
     /// How long a write should wait before it is proposed, so that this member keeps up with its events.
     pub fn write_delay(&self) -> Duration {
         self.queue.lag.write_delay()
@@ -415,6 +433,11 @@ impl WatchRequests {
     /// and it has read most of its responses.
     pub async fn wait_ready(&self) {
         self.outbox.wait_ready().await;
+    }
+
+    /// Names the client and its port, for [`WatchHub::lagging`].
+    pub fn set_owner(&self, caller: CallerName, port: u16) {
+        self.queue.inbox.push(WatchMessage::Input(WatchInput::Owner(self.stream, caller, port)));
     }
 
     pub fn create(&self, request: WatchCreateRequest) {

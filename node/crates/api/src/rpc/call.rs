@@ -227,8 +227,11 @@ pub(super) struct CallRecorder {
     is_open: bool,
     /// Set only when the audit log is on.
     audited: Option<Box<AuditedCall>>,
+    api: Arc<ApiContext>,
     /// Set only for streams, whose messages are sampled one by one.
-    stream: Option<(Arc<ApiContext>, Arc<Caller>)>,
+    stream: Option<Arc<Caller>>,
+    /// The sample of a unary call, if it got one.
+    pub(super) sample: Option<Arc<service::activity::Sample>>,
 }
 
 impl CallRecorder {
@@ -236,8 +239,9 @@ impl CallRecorder {
         let (methods, method) = (&metrics::get().methods, call.method);
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
-        let stream = (method.kind() != StreamingType::Unary).then(|| (Arc::clone(&call.api), Arc::clone(&call.caller)));
-        Self { method, started, is_open: true, audited: AuditedCall::begin(&call.api, &call.caller, method), stream }
+        let stream = (method.kind() != StreamingType::Unary).then(|| Arc::clone(&call.caller));
+        let audited = AuditedCall::begin(&call.api, &call.caller, method);
+        Self { method, started, is_open: true, audited, api: Arc::clone(&call.api), stream, sample: None }
     }
 
     pub(super) fn received(&self) {
@@ -246,8 +250,8 @@ impl CallRecorder {
 
     pub(super) fn received_on_stream(&self, message: &Bytes) {
         self.received();
-        if let Some((api, caller)) = &self.stream {
-            service::activity::count(&api.node, caller, self.method, message);
+        if let Some(caller) = &self.stream {
+            service::activity::count(&self.api.node, caller, self.method, message);
         }
     }
 
@@ -266,6 +270,10 @@ impl CallRecorder {
         if std::mem::take(&mut self.is_open) {
             let seconds = self.started.map(|started| started.elapsed().as_secs_f64());
             metrics::get().methods.count_handled(self.method, code as usize, seconds);
+            // Most streams end when their client cancels them.
+            if code != Code::Ok && (code != Code::Cancelled || self.stream.is_none()) {
+                self.api.node.activity.count_error(self.method, metrics::CODES[code as usize], self.sample.as_deref());
+            }
             if let Some(audited) = &self.audited {
                 audited.end(code);
             }

@@ -254,11 +254,12 @@ where
     let node = &call.api.node;
     let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
     metrics::get().client.received_bytes.increment(message.len() as u64);
-    activity::count(node, &call.caller, call.method, &message);
+    let sample = activity::count(node, &call.caller, call.method, &message);
     let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
     let request = decode(node, message)?;
     let recorder = recorder.insert(CallRecorder::start(call));
     recorder.received();
+    recorder.sample = sample;
     if let (Some(audited), Some(message)) = (recorder.audited(), &audit_copy) {
         audited.keep_request(message);
     }
@@ -267,7 +268,9 @@ where
     call.check().await?;
     call.authorize().await?;
     let response = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
-    let (response, bytes) = reply::unary(encoded(call, response).await?, &call.client);
+    let response = encoded(call, response).await?;
+    recorder.sample.iter().for_each(|sample| sample.answered(&response.first));
+    let (response, bytes) = reply::unary(response, &call.client);
     recorder.sent(1, bytes);
     Ok(response)
 }

@@ -88,7 +88,13 @@ pub fn serve(
         queues.push(queue);
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(workers().into()).build()?;
         let api = Arc::new(api.clone());
-        let worker = IoWorker { number, api, mailboxes: mailboxes.clone(), leaderless_tx: leaderless_sender.take() };
+        let worker = IoWorker {
+            number,
+            api,
+            mailboxes: mailboxes.clone(),
+            leaderless_tx: leaderless_sender.take(),
+            opened: opened.clone(),
+        };
         let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || worker.run(runtime, sockets))?);
     }
@@ -221,6 +227,8 @@ struct IoWorker {
     mailboxes: Mailboxes,
     /// Set on the I/O worker that runs the global tasks.
     leaderless_tx: Option<watch::Sender<bool>>,
+    /// Becomes true when clients are served.
+    opened: watch::Receiver<bool>,
 }
 
 impl IoWorker {
@@ -239,6 +247,7 @@ impl IoWorker {
             let node = Arc::clone(&self.api.node);
             tokio::spawn(node.peer_rpcs.clone().serve(Arc::clone(&node)));
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
+            tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
             tokio::spawn(service::full_disk::monitor(node));
         }
         let routes = connection::Routers::new(&self.api);

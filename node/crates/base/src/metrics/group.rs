@@ -252,6 +252,7 @@ impl ClientBufferMetrics {
 
 pub struct WatchLagMetrics {
     pub seconds: Gauge,
+    pub slowest_seconds: Gauge,
     pub delayed_writes: Counter,
 }
 
@@ -262,6 +263,8 @@ impl WatchLagMetrics {
                 "kuorum_watch_lag_seconds",
                 "The longest time that this member has lately taken to prepare an event. Slow clients do not count.",
             ),
+            slowest_seconds: r
+                .gauge("kuorum_watch_slowest_seconds", "How far the slowest watcher is behind, for any reason."),
             delayed_writes: r.counter(
                 "kuorum_watch_delayed_writes_total",
                 "Writes that waited because this member was behind with reading previous values for watchers.",

@@ -12,6 +12,7 @@
 //! cost more, by the watchers that they match. Work that grows with a client's backlog is split over several turns.
 
 mod history;
+mod lagging;
 mod prefetch;
 mod sweep;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use bytes::Buf as _;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kuorum_proto::kuorum::v1::CallerName;
 use kuorum_store::mvcc::query::Change;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CommittedBatch, Store, TouchedKeys};
@@ -67,6 +69,7 @@ pub(super) enum WatchInput {
         compacted: Revision,
     },
     Open(StreamId, Outbox),
+    Owner(StreamId, CallerName, u16),
     Create(StreamId, WatchCreateRequest),
     /// A create request that the service refused.
     Refuse {
@@ -121,6 +124,8 @@ pub(super) struct WatchCore {
     history: HistoryReads,
     /// No watcher whose client reads needs an earlier revision. `None` if all those are synced.
     retained: Option<Revision>,
+    /// Revisions, each with the time of the first sweep that saw it.
+    timeline: VecDeque<(Revision, u64)>,
 }
 
 impl WatchCore {
@@ -150,6 +155,7 @@ impl WatchCore {
             prefetches: Prefetches::default(),
             history: HistoryReads::default(),
             retained: None,
+            timeline: VecDeque::new(),
         }
     }
 
@@ -168,6 +174,9 @@ impl WatchCore {
                 self.skip(revision, compacted, None);
             }
             WatchInput::Open(stream, outbox) => self.open(stream, outbox),
+            WatchInput::Owner(stream, caller, port) => {
+                self.streams.entry(stream).and_modify(|stream| stream.owner = Some((caller, port)));
+            }
             WatchInput::Create(stream, request) => self.create(stream, &request),
             WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
             WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
@@ -444,6 +453,7 @@ impl WatchCore {
             start,
             requested,
             state,
+            created_ms: self.now_ms,
             prefetched: None,
             waits: None,
             failed_reads: 0,

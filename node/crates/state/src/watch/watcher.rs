@@ -110,6 +110,7 @@ pub(super) struct Watcher {
     pub(super) options: WatcherOptions,
     /// The compacted revision when the watcher was created. Later compactions take nothing from it while its client reads.
     pub(super) compacted: Revision,
+    pub(super) created_ms: u64,
     /// The first revision that the watcher gets.
     pub(super) start: Revision,
     /// The start revision in the client's request. 0 for none.

@@ -257,6 +257,7 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };
     let (requests, responses) = node.watch.open();
+    requests.set_owner(service::activity::name(&node, &call.caller), caller.peer.port());
     let abort = call.aborted();
     let client = call.client;
     respond(WatchSteps { node, caller, client, requests, responses, messages, half_closed: false, abort }, recorder)

@@ -8,7 +8,6 @@
 
 mod documents;
 mod layers;
-mod problems;
 mod speech;
 
 use std::path::{Path, PathBuf};

@@ -3,18 +3,14 @@
 use std::cell::Cell;
 
 thread_local! {
-    static NUMBER: Cell<Option<u16>> = const { Cell::new(None) };
+    static IS_IO_WORKER: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks the calling thread as the I/O worker with this number.
-pub fn enter(number: u16) {
-    NUMBER.set(Some(number));
+/// Marks the calling thread as an I/O worker.
+pub fn enter() {
+    IS_IO_WORKER.set(true);
 }
 
 pub fn is_current() -> bool {
-    number().is_some()
-}
-
-pub(crate) fn number() -> Option<u16> {
-    NUMBER.get()
+    IS_IO_WORKER.get()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kuorum_proto::mvccpb::KeyValue;
@@ -59,7 +59,8 @@ impl BenchWatchers {
 
     /// Matches changes with watchers and puts the encoded responses into the outboxes.
     pub fn publish(&mut self, changes: CommittedBatch) {
-        self.core.handle(WatchInput::Committed(changes));
+        let CommittedBatch { revision, compacted, changes } = changes;
+        self.core.handle(WatchInput::Published { revision, compacted, changes });
     }
 }
 
@@ -73,18 +74,14 @@ impl BenchResponses {
 
 /// Encodes a put as a field of a response.
 pub fn encode_event(kv: &KeyValue) -> Bytes {
-    let mut writer = encode::EventWriter::default();
-    writer.push(ChangeKind::Put, kv, None);
-    let mut event = writer.finish(&mut encode::SharedValues::new(&Budget::new(usize::MAX)));
-    event.copy_to_bytes(event.remaining())
+    encode::event(ChangeKind::Put, kv, None)
 }
 
 /// Encodes one response with these events. Returns its size in bytes.
 pub fn encode_response(events: &[Bytes]) -> usize {
-    let events = events.iter().cloned().collect();
+    let events = encode::join(&events.iter().collect::<Vec<_>>());
     let mut bytes = 0;
-    let mut send =
-        |response: encode::EncodedWatchResponse| bytes += response.head().len() + response.rest().remaining();
+    let mut send = |response: encode::EncodedWatchResponse| bytes += response.head().len() + response.rest().len();
     encode::with_events(ResponseHeader::default(), 1, events, None, &mut send);
     bytes
 }

@@ -13,7 +13,6 @@
 mod appender;
 mod collection;
 mod damage;
-mod encoding;
 mod file;
 mod synced;
 

@@ -42,7 +42,7 @@ ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules
-.PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
+.PHONY: run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
@@ -171,6 +171,14 @@ blackbox:
 		KUORUM_DAMAGE_ROUNDS=$(KUORUM_DAMAGE_ROUNDS) KUORUM_BACKUP_MOMENTS=$(KUORUM_BACKUP_MOMENTS) \
 		KUORUM_BACKUP_KILLS=$(KUORUM_BACKUP_KILLS) KUORUM_DISK_ROUNDS=$(KUORUM_DISK_ROUNDS) \
 		$(CARGO_TEST) $(SUITES:%=--test %) -- --test-threads=2
+
+# Provokes each problem of `kuorum status`, and follows its remedy; then random faults. Ten minutes. Needs root, for small disks.
+# `make test` runs the quick drills. Only some: make drills DRILLS=lag,quota
+DRILLS ?= all
+
+drills: compile oracle
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 \
+		$(CARGO_TEST) --test cluster -- --nocapture drills::
 
 blackbox-full: oracle
 	$(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \

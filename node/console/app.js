@@ -2,6 +2,7 @@
 
 import { call, isProxied, redeemLink, useLoad } from './api.js';
 import { visible } from './bytes.js';
+import { enumName } from './format.js';
 import { currentRoute, href } from './route.js';
 import { Empty, Failure, Notice, Tabs, html } from './ui.js';
 import { useEffect, useErrorBoundary, useRef, useState } from './vendor/hooks.js';
@@ -14,7 +15,7 @@ import { Key } from './views/key.js';
 import { Keys } from './views/keys.js';
 import { Leases } from './views/leases.js';
 import { Login } from './views/login.js';
-import { Overview, otherMembers } from './views/overview.js';
+import { Overview, headline, otherMembers } from './views/overview.js';
 import { Policies, Policy } from './views/policies.js';
 import { Search } from './views/search.js';
 import { Space } from './views/space.js';
@@ -81,6 +82,7 @@ function App() {
     content = html`<h1>${section}</h1><${Notice} title="Refused.">This page needs the role root, and ${visible(identity.user)} does not have it.<//>`;
   } else content = html`<${Boundary} key=${page}><${Page} params=${params} identity=${identity} /><//>`;
 
+  const health = error ? 'unknown' : identity?.is_stalled ? 'critical' : enumName(identity?.health, 'unknown');
   const tabs = sections.map((it) => [it, href(it.toLowerCase()), it === section]);
   return html`
     <button class="skip" onClick=${() => main.current?.focus()}>Skip to content</button>
@@ -88,6 +90,7 @@ function App() {
       <a class="brand" href="#/"><img src="icon.svg" alt="" />Kuorum</a>
       ${isKnown && !needsLogin && html`<${Tabs} kind="sections" label="Sections" tabs=${tabs} />`}
       <div class="who">
+        ${isKnown && !needsLogin && html`<a class="health ${health}" href=${identity?.is_root ? href('overview') : null}><i class="dot" />${health === 'ok' ? 'healthy' : health}</a>`}
         ${identity?.member && html`<span class="member">via ${visible(identity.member)}</span>`}
         ${identity?.user && html`<span class="user">${visible(identity.user)}</span><button class="plain" onClick=${() => location.reload()}>Log out</button>`}
         <${ThemeSwitch} />
@@ -95,10 +98,17 @@ function App() {
     </header>
     <main ref=${main} tabindex="-1">
       ${error && !needsLogin && html`<${Banner} error=${error} hasData=${isKnown} />`}
+      ${identity && !error && name !== 'overview' && html`<${WorstProblem} identity=${identity} />`}
       ${needsLogin && html`<${Login} expiredUser=${identity?.user} onLogin=${polled.reload} />`}
       ${/* The page stays, so that an edit survives an expired token. */ ''}
       <div class="page" hidden=${needsLogin}>${content}</div>
     </main>`;
+}
+
+/** @param {{ identity: import('./messages.js').Identity }} props */
+function WorstProblem({ identity: { problem, is_stalled: isStalled } }) {
+  if (problem) return html`<${Notice} tone=${enumName(problem.severity, 'note')} title=${headline(problem)}><a href=${href('overview')}>What to do</a><//>`;
+  return isStalled && html`<${Notice} tone="critical" title="This member has no leader.">Logins and most requests need a quorum.<//>`;
 }
 
 /** @param {{ error: import('./api.js').CallError, hasData: boolean }} props */

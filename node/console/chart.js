@@ -21,18 +21,19 @@ function ceiling(value, isBytes) {
  *   format: (value: number) => string, isBytes?: boolean }} props `valueOf` gives undefined where nothing was measured.
  */
 export function Chart({ title, members, valueOf, format, isBytes = false }) {
-  const lines = members.map((member) => (member.report?.load ?? []).map((point) => ({ age: number(point.age_ms), value: valueOf(point) })));
+  const lines = members.map((member) => (member.report?.load ?? member.last_load ?? [])
+    .filter((point) => number(point.age_ms) <= WINDOW_MS).map((point) => ({ age: number(point.age_ms), value: valueOf(point) })));
   const top = ceiling(Math.max(0, ...lines.flat().map((point) => point.value ?? 0)), isBytes);
   const path = (/** @type {typeof lines[0]} */ line) =>
     line.map(({ age, value }, at) => {
       if (value === undefined) return '';
-      const place = `${(100 - (100 * Math.min(age, WINDOW_MS)) / WINDOW_MS).toFixed(2)} ${(100 - (100 * value) / top).toFixed(2)}`;
+      const place = `${(100 - (100 * age) / WINDOW_MS).toFixed(2)} ${(100 - (100 * value) / top).toFixed(2)}`;
       return line[at - 1]?.value === undefined ? `M${place}h0` : `L${place}`;
     });
   const now = (/** @type {number} */ at) => {
     const value = lines[at].at(-1)?.value;
-    if (value !== undefined) return format(value);
-    return members[at].report ? 'idle' : 'no data';
+    if (!members[at].report) return 'no data';
+    return value === undefined ? 'idle' : format(value);
   };
   return html`<figure class="card chart">
     <figcaption>${title}</figcaption>

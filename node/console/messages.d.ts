@@ -25,29 +25,36 @@ export interface History { events?: Event[]; next_revision?: Int64; compact_revi
 
 export interface Identity {
   auth_enabled?: boolean; user?: string; is_root?: boolean; member?: string; readable?: { key: Base64; range_end: Base64 }[];
+  writable?: { key?: Base64; range_end: Base64 }[]; knows_writable?: boolean; is_stalled?: boolean; health?: string; problem?: Problem;
 }
 export interface Problem { severity: string; code: string; member?: string; text: string; advice: string }
 export interface LoadPoint {
-  age_ms?: Int64; calls?: Int64; span_ms?: Int64; write_p99_us?: number; fsync_p99_us?: number; db_bytes?: Int64;
+  age_ms?: Int64; calls?: Int64; span_ms?: Int64; write_p99_us?: number; fsync_p99_us?: number; db_bytes?: Int64; errors?: Int64;
 }
 export interface Report {
   revision?: Int64; keys?: Int64; db_bytes?: Int64; in_use_bytes?: Int64; quota_bytes?: Int64; disk_free_bytes?: Int64;
   is_defragmenting?: boolean; uptime_ms?: Int64; standings?: Standing[]; load?: LoadPoint[]; backups?: { last?: Backup };
-  certificates?: { role: string; subject?: string; not_after_s?: Int64 }[];
+  certificates?: { role: string; subject?: string; not_after_s?: Int64 }[]; history_bytes?: Int64;
 }
 export interface Member {
   id: Int64; name: string; is_learner?: boolean; is_leader?: boolean; is_reachable?: boolean; client_urls?: string[];
-  version?: string; commit?: string; lag?: Int64; report?: Report;
+  version?: string; commit?: string; lag?: Int64; report?: Report; peer_urls?: string[]; seen_ms?: Int64; last_load?: LoadPoint[];
 }
 export interface Status {
   health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;
   policies?: { name: string; mode: string }[]; last_backup?: Backup; last_verified_backup?: Backup;
+  events?: { at_ms: Int64; kind: string; text: string }[];
 }
-export interface Counts { calls?: Int64; reads?: Int64; writes?: Int64; written_bytes?: Int64 }
+export interface Counts { calls?: Int64; reads?: Int64; writes?: Int64; written_bytes?: Int64; errors?: Int64 }
 export interface Caller { user?: string; certificate?: string; address?: string }
 export interface Top {
   prefixes?: { name?: Base64; is_prefix?: boolean; counts: Counts }[]; callers?: { caller: Caller; counts: Counts }[];
-  total?: Counts; span_ms?: Int64; missing?: string[];
+  total?: Counts; span_ms?: Int64; missing?: string[]; leases?: Int64;
+  methods?: { method: string; calls?: Int64; errors?: { code: string; count?: Int64 }[] }[];
+  lease_holders?: { caller: Caller; leases?: Int64; keys?: Int64; grants?: Int64; renewals?: Int64 }[];
+  watchers?: {
+    caller?: Caller; port?: number; member: string; key: Base64; is_range?: boolean; revisions?: Int64; lag_ms: Int64; is_stalled?: boolean;
+  }[];
 }
 export interface RefusedWrite {
   at_ms: Int64; count: Int64; member: string; caller?: Caller; operation?: string; key?: Base64; message?: string;

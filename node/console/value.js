@@ -12,6 +12,8 @@ export const FORMS = { text: 'Text', json: 'JSON', yaml: 'YAML', hex: 'Hex' };
 /** @typedef {keyof typeof FORMS} Form */
 
 const DEPTH_MAX = 100;
+/** JSON whose lines would have more levels of indentation in all is shown as it is stored. */
+const INDENTS_MAX = 500_000;
 const SECRET_NAME = /secret|passw|credential|(^|[^a-z])tokens?([^a-z]|$)|(private|api|access)[-_.]?key/i;
 const SECRET_VALUE = /PRIVATE KEY-----|"kind":\s*"Secret"|(secret|password|passwd|token|api[-_]?key)"?\s*[:=]\s*"?[^\s"{[]/i;
 
@@ -30,12 +32,12 @@ export function jsonOf(value) {
   }
 }
 
-/** @param {string} json valid JSON @returns {Tree | null} null if it is nested too deeply */
+/** @param {string} json valid JSON @returns {Tree | null} null if it is nested too deeply, or has too many items */
 function treeOf(json) {
   const root = /** @type {Exclude<Tree, string>} */ ({ isList: true, items: [] });
   const open = [root];
   let name = '';
-  for (let at = 0; at < json.length; ) {
+  for (let at = 0, indents = 0; at < json.length; ) {
     const start = at++;
     if (json[start] === '"') {
       while (json[at] !== '"') at += json[at] === '\\' ? 2 : 1;
@@ -50,7 +52,8 @@ function treeOf(json) {
       const item = token === '{' || token === '[' ? { isList: token === '[', items: [] } : token;
       parent.items.push([name, item]);
       name = '';
-      if (typeof item !== 'string' && open.push(item) > DEPTH_MAX) return null;
+      indents += open.length;
+      if (indents > INDENTS_MAX || (typeof item !== 'string' && open.push(item) > DEPTH_MAX)) return null;
     }
   }
   return root.items[0][1];

@@ -5,6 +5,7 @@
 pub(crate) mod connection;
 pub(crate) mod login;
 pub(crate) mod output;
+pub(crate) mod race;
 pub(crate) mod scratch_dir;
 pub(crate) mod tls;
 pub(crate) mod units;

@@ -31,6 +31,7 @@ mod inherited_quota;
 mod initial_policies;
 mod join;
 mod logins;
+mod monitoring;
 mod move_in;
 mod plugins;
 mod raft;
@@ -181,6 +182,7 @@ struct RunningMember {
     raft: raft::RunningRaft,
     backups: kuorum_backup::backup::BackupThreads,
     background: background::BackgroundThreads,
+    events: JoinHandle<()>,
     /// Notified when this member is removed from the cluster.
     removed: Arc<Notify>,
     /// Dropping it stops the periodic threads.
@@ -218,17 +220,18 @@ impl RunningMember {
             durability: durability.clone(),
         };
         let raft = raft::start(config, handles, parts)?;
+        let (monitor, events) = monitoring::start(config, &handles.member_dir, stopped.clone())?;
         let node = Arc::new(api::node(
             config,
             handles,
-            &store,
+            (&store, monitor),
             plugin_settings.trusted_keys.clone(),
             plugin_changes.listen(),
         )?);
         let background = background::start(config, handles, &node, (durability, &stopped))?;
         let backups = backups::start(config, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
-        Ok(Self { node, store, raft, backups, background, removed, stop, _lock: data.lock })
+        Ok(Self { node, store, raft, backups, background, events, removed, stop, _lock: data.lock })
     }
 
     /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.
@@ -238,6 +241,7 @@ impl RunningMember {
         self.raft.stop();
         self.store.stop()?;
         self.backups.finish();
+        join(self.events);
         Ok(())
     }
 }

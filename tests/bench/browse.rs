@@ -30,6 +30,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         start: start.into(),
         limit: 1_000,
         largest,
+        serializable: false,
     };
     let middle = plan.upkeep_keys / 2;
     let levels = [

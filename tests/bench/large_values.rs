@@ -6,30 +6,20 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
-use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::http2::Said;
 use kuorum_tests::member::Member;
 use kuorum_tests::process::peak_bytes;
-use prost::Message as _;
 
 use super::disk;
-use super::load::{self, Connection, Endpoint, Length, Run, Target, block_on};
+use super::load::{self, Run, Target, block_on};
 use super::report::{Measure, Report, mebibytes};
-use super::stages::{Plan, Row, compact, in_row, process, thousands};
-use super::watchers::{WATCH, count_events};
-use super::workloads::{Fill, Keys, Puts, Source, Updates};
+use super::stages::{Plan, Row, in_row, process};
+use super::workloads::{Keys, Puts, Source, Updates};
 
 const VALUE_BYTES: usize = 15_000;
 const KEYS: Keys = Keys { prefix: "/registry/pods/", count: 10_000 };
-const POD_CLIENTS: usize = 100;
-/// The length of the row "pods", and the time between its compactions, in turns of other rows.
-const POD_TURNS: u32 = 15;
-const COMPACTION_TURNS: u32 = 3;
 /// A quota that fits all that is written, on either server.
-const QUOTA: &str = "--quota-backend-bytes=100000000000";
+pub(crate) const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const POLL: Duration = Duration::from_millis(200);
 
 /// Runs all wanted rows.
@@ -42,15 +32,14 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         let puts = Row::new(&name("put"), clients, |source| Puts { source, left: u64::MAX });
         let updates = Row::new(&name("txn compare+put"), clients, move |source| Updates::new(source, clients));
         for row in [puts, updates] {
-            measure(plan, (&row.name, members), report, |members, _| {
+            measure(plan, (&row.name, members), report, |members| {
                 let mut workload = (row.workload)(Source::with_values_of(VALUE_BYTES, KEYS, plan.seed));
                 let run = || load::run(&Target::of(members), clients, workload.as_mut(), plan.length());
                 plan.profiled(&row.name, &members[0], run)
             })?;
         }
     }
-    let name = format!("pods: {} keys, compacted and watched", thousands(plan.pods));
-    measure(plan, (&name, 1), report, |members, report| pods(plan, &members[0], report))
+    Ok(())
 }
 
 /// Measures the turns of one row on clusters of `count` members.
@@ -59,7 +48,7 @@ fn measure(
     plan: &Plan,
     (row, count): (&str, usize),
     report: &mut Report,
-    turn: impl Fn(&[Member], &mut Report) -> Result<Run, String>,
+    turn: impl Fn(&[Member]) -> Result<Run, String>,
 ) -> Result<(), String> {
     if !plan.wants(row) {
         return Ok(());
@@ -71,7 +60,7 @@ fn measure(
             let used_bytes = || members.iter().map(|member| disk::used_bytes(member.data_dir())).sum::<u64>();
             Ok(polls(is_over).map(|()| used_bytes()).max().unwrap_or(0))
         };
-        let (run, disk_bytes) = beside(disk_peak, || turn(members, report)).map_err(in_row(row, &members[0]))?;
+        let (run, disk_bytes) = beside(disk_peak, || turn(members)).map_err(in_row(row, &members[0]))?;
         let resident_bytes = members.iter().map(|member| peak_bytes(process(member))).sum();
         drop(cluster);
         let bare = disk::bare_pause(run.taken.written_bytes, run.taken.time);
@@ -85,56 +74,6 @@ fn measure(
     }
     report.print_row(row);
     Ok(())
-}
-
-/// Fills the store, and then overwrites random keys, with periodic compactions and a watcher that wants previous values.
-fn pods(plan: &Plan, member: &Member, report: &mut Report) -> Result<Run, String> {
-    let (keys, target) = (Keys { count: plan.pods, ..KEYS }, Target::of([member]));
-    let source = || Source::with_values_of(VALUE_BYTES, keys, plan.seed);
-    load::run(&target, POD_CLIENTS, &mut Fill::new(source()), Length::Whole)?;
-    let compactions = |is_over: &AtomicBool| {
-        let interval = || Deadline::after(plan.measured * COMPACTION_TURNS);
-        let mut next = interval();
-        for () in polls(is_over) {
-            if next.has_passed() {
-                next = interval();
-                compact(member)?;
-            }
-        }
-        Ok(())
-    };
-    let length = Length::Time { warm_up: Duration::ZERO, measured: plan.measured * POD_TURNS };
-    let puts = || load::run(&target, POD_CLIENTS, &mut Puts { source: source(), left: u64::MAX }, length);
-    let watcher = |is_over: &AtomicBool| block_on(watch(&target.endpoints[0], keys, is_over));
-    let ((run, ()), events) = beside(watcher, || beside(compactions, puts))?;
-    let percent = (100 * events / run.calls.max(1)).min(100);
-    report.say(format!("pods: the watcher of {} got {percent} % of the events.", member.subject.name));
-    Ok(run)
-}
-
-/// Counts the events of the keys. Like an API server, it watches anew when a compaction has overtaken it.
-async fn watch(endpoint: &Endpoint, keys: Keys, is_over: &AtomicBool) -> Result<u64, String> {
-    let (key, range_end) = (keys.prefix.into(), keys.end());
-    let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
-    let mut connection = Connection::open(endpoint).await?;
-    let (stream, mut events) = (connection.wire.call(WATCH, &request, false), 0);
-    while !is_over.load(Ordering::Acquire) {
-        connection.flush().await?;
-        tokio::time::timeout(POLL, connection.read()).await.unwrap_or(Ok(()))?;
-        let mut is_canceled = false;
-        connection.wire.hear(|said| match said {
-            Said::Message { message, .. } => match count_events(message) {
-                0 => is_canceled |= WatchResponse::decode(message).is_ok_and(|response| response.canceled),
-                count => events += count,
-            },
-            Said::End { .. } => is_canceled = true,
-        })?;
-        if is_canceled {
-            connection.wire.send(stream, &request, false);
-        }
-    }
-    Ok(events)
 }
 
 /// Runs `side` on a thread of its own for as long as `main` runs. The flag tells it when to return.

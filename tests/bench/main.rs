@@ -6,20 +6,23 @@
 //! - [`stages`] has the rows of the table, their data and their order. [`clusters`] has the rows for three members, and
 //!   [`plugins`] those for plugins. [`upkeep`] has compaction, defragmentation, snapshot and restart of a large store.
 //!   [`large_values`] has values of the size of Kubernetes' pods, and [`disk`] measures what they cost on disk.
-//!   [`browse`] has the console's calls.
-//! - [`workloads`] and [`watchers`] make the requests of the clients.
+//!   [`browse`] has the console's calls, and [`lag`] the lag of watchers and the traffic of Kubernetes.
+//! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
 
 mod browse;
 mod clusters;
 mod disk;
+mod events;
+mod lag;
 mod large_values;
 mod load;
 mod plugins;
 mod profile;
 mod report;
 mod stages;
+mod traffic;
 mod upkeep;
 mod watchers;
 mod workloads;

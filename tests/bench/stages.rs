@@ -18,7 +18,7 @@ use super::profile::Recording;
 use super::report::{Measure, Report};
 use super::upkeep;
 use super::watchers::{self, Audience};
-use super::workloads::{Count, Fill, Keys, Kubernetes, Mixed, Puts, Reads, Source, Updates};
+use super::workloads::{Count, Fill, Keys, Mixed, Puts, Reads, Source, Updates};
 
 /// The pause between two turns, so that late writes of one server do not count for the other.
 pub(crate) const SETTLE: Duration = Duration::from_millis(300);
@@ -46,7 +46,7 @@ pub(crate) struct Plan {
     pub(crate) upkeep_value_bytes: usize,
     /// The number of clients that put during maintenance.
     pub(crate) upkeep_clients: usize,
-    /// The number of keys in the row "pods".
+    /// The number of keys in the largest row of watch lag.
     pub(crate) pods: u64,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains one of these texts, if there are any. `^` and `$` stand for the ends of a name.
@@ -116,8 +116,6 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     run_stage(plan, report, written, writes())?;
     let read = Keys { prefix: "/bench/r/", count: plan.read_keys };
     run_stage(plan, report, read, reads(plan.read_keys))?;
-    let objects = Keys { prefix: "/registry/pods/", count: 10_000 };
-    run_stage(plan, report, objects, kubernetes())?;
     measure_watches(plan, report)?;
     measure_large(plan, report)?;
     measure_compaction(plan, report)?;
@@ -126,6 +124,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     }
     clusters::run(plan, report)?;
     large_values::run(plan, report)?;
+    super::lag::run(plan, report)?;
     plugins::run(plan, report)?;
     upkeep::run(plan, report)?;
     super::browse::run(plan, report)?;
@@ -155,10 +154,6 @@ fn reads(keys: u64) -> Vec<Row> {
         Row::new("range of 10,000 keys, 1 client", 1, range(10_000)),
         Row::new(&format!("count of {} keys, 10 clients", thousands(keys)), 10, |source| Count(source.keys)),
     ]
-}
-
-fn kubernetes() -> Vec<Row> {
-    vec![Row::new("Kubernetes-like mix, 100 clients", 100, |source| Kubernetes::new(source, 100))]
 }
 
 /// Runs a stage whose rows each take a fixed time on the same content.
@@ -295,7 +290,7 @@ fn measure_compaction(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 /// Asks for a compaction at the current revision. Does not wait for its end on disk.
-pub(crate) fn compact(member: &Member) -> Result<(), String> {
+fn compact(member: &Member) -> Result<(), String> {
     block_on(async {
         let mut client = member.client();
         let count = kuorum_proto::etcdserverpb::RangeRequest { key: "x".into(), ..Default::default() };

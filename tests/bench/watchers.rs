@@ -18,6 +18,7 @@ use kuorum_tests::random::Random;
 use prost::Message as _;
 use tokio::sync::Notify;
 
+use super::events::{self, Event, TIME_BYTES};
 use super::load::{Connection, Endpoint, LONG_PAUSE, Run, block_on, new_histogram};
 use super::workloads::{Keys, PUT, Source};
 
@@ -32,14 +33,6 @@ const AHEAD_OF_ALL_MAX: u64 = 32;
 const AHEAD_OF_ONE_MAX: u64 = 256;
 /// If no watcher is created or reached for so long, the server hangs.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The field numbers of WatchResponse, Event and KeyValue.
-const FIELD_CREATED: u64 = 3;
-const FIELD_CANCELED: u64 = 4;
-const FIELD_EVENTS: u64 = 11;
-const FIELD_EVENT_KV: u64 = 2;
-const FIELD_KV_VALUE: u64 = 5;
-/// The size of the time at the start of a value, in bytes.
-const TIME_BYTES: usize = 8;
 
 /// The watchers and their keys.
 #[derive(Clone, Copy)]
@@ -202,20 +195,13 @@ async fn watch(
 }
 
 impl Shared {
-    /// Reads a WatchResponse field by field. Decoding it whole would cost more than serving it.
     fn hear(&mut self, message: &[u8], now: Instant) -> Result<(), String> {
-        for field in Fields(message) {
-            match field? {
-                (FIELD_CREATED, Value::Number(1)) => self.created += 1,
-                (FIELD_CANCELED, Value::Number(1)) => return Err("a watcher was canceled".into()),
-                (FIELD_EVENTS, Value::Bytes(event)) => self.event(event, now)?,
-                _ => {}
-            }
-        }
+        let response = events::read(message, |event| self.event(event, now))?;
+        self.created += usize::from(response.is_created);
         Ok(())
     }
 
-    fn event(&mut self, event: &[u8], now: Instant) -> Result<(), String> {
+    fn event(&mut self, event: Event, now: Instant) -> Result<(), String> {
         self.delivered += 1;
         if !self.counting {
             return Ok(());
@@ -224,74 +210,10 @@ impl Shared {
         self.pause = self.pause.max(now - self.last_event);
         self.long_pauses += u64::from(now - self.last_event > LONG_PAUSE);
         self.last_event = now;
-        let kv = bytes_of(event, FIELD_EVENT_KV)?;
-        let sent = bytes_of(kv, FIELD_KV_VALUE)?.first_chunk::<TIME_BYTES>().ok_or("an event without a time")?;
         let micros = u64::try_from((now - self.start).as_micros()).unwrap_or(u64::MAX);
-        self.latency_us.saturating_record(micros.saturating_sub(u64::from_be_bytes(*sent)));
+        self.latency_us.saturating_record(micros.saturating_sub(event.due_us));
         Ok(())
     }
-}
-
-/// The fields of one protobuf message, one after the other.
-struct Fields<'a>(&'a [u8]);
-
-enum Value<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
-}
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u64, Value<'a>), String>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        (!self.0.is_empty()).then(|| self.field().ok_or_else(|| "a message that is no protobuf".to_owned()))
-    }
-}
-
-impl<'a> Fields<'a> {
-    fn field(&mut self) -> Option<(u64, Value<'a>)> {
-        let tag = self.varint()?;
-        let value = match tag & 7 {
-            0 => Value::Number(self.varint()?),
-            2 => {
-                let length = usize::try_from(self.varint()?).ok()?;
-                let (bytes, rest) = self.0.split_at_checked(length)?;
-                self.0 = rest;
-                Value::Bytes(bytes)
-            }
-            _ => return None,
-        };
-        Some((tag >> 3, value))
-    }
-
-    fn varint(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.0.split_first()?;
-            self.0 = rest;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(number);
-            }
-        }
-        None
-    }
-}
-
-/// The number of events in a WatchResponse.
-pub(crate) fn count_events(message: &[u8]) -> u64 {
-    Fields(message).map_while(Result::ok).filter(|(number, _)| *number == FIELD_EVENTS).count() as u64
-}
-
-fn bytes_of(message: &[u8], wanted: u64) -> Result<&[u8], String> {
-    for field in Fields(message) {
-        if let (number, Value::Bytes(bytes)) = field?
-            && number == wanted
-        {
-            return Ok(bytes);
-        }
-    }
-    Err(format!("a message without field {wanted}"))
 }
 
 /// Sends puts, never far ahead of the watchers. Stops when the measurement is over and everything is delivered.

@@ -19,8 +19,6 @@ const VALUE_BYTES: usize = 256;
 /// Values and puts in one transaction of a [`BulkFill`].
 pub(crate) const TXN_BYTES_MAX: usize = 10 << 10;
 const TXN_PUTS_MAX: usize = 128;
-/// The number of objects on a page when a Kubernetes API server lists.
-const PAGE_KEYS: i64 = 500;
 
 /// A prefix with numbered keys. Each key has 32 bytes.
 #[derive(Clone, Copy)]
@@ -80,7 +78,7 @@ impl Source {
         Source { keys, random, values }
     }
 
-    fn any_key(&mut self) -> Bytes {
+    pub(crate) fn any_key(&mut self) -> Bytes {
         self.keys.key(self.random.below(self.keys.count))
     }
 
@@ -279,81 +277,5 @@ impl Workload for Mixed {
         let key = self.0.source.any_key();
         encode(&self.0.source.put(key), message);
         Some(PUT)
-    }
-}
-
-/// A mix like that of Kubernetes. Half of the requests are updates on the mod revision, three in ten are gets, and
-/// two in ten are lists by pages.
-pub(crate) struct Kubernetes {
-    updates: Updates,
-    /// The current request of each client.
-    doing: Vec<Doing>,
-}
-
-#[derive(Clone)]
-enum Doing {
-    Update,
-    Get,
-    /// A list that continues at `from`. `revision` is known after the first page.
-    List {
-        from: Bytes,
-        revision: i64,
-    },
-}
-
-impl Kubernetes {
-    pub(crate) fn new(source: Source, clients: usize) -> Kubernetes {
-        Kubernetes { updates: Updates::new(source, clients), doing: vec![Doing::Get; clients] }
-    }
-
-    fn choose(&mut self) -> Doing {
-        match self.updates.source.random.below(10) {
-            0..5 => Doing::Update,
-            5..8 => Doing::Get,
-            _ => Doing::List { from: self.updates.source.any_key(), revision: 0 },
-        }
-    }
-}
-
-impl Workload for Kubernetes {
-    fn next(&mut self, client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
-        let goes_on = matches!(self.doing[client], Doing::List { revision: 1.., .. });
-        if !goes_on {
-            self.doing[client] = self.choose();
-        }
-        let request = match &self.doing[client] {
-            Doing::Update => return Some(self.updates.update(client, message)),
-            Doing::Get => RangeRequest { key: self.updates.source.any_key(), ..RangeRequest::default() },
-            Doing::List { from, revision } => RangeRequest {
-                key: from.clone(),
-                range_end: self.updates.source.keys.end(),
-                limit: PAGE_KEYS,
-                revision: *revision,
-                ..RangeRequest::default()
-            },
-        };
-        encode(&request, message);
-        Some(RANGE)
-    }
-
-    fn answered(&mut self, client: usize, message: &[u8]) -> Result<(), String> {
-        match &mut self.doing[client] {
-            Doing::Update => self.updates.updated(client, message),
-            Doing::Get => Ok(()),
-            Doing::List { from, revision } => {
-                let page = RangeResponse::decode(message).map_err(|error| error.to_string())?;
-                let last = page.kvs.last().ok_or("a page without keys")?;
-                // Each list has two pages. The first one reads the present, and the second one the revision of the
-                // first.
-                match page.more && *revision == 0 {
-                    true => {
-                        *from = [&last.key[..], &[0]].concat().into();
-                        *revision = page.header.map_or(0, |header| header.revision);
-                    }
-                    false => *revision = 0,
-                }
-                Ok(())
-            }
-        }
     }
 }

@@ -132,7 +132,7 @@ class Keys(ConsoleTest):
     def test_search_goes_on_after_a_pause_and_hides_secrets(self):
         puts = [{"request_put": {"key": wire(f"/find/{n:03}"), "value": wire("hay NEEDLE hay")}} for n in range(120)]
         self.cluster.ask(0, "kv/txn", success=puts)
-        self.put("/find/password", "needle hunter2")
+        self.put("/find/web.pem", "-----BEGIN PRIVATE KEY-----" + "A" * 500 + "needle hunter2")
         self.open("search", prefix="/find/")
         self.page.get_by_role("searchbox").fill("needle")
         self.page.keyboard.press("Enter")
@@ -140,6 +140,7 @@ class Keys(ConsoleTest):
         self.click("button", "Continue")
         expect(self.main).to_contain_text("121 matches in 121 keys")
         expect(self.main.locator("mark")).to_have_count(120)
+        expect(self.main).to_contain_text("It looks like a secret")
         expect(self.main).not_to_contain_text("hunter2")
         self.page.get_by_label("Match case").check()
         expect(self.main).to_contain_text("1 match in 121 keys")
@@ -232,6 +233,13 @@ class Keys(ConsoleTest):
         self.assertNotIn("hunter2", self.page.content())
         self.click("button", "Show value")
         expect(self.page.get_by_label("Value")).to_contain_text(re.compile(r"labels:\s+app: web.*hunter2", re.DOTALL))
+
+    def test_a_deep_value_is_not_indented_and_comes_in_parts(self):
+        value = "[" * 98 + "1," * 199_900 + "1" + "]" * 98
+        self.put("/deep", value)
+        self.open("key", key="/deep")
+        expect(self.main).to_contain_text("This is 25% of the value.")
+        self.assertEqual(self.page.get_by_label("Value").text_content(), value[:100_000])
 
     def test_hostile_keys_and_values_stay_text(self):
         tail, shown = b"\x1b[2J\xff\xe2\x80\xae&x=%41#\\x41", r"\x1b[2J\xff\xe2\x80\xae&x=%41#\x5cx41"
@@ -404,6 +412,9 @@ class Users(ConsoleTest):
         for view, params in (("keys", {"prefix": "/teams/hidden/"}), ("key", {"key": "/hidden"}), ("policies", {})):
             self.open(view, **params)
             expect(self.main).to_contain_text("Refused")
+        self.open("key", key="/teams/a/one")
+        expect(self.card("Details")).to_be_visible()
+        expect(self.main).not_to_contain_text(re.compile("Edit|Delete"))
         self.open("edit", key="/teams/a/one")
         self.page.get_by_role("textbox", name="Value").fill("mine")
         self.click("button", "Review and save…")
@@ -419,6 +430,11 @@ class Users(ConsoleTest):
         expect(self.card("Refused writes")).to_contain_text(re.compile("/teams/a/one.*permission denied.*<img src=x"))
         self.cluster.members[2].kill()
         expect(self.main).to_contain_text("Member n2 does not answer.")
+        expect(self.card("Members")).to_contain_text(re.compile(r"http://127\S+, last seen"))
+        self.open("policies")
+        expect(self.main.get_by_role("link", name="What to do")).to_be_visible()
+        expect(self.page.get_by_role("banner")).to_contain_text("warning")
+        self.open("overview")
         self.cluster.members[2].start()
         expect(self.main).to_contain_text("The cluster is healthy")
         self.cluster.members[0].kill()

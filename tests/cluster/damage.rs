@@ -48,7 +48,7 @@ async fn snapshot(home: &Path, value: &str) -> PathBuf {
 }
 
 /// Three members, the last of which was restored from another backup than the others.
-async fn one_differs(flags: &[&str]) -> (Cluster, tempfile::TempDir) {
+pub(crate) async fn one_differs(flags: &[&str]) -> (Cluster, tempfile::TempDir) {
     let home = tempfile::tempdir().unwrap();
     let (right, wrong) = (snapshot(home.path(), "right").await, snapshot(home.path(), "wrong").await);
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, flags);

@@ -9,6 +9,7 @@
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `second_cluster` has a first member that returns without its data.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
+//! `drills` provokes each problem of `status`, and follows its remedy.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,6 +17,7 @@ mod agreement;
 mod catch_up;
 mod damage;
 mod discovery;
+mod drills;
 mod faults;
 mod follow;
 mod greedy;

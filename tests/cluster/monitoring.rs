@@ -127,6 +127,52 @@ fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
 }
 
 #[test]
+fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() {
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let put = |key: &'static str, bytes| pb::PutRequest {
+            key: key.into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        };
+        let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+        let (success, failure) = (vec![op(put("/a/k", 1)), op(put("/b/k", 7_000))], vec![op(put("/c/k", 500))]);
+        member.client().kv.txn(pb::TxnRequest { compare: Vec::new(), success, failure }).await.unwrap();
+        member.client().kv.put(pb::PutRequest { lease: 9, ..put("/d/k", 500) }).await.unwrap_err();
+        let top = run(&member, None, &["top", "--output=json"]).json();
+        let row = |name| top["busiest"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
+        let counts =
+            ["/a/", "/b/", "/c/", "/d/"].map(|name| ["written_bytes", "writes", "errors"].map(|it| &row(name)[it]));
+        assert_eq!(json!(counts), json!([[5, 1, 0], [7_004, 1, 0], [0, 0, 0], [0, 0, 1]]));
+        assert!(
+            top["methods"]
+                .as_array()
+                .unwrap()
+                .contains(&json!({ "method": "KV/Put", "calls": 1, "errors": { "NotFound": 1 } }))
+        );
+    });
+}
+
+#[test]
+fn without_a_quorum_a_user_with_a_password_is_told_so() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4"]).await;
+        make_all(&cluster.client(0).channel, &[add_user("root", "secret"), grant_role("root", "root"), enable()], None)
+            .await;
+        cluster.members[1].kill();
+        let endpoints = format!("--endpoints={},{}", cluster.members[0].endpoint(), cluster.members[1].endpoint());
+        for command in ["status", "top"] {
+            let printed = run_with(&[("KUORUM_USER", "root:secret")], &[command, &endpoints]);
+            let said = printed.out + &printed.err;
+            assert!(
+                printed.code == 1 && said.contains("is up, but has no leader") && said.contains("takes no connection"),
+                "{said}"
+            );
+        }
+    });
+}
+
+#[test]
 fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
     block_on(async {
         let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;

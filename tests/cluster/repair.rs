@@ -82,7 +82,7 @@ async fn start_intact(cluster: &mut Cluster) {
 }
 
 /// Writes values, and stops the members.
-async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
+pub(crate) async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
     cluster.start().await;
     let has_value_files = |member: &Member| member.data_dir().join("member/store/values/converted").exists();
     until("the stores have value files", async || cluster.members.iter().all(has_value_files)).await;
@@ -94,7 +94,7 @@ async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
 }
 
 /// The file and the offset of a byte of this value.
-fn place(member: &Member, number: usize) -> (PathBuf, u64) {
+pub(crate) fn place(member: &Member, number: usize) -> (PathBuf, u64) {
     let (mut all, part) = (Vec::new(), value(number, SMALL).slice(500..532));
     files(&member.data_dir().join("member/store"), &mut all);
     let find = |path: PathBuf| Some((path.clone(), offset_of(&fs::read(path).ok()?, &part)?));
@@ -105,7 +105,7 @@ fn offset_of(content: &[u8], part: &[u8]) -> Option<u64> {
     content.windows(part.len()).position(|window| window[0] == part[0] && window == part).map(|at| at as u64)
 }
 
-fn flip((path, offset): &(PathBuf, u64)) {
+pub(crate) fn flip((path, offset): &(PathBuf, u64)) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, *offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], *offset).unwrap();

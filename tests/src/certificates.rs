@@ -40,6 +40,8 @@ pub enum Holder {
     Client,
     /// A client whose certificate expired in 2020.
     LateClient,
+    /// A member whose certificate expires at this Unix time.
+    MemberUntil(u64),
     /// Valid for serverAuth only.
     Server,
 }
@@ -67,11 +69,14 @@ impl Authority {
         parameters.distinguished_name.push(DnType::CommonName, name);
         let (client, server) = (ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth);
         parameters.extended_key_usages = match holder {
-            Holder::Member => vec![client, server],
+            Holder::Member | Holder::MemberUntil(_) => vec![client, server],
             Holder::Client | Holder::LateClient => vec![client],
             Holder::Server => vec![server],
         };
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        if let Holder::MemberUntil(seconds) = holder {
+            parameters.not_after = date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(seconds);
+        }
         if holder == Holder::LateClient {
             parameters.not_after = date_time_ymd(2020, 1, 1);
         }

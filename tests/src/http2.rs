@@ -19,7 +19,7 @@ const FRAME_BYTES_MAX: usize = 16_384;
 const MESSAGE_RESERVE_BYTES: usize = 8 << 20;
 /// The receive window of one call. It is so large that no call waits for it.
 const STREAM_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The received bytes after which the connection's window grows again by as many.
+/// The received bytes after which the window of a connection or a call grows again by as many.
 const WINDOW_UPDATE_BYTES: u32 = 16 << 20;
 /// HTTP/2's window of a connection before any update.
 const WINDOW_BYTES_DEFAULT: u32 = 65_535;
@@ -31,6 +31,11 @@ const STATIC_POST: u8 = 3;
 const STATIC_PATH: u8 = 4;
 const STATIC_HTTP: u8 = 6;
 const STATIC_CONTENT_TYPE: u8 = 31;
+/// HPACK's prefixes for a field that enters the dynamic table, and for one that does not.
+const INDEXED_LITERAL: u8 = 0x40;
+const PLAIN_LITERAL: u8 = 0;
+const GO_HEADERS: [(&str, &str); 3] =
+    [("user-agent", "grpc-go/1.79.1"), ("grpc-accept-encoding", "gzip"), ("client-api-version", "3.7")];
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -73,6 +78,8 @@ pub struct Wire {
     waiting: VecDeque<Vec<u8>>,
     received_bytes: u32,
     calls: HashMap<u32, Partial>,
+    /// Whether requests have the headers of etcd's Go client, among them a deadline.
+    pub is_like_go: bool,
 }
 
 /// The received part of a call's current message.
@@ -80,15 +87,8 @@ pub struct Wire {
 struct Partial {
     bytes: Vec<u8>,
     messages: u32,
-}
-
-impl Partial {
-    fn has_message(&self) -> bool {
-        match self.bytes.split_first_chunk::<MESSAGE_HEADER_BYTES>() {
-            Some((header, rest)) => rest.len() >= message_bytes(header),
-            None => false,
-        }
-    }
+    /// The bytes since the last update of the call's window.
+    received_bytes: u32,
 }
 
 fn message_bytes(header: &[u8; MESSAGE_HEADER_BYTES]) -> usize {
@@ -107,6 +107,7 @@ impl Wire {
             waiting: VecDeque::new(),
             received_bytes: 0,
             calls: HashMap::new(),
+            is_like_go: false,
         };
         let mut window = SETTING_STREAM_WINDOW.to_be_bytes().to_vec();
         window.extend_from_slice(&STREAM_WINDOW_BYTES.to_be_bytes());
@@ -119,7 +120,15 @@ impl Wire {
     pub fn call(&mut self, path: &'static str, message: &[u8], unary: bool) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
-        let block = self.header_block(path);
+        let mut block = self.header_block(path);
+        if self.is_like_go {
+            for (name, value) in GO_HEADERS {
+                self.field(&mut block, name, |block| put_literal(block, INDEXED_LITERAL, name, value));
+            }
+            if unary {
+                put_literal(&mut block, PLAIN_LITERAL, "grpc-timeout", "59999123u");
+            }
+        }
         self.frame(HEADERS, END_HEADERS, stream, &block);
         self.calls.insert(stream, Partial::default());
         self.send(stream, message, unary);
@@ -187,31 +196,35 @@ impl Wire {
         if flags & PADDED != 0 {
             return Err(format!("stream {stream}: padding, which neither server sends"));
         }
-        self.received_bytes += u32::try_from(data.len()).expect("a frame is below 16 MiB");
+        let bytes = u32::try_from(data.len()).expect("a frame is below 16 MiB");
+        self.received_bytes += bytes;
         let Some(call) = self.calls.get_mut(&stream) else { return Ok(()) };
-        // Nearly every message comes in a frame of its own and needs no copy.
-        let joined;
-        let mut left = match call.bytes.is_empty() {
-            true => data,
-            false => {
-                call.bytes.extend_from_slice(data);
-                if flags & END_STREAM == 0 && !call.has_message() {
-                    return Ok(());
-                }
-                joined = std::mem::take(&mut call.bytes);
-                &joined
-            }
-        };
+        call.received_bytes += bytes;
+        if call.received_bytes >= WINDOW_UPDATE_BYTES {
+            put_frame(&mut self.out, WINDOW_UPDATE, 0, stream, &std::mem::take(&mut call.received_bytes).to_be_bytes());
+        }
+        // Most messages come in a frame of their own and need no copy.
+        let is_joined = !call.bytes.is_empty();
+        if is_joined {
+            call.bytes.extend_from_slice(data);
+        }
+        let all = if is_joined { &call.bytes[..] } else { data };
+        let mut left = all;
         while let Some((header, rest)) = left.split_first_chunk::<MESSAGE_HEADER_BYTES>() {
             let Some((message, rest)) = rest.split_at_checked(message_bytes(header)) else { break };
             call.messages += 1;
             said(Said::Message { stream, message });
             left = rest;
         }
-        call.bytes.extend_from_slice(left);
-        if let Some(header) = left.first_chunk::<MESSAGE_HEADER_BYTES>() {
+        let used = all.len() - left.len();
+        match is_joined {
+            true => drop(call.bytes.drain(..used)),
+            false => call.bytes.extend_from_slice(&data[used..]),
+        }
+        if let Some(header) = call.bytes.first_chunk::<MESSAGE_HEADER_BYTES>() {
             // The rest of a long message comes frame by frame.
-            call.bytes.reserve(message_bytes(header).min(MESSAGE_RESERVE_BYTES));
+            let whole = (MESSAGE_HEADER_BYTES + message_bytes(header)).min(MESSAGE_RESERVE_BYTES);
+            call.bytes.reserve(whole.saturating_sub(call.bytes.len()));
         }
         if flags & END_STREAM != 0 {
             self.end(stream, said);
@@ -260,11 +273,7 @@ impl Wire {
         self.field(&mut block, path, |block| put_named(block, STATIC_PATH, path));
         self.field(&mut block, "authority", |block| put_named(block, STATIC_AUTHORITY, &authority));
         self.field(&mut block, "type", |block| put_named(block, STATIC_CONTENT_TYPE, "application/grpc"));
-        self.field(&mut block, "te", |block| {
-            block.push(0x40);
-            put_text(block, "te");
-            put_text(block, "trailers");
-        });
+        self.field(&mut block, "te", |block| put_literal(block, INDEXED_LITERAL, "te", "trailers"));
         block
     }
 
@@ -286,6 +295,12 @@ fn indexed(age: usize) -> u8 {
 
 fn put_named(block: &mut Vec<u8>, name: u8, value: &str) {
     block.push(0x40 | name);
+    put_text(block, value);
+}
+
+fn put_literal(block: &mut Vec<u8>, kind: u8, name: &str, value: &str) {
+    block.push(kind);
+    put_text(block, name);
     put_text(block, value);
 }
 
@@ -360,6 +375,18 @@ mod tests {
         assert!(heard(&frame(RST_STREAM, 0, 1, b"0000"), 64).unwrap_err().contains("reset"));
         let answered = [refusal, frame(RST_STREAM, 0, 1, b"0000")].concat();
         assert_eq!(heard(&answered, 64).unwrap(), ["End { stream: 1, messages: 0 }"]);
+    }
+
+    #[test]
+    fn the_window_of_a_long_call_is_renewed() {
+        let mut wire = Wire::new("host:1");
+        let stream = wire.call("/a", b"x", false);
+        wire.out.clear();
+        for _ in 0..WINDOW_UPDATE_BYTES as usize / FRAME_BYTES_MAX {
+            wire.input.extend_from_slice(&frame(DATA, 0, stream, &[1; FRAME_BYTES_MAX]));
+            wire.hear(|_| ()).unwrap();
+        }
+        assert!(wire.out.starts_with(&frame(WINDOW_UPDATE, 0, stream, &WINDOW_UPDATE_BYTES.to_be_bytes())));
     }
 
     #[test]

@@ -126,6 +126,21 @@ fn the_modules_of_a_crate_form_no_cycle() {
 }
 
 #[test]
+fn the_modules_of_rpc_form_no_cycle() {
+    // Reads them as if they were the top modules of their crate.
+    let lift = |source: &Source| {
+        let module = source.module()?.strip_prefix("api/rpc/")?.to_owned();
+        let code: String = source.statements().map(|(_, code)| code).collect();
+        let code = code.replace("crate::", "other::").replace("other::rpc::", "crate::");
+        let code = if module.contains('/') { code } else { code.replace("super::", "crate::") };
+        Some(Source::of_text(&format!("node/crates/api/src/{module}"), &code))
+    };
+    let modules: Vec<_> = sources().iter().filter_map(lift).collect();
+    assert!(modules.iter().flat_map(imports_of).any(|(from, to)| from == "api/grpc" && to == "api/call"));
+    assert_eq!(cycles_of(&modules), BTreeSet::new());
+}
+
+#[test]
 fn a_cycle_is_seen_however_it_is_written() {
     let check = |text: &str| {
         let command = Source::of_text("node/crates/state/src/command.rs", "use crate::lease::LeaseId;");

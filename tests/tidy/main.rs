@@ -8,6 +8,7 @@
 
 mod documents;
 mod layers;
+mod problems;
 mod speech;
 
 use std::path::{Path, PathBuf};

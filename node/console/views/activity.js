@@ -1,4 +1,4 @@
-// Activity: the busiest prefixes and callers, and the writes that were refused.
+// Activity: watchers that lag, the busiest prefixes, callers and methods, the holders of leases, and the writes that were refused.
 
 import { useCall } from '../api.js';
 import { fromWire, visible } from '../bytes.js';
@@ -10,7 +10,7 @@ import { Badge, Bar, Card, Empty, KeyLink, Notice, Path, Table, Tabs, html, when
 
 const POLL_MS = 3_000;
 const ROWS = 15;
-const COLUMNS = ['>Share', '>Calls/s', '>Reads/s?', '>Writes/s?', '>Written/s?'];
+const COLUMNS = ['>Share', '>Calls/s', '>Reads/s?', '>Writes/s?', '>Written/s?', '>Errors/s?'];
 
 /** @param {import('../ui.js').ViewProps} props */
 export function Activity({ params: { prefix = '', minutes }, identity }) {
@@ -30,18 +30,56 @@ export function Activity({ params: { prefix = '', minutes }, identity }) {
     ${top.data && html`<p class="muted">About ${plural(top.data.total?.calls, 'call')} in the last ${duration(top.data.span_ms)}, estimated from a sample on each member.
       ${!identity.is_root && ' You see the keys that you may read, and your own calls.'}</p>`}
     <${Missing} members=${top.data?.missing} />
+    ${top.data?.watchers && html`<${Card} title="Watchers that lag"><${WatcherTable} top=${top.data} /><//>`}
     <${Card} title="Busiest callers">${whenLoaded(top, (data) => html`<${CallerTable} top=${data} />`)}<//>
     <${Card} title="Busiest prefixes" aside=${html`<a href=${href('keys', { prefix })}>Browse the keys</a>`}>${whenLoaded(top, prefixes)}<//>
+    <div class="columns">
+      <${Card} title="Methods">${whenLoaded(top, (data) => html`<${MethodTable} top=${data} />`)}<//>
+      ${!prefix && html`<${LeaseHolders} top=${top} />`}
+    </div>
     <${Card} title="Refused writes" aside="the last 64 of each member">
       ${whenLoaded(refusals, (data) => html`<${RefusalTable} writes=${below(data)} hasPolicies=${identity.is_root} /><${Missing} members=${data.missing} />`)}
     <//>`;
 }
 
+/** @param {Top} top @param {string | undefined} value */
+const perSecond = (top, value) => (1000 * number(value)) / Math.max(1, number(top.span_ms));
+
 /** @param {Top} top @param {import('../messages.js').Counts} counts */
-function figures(top, { calls, reads, writes, written_bytes: written }) {
-  const perSecond = (/** @type {string | undefined} */ value) => (1000 * number(value)) / Math.max(1, number(top.span_ms));
+function figures(top, { calls, reads, writes, written_bytes: written, errors }) {
   const share = html`${percent(calls, top.total?.calls)}<${Bar} part=${calls} whole=${top.total?.calls} />`;
-  return [share, ...[calls, reads, writes].map((value) => decimal(perSecond(value))), size(perSecond(written))];
+  return [share, ...[calls, reads, writes].map((value) => decimal(perSecond(top, value))), size(perSecond(top, written)), decimal(perSecond(top, errors))];
+}
+
+/** @param {{ top: Top }} props */
+function WatcherTable({ top: { watchers = [] } }) {
+  const rows = watchers.map(({ caller, port, member, key, is_range, revisions, lag_ms, is_stalled }) => [
+    html`<${KeyLink} name=${fromWire(key).replace(/^\0$/, '')} isPrefix=${is_range} />
+      <small class="muted block">${caller ? `${callerName(caller)}, port ${port}` : 'the member itself'} · via ${visible(member)}</small>`,
+    html`<${Badge} tone=${is_stalled ? 'critical' : 'warning'}>${is_stalled ? 'does not read' : 'catches up'}<//>`,
+    duration(lag_ms),
+    count(revisions),
+  ]);
+  return html`<${Table} label="Watchers that lag" columns=${['*Watcher', 'Client', '>Lag', '>Revisions?']} rows=${rows} />`;
+}
+
+/** @param {{ top: Top }} props */
+function MethodTable({ top }) {
+  if (!top.methods) return html`<${Empty}>No method was called in this time.<//>`;
+  const rows = top.methods.map(({ method, calls, errors }) =>
+    [html`${method}${errors?.map((error) => html` <${Badge} tone="critical">${count(error.count)} ${error.code}<//>`)}`, decimal(perSecond(top, calls))]);
+  return html`<${Table} label="Methods" columns=${['*Method and its errors', '>Calls/s']} rows=${rows} />`;
+}
+
+/** @param {{ top: import('../api.js').Loaded<Top> }} props */
+export function LeaseHolders({ top }) {
+  const draw = (/** @type {Top} */ data) => {
+    if (!data.lease_holders) return html`<${Empty}>No caller is known to hold a lease.<//>`;
+    const rows = data.lease_holders.map(({ caller, leases, keys, grants, renewals }) =>
+      [callerName(caller), count(leases), count(keys), ...[grants, renewals].map((value) => decimal(perSecond(data, value)))]);
+    return html`<${Table} label="Lease holders" columns=${['*Caller', '>Holds', '>Keys?', '>Grants/s', '>Renewals/s?']} rows=${rows} />`;
+  };
+  return html`<${Card} title="Lease holders" aside=${top.data?.leases && `of ${plural(top.data.leases, 'lease')}`}>${whenLoaded(top, draw)}<//>`;
 }
 
 /** @param {{ top: Top, isShort?: boolean }} props */

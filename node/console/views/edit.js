@@ -30,6 +30,16 @@ export const Edit = ({ params: { key, prefix = '' } }) => html`
   <div class="heading"><${Path} name=${key ?? prefix} view="keys" /></div>
   ${key ? html`<${EditKey} name=${key} />` : html`<${Editor} name=${prefix} />`}`;
 
+/**
+ * Whether the user may write this key, or with `isPrefix` any key below it. True if that is not known.
+ * @param {import('../messages.js').Identity} identity @param {string} name
+ */
+export const mayWrite = ({ knows_writable: isKnown, writable = [] }, name, isPrefix = false) =>
+  !isKnown || writable.some((range) => {
+    const [start, end] = [range.key, range.range_end].map(fromWire);
+    return (start <= name && (end === '\0' || name < end)) || (isPrefix && start.startsWith(name));
+  });
+
 /** @param {{ name: string }} props */
 const EditKey = ({ name }) => whenLoaded(useCall('KV/Range', { key: btoa(name) }), ({ kvs }) => html`<${Editor} name=${name} base=${kvs?.[0]} />`);
 

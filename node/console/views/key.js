@@ -2,13 +2,13 @@
 
 import { useAction, useCall } from '../api.js';
 import { fromWire, show, visible } from '../bytes.js';
-import { count, hexId, number, size } from '../format.js';
+import { count, hexId, number, percent, size } from '../format.js';
 import { encryptionOf } from '../kubernetes.js';
 import { go, href } from '../route.js';
 import { Badge, Card, Confirm, Empty, Facts, Notice, Path, Tabs, html, whenLoaded } from '../ui.js';
 import { FORMS, Hidden, ValueDiff, formsOf, isSecret, jsonOf, linesOf } from '../value.js';
 import { useMemo, useState } from '../vendor/hooks.js';
-import { SaveDialog, swap } from './edit.js';
+import { SaveDialog, mayWrite, swap } from './edit.js';
 
 /** @typedef {import('../messages.js').KeyValue} KeyValue */
 /** @typedef {import('../messages.js').Event} Event */
@@ -16,9 +16,12 @@ import { SaveDialog, swap } from './edit.js';
 
 const POLL_MS = 3_000;
 const PAGE_VERSIONS = 50;
+/** A browser takes seconds to lay out a megabyte. */
+const PART_CHARS = 100_000;
 
 /** @param {import('../ui.js').ViewProps} props */
-export function Key({ params: { key = '', tab, form, revision, from } }) {
+export function Key({ params: { key = '', tab, form, revision, from }, identity }) {
+  const isWritable = mayWrite(identity, key);
   const loaded = useCall('KV/Range', { key: btoa(key) }, POLL_MS);
   const kv = loaded.data?.kvs?.[0];
   const [isShown, setShown] = useState(false);
@@ -26,14 +29,14 @@ export function Key({ params: { key = '', tab, form, revision, from } }) {
   const [deleting, setDeleting] = useState(/** @type {KeyValue | undefined} */ (undefined));
   const tabs = [['Value', href('key', { key }), !tab], ['History', href('key', { key, tab: 'history' }), Boolean(tab)]];
   const draw = () => {
-    if (tab) return html`<${History} name=${key} current=${kv} chosen=${revision} from=${from} secrets=${secrets} onChange=${loaded.reload} />`;
+    if (tab) return html`<${History} name=${key} current=${kv} chosen=${revision} from=${from} secrets=${secrets} isWritable=${isWritable} onChange=${loaded.reload} />`;
     if (kv) return html`<${Value} name=${key} kv=${kv} form=${form} secrets=${secrets} />`;
     return html`<section class="card"><${Empty}>This key does not exist. If it was deleted, its <a href=${tabs[1][1]}>history</a> may still have it.<//></section>`;
   };
   return html`<div class="heading"><${Path} name=${key} view="keys" />
       <div class="buttons">
-        ${loaded.data && html`<a class="button" href=${href('edit', { key })}>${kv ? 'Edit' : 'Create'}</a>`}
-        ${kv && html`<button onClick=${() => setDeleting(kv)}>Delete…</button>`}
+        ${isWritable && loaded.data && html`<a class="button" href=${href('edit', { key })}>${kv ? 'Edit' : 'Create'}</a>`}
+        ${isWritable && kv && html`<button onClick=${() => setDeleting(kv)}>Delete…</button>`}
       </div>
     </div>
     <${Tabs} label="Views of the key" tabs=${tabs} />
@@ -57,10 +60,13 @@ function Value({ name, kv, form, secrets }) {
     const chosen = forms.find((it) => it === form) ?? forms[0];
     return { value, forms, chosen, lines: linesOf(value, chosen), facts: kubernetesFacts(value), looksSecret: isSecret(name, value) };
   }, [kv.mod_revision, form]);
+  const [parts, setParts] = useState(1);
   const tabs = Object.entries(FORMS).filter(([it]) => forms.some((has) => has === it)).map(([it, label]) => [label, href('key', { key: name, form: it }), it === chosen]);
   const lease = kv.lease && html`<a class="key" href=${href('leases', { id: kv.lease })}>${hexId(kv.lease)}</a>`;
   const [provider, isNumbered] = [encryptionOf(value), value.startsWith('k8s\0') && (chosen === 'yaml' || chosen === 'json')];
-  let content = html`<pre class="value ${chosen}" tabindex="0" aria-label="Value">${lines}</pre>
+  let content = html`<pre class="value ${chosen}" tabindex="0" aria-label="Value">${lines.slice(0, parts * PART_CHARS)}</pre>
+    ${lines.length > parts * PART_CHARS && html`<p class="empty">This is ${percent(parts * PART_CHARS, lines.length)} of the value.
+      <button onClick=${() => setParts(2 * parts)}>Show more</button></p>`}
     ${isNumbered && html`<p class="muted">Decoded from protobuf. Fields outside the metadata have their numbers, and are left out if they are empty.</p>`}`;
   if (looksSecret && !secrets.isShown) content = html`<${Hidden} onShow=${secrets.show} />`;
   if (value === '') content = html`<${Empty}>The value is empty.<//>`;
@@ -76,8 +82,8 @@ function Value({ name, kv, form, secrets }) {
   </div>`;
 }
 
-/** @param {{ name: string, current?: KeyValue, chosen?: string, from?: string, secrets: Secrets, onChange: () => void }} props */
-function History({ name, current, chosen, from, secrets, onChange }) {
+/** @param {{ name: string, current?: KeyValue, chosen?: string, from?: string, secrets: Secrets, isWritable: boolean, onChange: () => void }} props */
+function History({ name, current, chosen, from, secrets, isWritable, onChange }) {
   const loaded = useCall('Keys/History', { key: btoa(name), revision: from, limit: PAGE_VERSIONS }, POLL_MS);
   return whenLoaded(loaded, ({ events = [], next_revision: next, compact_revision: compacted }) => {
     const url = (/** @type {Record<string, string>} */ more) => href('key', { key: name, tab: 'history', from, ...more });
@@ -100,16 +106,16 @@ function History({ name, current, chosen, from, secrets, onChange }) {
         ${from && html`<a class="button" href=${url({ from: '' })}>Newest</a> `}
         ${next ? html`<a class="button" href=${url({ from: next })}>Older versions</a>` : html`<p class="muted">${end}</p>`}
       <//>
-      <${Version} name=${name} revision=${revision} compacted=${compacted} current=${current} secrets=${secrets} onRestored=${restored} />
+      <${Version} name=${name} revision=${revision} compacted=${compacted} current=${current} secrets=${secrets} isWritable=${isWritable} onRestored=${restored} />
     </div>`;
   });
 }
 
 /**
  * One version against the one before. It is loaded by itself, so it stays while newer versions push it off the list.
- * @param {{ name: string, revision: string, compacted?: string, current?: KeyValue, secrets: Secrets, onRestored: () => void }} props
+ * @param {{ name: string, revision: string, compacted?: string, current?: KeyValue, secrets: Secrets, isWritable: boolean, onRestored: () => void }} props
  */
-function Version({ name, revision, compacted, current, secrets, onRestored }) {
+function Version({ name, revision, compacted, current, secrets, isWritable, onRestored }) {
   // The version that was current at the compaction can be read only at that revision.
   const isOld = number(revision) < number(compacted);
   const at = isOld ? compacted : revision;
@@ -121,7 +127,7 @@ function Version({ name, revision, compacted, current, secrets, onRestored }) {
   const [restoring, setRestoring] = useState(/** @type {{ base?: KeyValue, value: string, hadLease: boolean } | undefined} */ (undefined));
   const valueOf = (/** @type {Event | undefined} */ it) => (it && !it.type ? fromWire(it.kv.value) : null);
   const [value, old] = [valueOf(event), valueOf(needsPage ? before.data?.events?.[0] : earlier)];
-  const canRestore = value !== null && event.kv.mod_revision !== current?.mod_revision;
+  const canRestore = isWritable && value !== null && event.kv.mod_revision !== current?.mod_revision;
   const diff = useMemo(() => html`<${ValueDiff} before=${old} after=${value} />`, [old, value]);
   const draw = () => {
     if (!event) return html`<${Empty}>${isOld ? 'This version is compacted.' : 'The key did not exist at this revision.'}<//>`;

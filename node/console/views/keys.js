@@ -6,6 +6,7 @@ import { count, hexId, plural, size } from '../format.js';
 import { go, href } from '../route.js';
 import { Bar, Confirm, Empty, KeyLink, Notice, Path, Tabs, bind, html, submit, whenLoaded } from '../ui.js';
 import { useState } from '../vendor/hooks.js';
+import { mayWrite } from './edit.js';
 
 /** @typedef {import('../messages.js').Child} Child */
 /** @typedef {import('../messages.js').Children} Children */
@@ -21,7 +22,7 @@ export const KeysFrame = ({ view, prefix, children }) => html`
   <${Tabs} label="Views of the keys" tabs=${VIEWS.map(([it, name]) => [name, href(it, it === 'leases' ? {} : { prefix }), it === view])} />`;
 
 /** @param {import('../ui.js').ViewProps} props */
-export function Keys({ params: { prefix = '', start = '' } }) {
+export function Keys({ params: { prefix = '', start = '' }, identity }) {
   const level = useCall('Keys/Children', { prefix: btoa(prefix), start: btoa(start), limit: PAGE_ROWS }, POLL_MS);
   const [isDeleting, setDeleting] = useState(false);
   const [typed, setTyped] = useState(show(prefix));
@@ -37,8 +38,8 @@ export function Keys({ params: { prefix = '', start = '' } }) {
       </div>`}`;
   };
   return html`<${KeysFrame} view="keys" prefix=${prefix}>
-      <a class="button" href=${href('edit', { prefix })}>New key</a>
-      ${prefix && level.data?.keys && html`<button onClick=${() => setDeleting(true)}>Delete prefix…</button>`}
+      ${mayWrite(identity, prefix, true) && html`<a class="button" href=${href('edit', { prefix })}>New key</a>`}
+      ${prefix && mayWrite(identity, prefix) && level.data?.keys && html`<button onClick=${() => setDeleting(true)}>Delete prefix…</button>`}
     <//>
     <section class="card">
       <header>

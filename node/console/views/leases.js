@@ -5,6 +5,7 @@ import { fromWire } from '../bytes.js';
 import { count, duration, hexId, number, plural } from '../format.js';
 import { href } from '../route.js';
 import { Bar, Card, Empty, Facts, KeyLink, Notice, Table, html, whenLoaded } from '../ui.js';
+import { LeaseHolders } from './activity.js';
 import { KeysFrame } from './keys.js';
 
 /** @typedef {import('../messages.js').Lease} Lease */
@@ -30,12 +31,13 @@ function AllLeases({ page }) {
     const shown = leases.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map(({ ID }) => call('Lease/LeaseTimeToLive', { ID }, { signal }));
     return { total: leases.length, leases: await Promise.all(shown) };
   }, [page], POLL_MS);
+  const top = useCall('Monitor/Top', {}, POLL_MS);
   if (loaded.error?.isDenied) {
     return html`<${Notice} title="Refused.">Some leases have keys that you may not read, so you may not list them. A key's page links to its own lease.<//>`;
   }
   const row = (/** @type {Lease} */ lease) =>
     [html`<a class="key" href=${href('leases', { id: lease.ID })}>${hexId(lease.ID)}</a>`, duration(number(lease.grantedTTL) * 1000), timeLeft(lease)];
-  return html`<${Card} title="Leases" aside=${loaded.data && `${plural(loaded.data.total, 'lease')}, the next to expire first`}>
+  return html`<${LeaseHolders} top=${top} /><${Card} title="Leases" aside=${loaded.data && `${plural(loaded.data.total, 'lease')}, the next to expire first`}>
     ${whenLoaded(loaded, ({ total, leases }) => html`
       ${leases.length > 0 ? html`<${Table} label="Leases" columns=${['*Lease', '>Granted?', '>Left']} rows=${leases.map(row)} />`
         : html`<${Empty}>There are no ${page > 0 && 'further '}leases.<//>`}

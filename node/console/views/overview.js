@@ -5,7 +5,7 @@ import { visible } from '../bytes.js';
 import { Chart } from '../chart.js';
 import { count, decimal, duration, enumName, hexId, number, percent, plural, size, time } from '../format.js';
 import { href } from '../route.js';
-import { Badge, Bar, Card, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
+import { Badge, Bar, Card, Empty, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
 import { CallerTable, Missing, RefusalTable } from './activity.js';
 import { LargestTable, useLargest } from './space.js';
 
@@ -27,7 +27,7 @@ export const otherMembers = () =>
   });
 
 export function Overview() {
-  const status = useCall('Monitor/Status', { with_load: true }, STATUS_MS);
+  const status = useCall('Monitor/Status', { with_load: true, with_events: true }, STATUS_MS);
   const top = useCall('Monitor/Top', { limit: ROWS }, TOP_MS);
   const refusals = useCall('Monitor/Refusals', {}, TOP_MS);
   const largest = useLargest('', ROWS);
@@ -35,7 +35,8 @@ export function Overview() {
   const more = (/** @type {string} */ view, /** @type {string} */ text) => html`<a href=${href(view)}>${text}</a>`;
   return html`
     ${!status.data && html`<h1>Overview</h1>`}
-    ${whenLoaded(status, (data) => html`<${Health} status=${data} isStale=${Boolean(status.error)} /><${Tiles} status=${data} /><${Charts} status=${data} /><${Members} status=${data} />`)}
+    ${whenLoaded(status, (data) => html`<${Health} status=${data} isStale=${Boolean(status.error)} /><${Tiles} status=${data} /><${Members} status=${data} />
+      <${Charts} status=${data} /><${Events} status=${data} />`)}
     <div class="columns">
       <${Card} title="Largest prefixes" aside=${more('space', 'Map of the space')}>
         ${whenLoaded(largest, (data) => html`<${LargestTable} largest=${data} rows=${ROWS} />`)}
@@ -53,16 +54,31 @@ export function Overview() {
 function Health({ status, isStale }) {
   const health = isStale ? 'unknown' : enumName(status.health, 'ok');
   const title = { ok: 'The cluster is healthy', warning: 'The cluster needs attention', unknown: 'The health is unknown' }[health];
-  const problem = (/** @type {import('../messages.js').Problem} */ { severity, member, text, advice }) => {
-    const subject = member && (/^(its|the) /.test(text) ? `Member ${member}: ` : `Member ${member} `);
-    return html`<${Notice} tone=${enumName(severity, 'note')} title=${sentence((subject ?? '') + text)}>${sentence(advice)}<//>`;
-  };
+  // Problems with one remedy share a notice.
+  const notices = [...Map.groupBy(status.problems ?? [], (problem) => problem.advice)].map(([advice, same]) =>
+    html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}<//>`);
   return html`<div class="heading">
       <h1><i class="dot ${health}" />${title ?? 'The cluster is failing requests'}</h1>
       <span class="muted">cluster ${hexId(status.cluster_id)}</span>
     </div>
-    ${status.problems?.map(problem)}`;
+    ${notices}`;
 }
+
+/** @param {import('../messages.js').Problem} problem */
+export const headline = ({ member, text }) => sentence(member ? `Member ${member}${/^(its|the|revision) /.test(text) ? ':' : ''} ${text}` : text);
+
+/** @param {{ status: Status }} props */
+function Events({ status: { events = [], now_ms: now } }) {
+  const rows = events.map(({ at_ms: at, kind, text }) =>
+    [`${duration(number(now) - number(at))} ago`, time(at), html`<${Badge}>${kind}<//>`, visible(text)]);
+  return html`<${Card} title="Events" aside="the newest first">
+    ${rows.length === 0 ? html`<${Empty}>No member has reported one.<//>`
+      : html`<div class="feed" tabindex="0"><${Table} label="Events" columns=${['>When', 'Time?', 'Kind?', '*Event']} rows=${rows} /></div>`}
+  <//>`;
+}
+
+/** The tone of the worst problem with the store's size. @param {Status} status */
+const sizeTone = ({ problems }) => enumName(problems?.find(({ code }) => code === 'quota' || code === 'alarm-nospace')?.severity, '');
 
 /** @param {{ status: Status }} props */
 function Tiles({ status }) {
@@ -73,13 +89,14 @@ function Tiles({ status }) {
   const enforced = modes.filter((mode) => mode === 'enforce').length;
   const age = (/** @type {import('../messages.js').Backup} */ backup) => `${duration(number(status.now_ms) - number(backup.taken_ms))} ago`;
   const { last_backup: last, last_verified_backup: verified } = status;
+  const quota = fullest.quota_bytes ? `${percent(fullest.db_bytes, fullest.quota_bytes)} of the ${size(fullest.quota_bytes)} quota` : 'no quota';
   const tiles = [
     ['keys', 'Keys', count(newest.keys), `at revision ${count(newest.revision)}`],
-    ['space', 'Size', size(fullest.db_bytes), fullest.quota_bytes ? `${percent(fullest.db_bytes, fullest.quota_bytes)} of the ${size(fullest.quota_bytes)} quota` : 'no quota'],
+    ['space', 'Size', size(fullest.db_bytes), fullest.history_bytes ? `${quota}, ${percent(fullest.history_bytes, fullest.db_bytes)} history` : quota, sizeTone(status)],
     ['policies', 'Policies', `${enforced} enforced`, `${modes.length - enforced} in shadow`],
     ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}` : 'no backups'],
   ];
-  return html`<div class="tiles">${tiles.map(([view, name, value, detail]) => html`<a class="card" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
+  return html`<div class="tiles">${tiles.map(([view, name, value, detail, tone = '']) => html`<a class="card ${tone}" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
 }
 
 /** @param {{ status: Status }} props */
@@ -88,6 +105,7 @@ function Charts({ status: { members } }) {
   /** @type {[string, (point: LoadPoint) => number | undefined, (value: number) => string][]} */
   const charts = [
     ['Requests per second', (point) => (1000 * number(point.calls)) / Math.max(1, number(point.span_ms)), decimal],
+    ['Errors per second', (point) => (1000 * number(point.errors)) / Math.max(1, number(point.span_ms)), decimal],
     ['Write latency, p99', (point) => point.write_p99_us, millis],
     ['WAL fsync, p99', (point) => point.fsync_p99_us, millis],
     ['Database size', (point) => number(point.db_bytes), size],
@@ -102,15 +120,17 @@ function Members({ status }) {
     const { report } = member;
     const role = member.is_leader ? 'leader' : member.is_learner ? 'learner' : 'follower';
     const ends = report?.certificates?.map((certificate) => number(certificate.not_after_s) * 1000) ?? [];
+    const seen = member.seen_ms ? `last seen ${duration(number(status.now_ms) - number(member.seen_ms))} ago` : 'not seen since this member started';
     const figures = report && [
       count(member.lag),
-      html`${size(report.db_bytes)}${report.quota_bytes && html`<${Bar} part=${report.db_bytes} whole=${report.quota_bytes} />`}`,
+      html`${size(report.db_bytes)}${report.quota_bytes && html`<span class=${sizeTone(status)}><${Bar} part=${report.db_bytes} whole=${report.quota_bytes} /></span>`}`,
       size(report.disk_free_bytes),
       ends.length > 0 ? time(Math.min(...ends)).slice(0, 10) : 'no TLS',
       duration(report.uptime_ms),
     ];
     return [
-      html`<b>${visible(member.name)}</b>`,
+      html`<b>${visible(member.name)}</b> <small class="muted optional">${hexId(member.id)}</small>
+        ${!report && html`<small class="muted block">${visible(member.peer_urls?.join(', '))}, ${seen}</small>`}`,
       html`<${Badge} tone=${!member.is_reachable ? 'critical' : member.is_leader ? 'accent' : ''}>${member.is_reachable ? role : 'unreachable'}<//>
         ${report?.is_defragmenting && html` <${Badge}>defragmenting<//>`}`,
       member.version ? visible(`${member.version} (${member.commit?.slice(0, 7)})`) : '–',
@@ -119,6 +139,6 @@ function Members({ status }) {
   };
   const reachable = status.members.filter((member) => member.is_reachable).length;
   return html`<${Card} title="Members" aside="${reachable} of ${plural(status.members.length, 'member')} answer">
-    <${Table} label="Members" columns=${['Member', 'Role', 'Build?', '>Lag', '>Size', '>Disk free?', '>Certificates until?', '>Up?']} rows=${status.members.map(row)} />
+    <${Table} label="Members" columns=${['*Member', 'Role', 'Build?', '>Lag', '>Size', '>Disk free?', '>Certificates until?', '>Up?']} rows=${status.members.map(row)} />
   <//>`;
 }

@@ -59,7 +59,7 @@ export function Policies() {
         html`<${Badge} tone=${toneOf(healthOf(standing))}>${healthOf(standing)}<//>`,
       ];
     });
-    return html`<${Table} label="Plugins" columns=${['*Plugin', 'Kind?', 'Current', 'Candidate?', 'Health']} rows=${rows} />`;
+    return html`<${Table} label="Plugins" columns=${['*Plugin', 'Kind?', 'Current', 'Candidate', 'Health']} rows=${rows} />`;
   };
   return html`<div class="heading"><h1>Policies</h1><a class="button primary" href=${href('upload')}>Upload a plugin</a></div>
     <section class="card">${whenLoaded(useCall('Plugins/List', { serializable: true }, POLL_MS), draw)}</section>`;

@@ -1,6 +1,6 @@
 // Search in keys and values. The member searches a part at a time, so leaving the page or pressing Stop ends its work.
 
-import { asCallError, call } from '../api.js';
+import { asCallError, call, useLoad } from '../api.js';
 import { fromWire, parse, show } from '../bytes.js';
 import { count, plural } from '../format.js';
 import { go } from '../route.js';
@@ -74,14 +74,20 @@ function Results({ request, text }) {
     </div>
     ${error && html`<${Notice} tone="critical" title="The search is incomplete.">${sentence(error.message)}<//>`}
     ${isDone && matches.length === 0 && html`<${Empty}>Nothing matches.<//>`}
-    <ul class="matches">${matches.map((match) => html`<li><${KeyLink} name=${fromWire(match.key)} />${excerptOf(match, text, request.ignore_case)}</li>`)}</ul>`;
+    <ul class="matches">${matches.map((match) => html`<li><${KeyLink} name=${fromWire(match.key)} />
+      ${match.excerpt && html`<${Excerpt} match=${match} text=${text} ignoresCase=${request.ignore_case} />`}</li>`)}</ul>`;
 }
 
-/** @param {Match} match @param {string} text @param {boolean} ignoresCase */
-function excerptOf(match, text, ignoresCase) {
+/** @param {{ match: Match, text: string, ignoresCase: boolean }} props */
+function Excerpt({ match, text, ignoresCase }) {
   const excerpt = fromWire(match.excerpt);
-  if (!excerpt) return null;
-  if (isSecret(fromWire(match.key), excerpt)) return html`<small class="muted">The value matches. It looks like a secret, so it is hidden.</small>`;
+  // The key's page judges the whole value, and an excerpt may lack what gives a secret away.
+  const { data: hidden = 'The value matches.' } = useLoad(async (signal) => {
+    const value = fromWire((await call('KV/Range', { key: match.key }, { signal })).kvs?.[0].value);
+    if (isSecret(fromWire(match.key), value)) return 'The value matches. It looks like a secret, so it is hidden.';
+    return value.includes(excerpt) ? '' : 'The value matched, and has changed since.';
+  }, [match.key]);
+  if (hidden) return html`<small class="muted">${hidden}</small>`;
   const fold = (/** @type {string} */ bytes) => (ignoresCase ? bytes.replace(/[A-Z]/g, (letter) => letter.toLowerCase()) : bytes);
   const at = fold(excerpt).indexOf(fold(text));
   // Around the match, a dot stands for bytes that are no text. As escapes they would drown it.

@@ -218,3 +218,26 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: b, instance: m0}
             exp_annotations: {summary: "m0 has repaired damaged values: check its disk"}
+  - name: a member that is cut off is no lost quorum
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_problem{code="no-quorum", cluster="a", instance="m0"}', values: 3x9}
+      - {series: 'kuorum_problem{code="no-quorum", cluster="b", instance="m0"}', values: 3x9}
+      - {series: 'kuorum_problem{code="no-quorum", cluster="b", instance="m1"}', values: 0x9}
+    alert_rule_test:
+      - alertname: KuorumNoQuorum
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {code: no-quorum, cluster: a}
+            exp_annotations: {summary: "No member reaches a quorum: start the members that are down, or restore the network"}
+  - name: a disk that fills
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_disk_free_bytes{instance="m0"}', values: 200-1x60}
+      - {series: 'kuorum_disk_free_bytes{instance="m1"}', values: 2000-1x60}
+    alert_rule_test:
+      - alertname: KuorumDiskFills
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {instance: m0}
+            exp_annotations: {summary: "At this rate the disk of m0 is full within four hours"}

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use clap::Args;
 use kuorum_config::{CertificateFiles, SecurityConfig};
 use kuorum_net::channel::AuthChannel;
@@ -54,33 +54,7 @@ impl TlsFlags {
     }
 }
 
-/// The flags of commands that call exactly one member.
-#[derive(Args, Debug)]
-#[command(next_help_heading = CONNECTION_HEADING)]
-pub(super) struct MemberFlags {
-    /// The member, as host:port (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
-    #[arg(long, value_name = "ADDRESS")]
-    endpoints: Option<String>,
-    #[command(flatten)]
-    tls: TlsFlags,
-}
-
 pub(super) const CONNECTION_HEADING: &str = "Connection (with authentication on, set KUORUM_USER to NAME:PASSWORD)";
-
-pub(super) struct MemberEndpoint {
-    pub(super) url: String,
-    pub(super) access: ClientTls,
-}
-
-impl MemberFlags {
-    pub(super) fn resolve(&self) -> Result<MemberEndpoint, UsageError> {
-        let (endpoint, access) = (endpoints(self.endpoints.as_deref()), self.tls.resolve()?);
-        if endpoint.is_empty() || endpoint.contains(',') {
-            return Err(UsageError("name one endpoint with --endpoints: each member has its own state".to_owned()));
-        }
-        Ok(MemberEndpoint { url: access.url(&endpoint), access })
-    }
-}
 
 /// The value of `--endpoints`, or its default.
 pub(super) fn endpoints(flag: Option<&str>) -> String {
@@ -91,7 +65,7 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
 #[derive(Args, Debug)]
 #[command(next_help_heading = CONNECTION_HEADING)]
 pub(super) struct ClusterFlags {
-    /// Members as host:port, comma-separated. The first that responds is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
+    /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
     #[arg(long, value_name = "LIST")]
     endpoints: Option<String>,
     /// The time to wait for a response: seconds, or a duration such as 2m.
@@ -106,8 +80,11 @@ impl ClusterFlags {
         let access = self.tls.resolve()?;
         let url = |text: &str| {
             let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
-            let (host, port) = bare.rsplit_once(':').unwrap_or_default();
-            match !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0) {
+            // A scheme has a default port.
+            let address = bare.strip_suffix('/').unwrap_or(bare);
+            let (host, port) = address.rsplit_once(':').unwrap_or(if bare == text { ("", "") } else { (address, "1") });
+            let is_address = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0);
+            match is_address || text.starts_with("unix://") {
                 true => Ok(access.url(text)),
                 false => Err(UsageError(format!("endpoint '{}' is not host:port", redact(bare)))),
             }
@@ -116,47 +93,43 @@ impl ClusterFlags {
         Ok(ClusterEndpoints { endpoints, access, timeout: self.timeout })
     }
 
-    /// Runs a command over a connection to the first member that responds.
+    /// Runs a command over a connection to the first member that serves.
     pub(super) fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
         let members = self.resolve()?;
         block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
 
-    /// Calls the first member that responds and has the service. During an upgrade, some lack it. `feature` names it in the error.
+    /// Calls the first member that serves and has the service. During an upgrade, some lack it. `feature` names it in the error.
     pub(super) fn call_upgraded<T>(
         &self,
         feature: &str,
         call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
     ) -> Result<T> {
-        let mut members = self.resolve()?;
-        block_on(async {
-            loop {
-                let mut connection = MemberConnection::open(&members).await?;
-                let service = connection.service.clone();
-                let answer = connection.call(async |_| match call(service).await {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                    answer => answer.map(|response| response.map(Some)),
-                });
-                if let Some(answer) = answer.await.map_err(with_advice)? {
-                    return Ok(answer);
-                }
-                let old = connection.endpoint;
-                members.endpoints.retain(|endpoint| *endpoint != old);
-                if members.endpoints.is_empty() {
-                    bail!("{old} runs a build without {feature}: upgrade it, or name an upgraded member");
-                }
-            }
-        })
+        block_on(self.open_upgraded(feature, call)).map(|(_, answer)| answer)
     }
-}
 
-/// Adds what to do to those of etcd's errors that do not say it.
-fn with_advice(error: anyhow::Error) -> anyhow::Error {
-    let advice = match error.to_string().trim_start_matches("etcdserver: ") {
-        "user name is empty" => "authentication is on, so set KUORUM_USER to NAME:PASSWORD",
-        "permission denied" => "set KUORUM_USER to a user who has the right, such as root",
-        "rpc not supported for learner" => "name a voter with --endpoints",
-        _ => return error,
-    };
-    anyhow!("{error}: {advice}")
+    /// Like [`ClusterFlags::call_upgraded`], and keeps the connection.
+    pub(super) async fn open_upgraded<T>(
+        &self,
+        feature: &str,
+        call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
+    ) -> Result<(MemberConnection, T)> {
+        let mut members = self.resolve()?;
+        loop {
+            let mut connection = MemberConnection::open(&members).await?;
+            let service = connection.service.clone();
+            let answer = connection.call(async |_| match call(service).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                answer => answer.map(|response| response.map(Some)),
+            });
+            if let Some(answer) = answer.await? {
+                return Ok((connection, answer));
+            }
+            let old = connection.endpoint;
+            members.endpoints.retain(|endpoint| *endpoint != old);
+            if members.endpoints.is_empty() {
+                bail!("{old} runs a build without {feature}: upgrade it, or name an upgraded member");
+            }
+        }
+    }
 }

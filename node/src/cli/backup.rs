@@ -15,7 +15,7 @@ use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;
-use super::access::MemberFlags;
+use super::access::ClusterFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
@@ -42,7 +42,7 @@ pub(super) enum BackupCommand {
         #[command(flatten)]
         output: OutputFlag,
         #[command(flatten)]
-        member: MemberFlags,
+        member: ClusterFlags,
     },
     /// List backups, oldest first.
     ///
@@ -54,7 +54,7 @@ pub(super) enum BackupCommand {
         #[command(flatten)]
         output: OutputFlag,
         #[command(flatten)]
-        member: MemberFlags,
+        member: ClusterFlags,
         #[command(flatten, next_help_heading = local_target::HEADING)]
         plugin: PluginSetup,
     },

@@ -56,7 +56,9 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 pub(super) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Result<()> {
     match command {
         QuotaCommand::Show { prefixes, cluster } => cluster.run(async |connection| {
-            let shown = connection.call(async |client| client.show_quota(QuotaShowRequest { prefixes }).await).await?;
+            let request = |serializable| QuotaShowRequest { prefixes: prefixes.clone(), serializable };
+            let shown =
+                connection.read(async |client, serializable| client.show_quota(request(serializable)).await).await?;
             match output {
                 OutputFormat::Json => output::json(&as_json(&shown)),
                 OutputFormat::Table => show(&shown),

@@ -18,7 +18,7 @@ use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 
 use super::UsageError;
-use super::access::MemberFlags;
+use super::access::ClusterFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget};
 use crate::client::scratch_dir::ScratchDir;
@@ -34,7 +34,7 @@ pub(super) enum SnapshotCommand {
         #[command(flatten)]
         common: EtcdutlFlags,
         #[command(flatten)]
-        member: MemberFlags,
+        member: ClusterFlags,
     },
     /// Show the hash, revision and size of a snapshot of Kuorum or of etcd 3.4 to 3.7.
     Status {
@@ -195,10 +195,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
     super::print(&match command {
-        SnapshotCommand::Save { file, member, .. } => {
-            let member = member.resolve()?;
-            save::save(&member.url, &member.access, &file)?
-        }
+        SnapshotCommand::Save { file, member, .. } => save::save(&member.resolve()?, &file)?,
         SnapshotCommand::Status { file, common } => {
             let contents = SnapshotStatus::read(&file).with_context(|| file.display().to_string())?;
             say_policy(&contents.policy, common.write_out);

@@ -1,11 +1,12 @@
 //! `kuorum status`: the state of all members, and each problem with what to do. The serving member judges; this module prints.
 
+mod survey;
+
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use kuorum_base::clock::date;
-use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{
-    Backup, CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse, MemberReport, MemberStatus,
+    Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
     PolicyStatus, Problem, Severity,
 };
 use serde_json::{Value, json};
@@ -14,11 +15,16 @@ use super::access::ClusterFlags;
 use crate::client::output::{self, OutputFormat};
 use crate::client::units::{size_text, time_text};
 
+const EVENTS_SHOWN: usize = 8;
+
 #[derive(Args, Debug)]
 pub(super) struct StatusArgs {
     /// The least severe problem for which the exit code is 1.
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
     fail_on: FailOn,
+    /// How many of the newest events to show (default: 8, and all in JSON).
+    #[arg(long, value_name = "COUNT")]
+    events: Option<usize>,
     /// The output format.
     #[arg(long, value_name = "FORMAT", default_value = "table")]
     output: OutputFormat,
@@ -33,13 +39,15 @@ enum FailOn {
 }
 
 /// Returns whether the cluster is healthy.
-pub(super) fn execute(StatusArgs { fail_on, output, cluster }: StatusArgs) -> Result<bool> {
-    let request = ClusterStatusRequest::default();
-    let status =
-        cluster.call_upgraded("this command", async |service| MonitorClient::new(service).status(request).await)?;
+pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<bool> {
+    let (mut status, unknown) = crate::client::block_on(survey::survey(&cluster.resolve()?))?;
+    status.events.truncate(events.unwrap_or(if output == OutputFormat::Json { usize::MAX } else { EVENTS_SHOWN }));
     match output {
-        OutputFormat::Json => output::json(&as_json(&status)),
-        OutputFormat::Table => show(&status),
+        OutputFormat::Json => output::json(&as_json(&status, &unknown)),
+        OutputFormat::Table => {
+            show(&status);
+            show_problems(&status.problems, &unknown);
+        }
     }
     let least = match fail_on {
         FailOn::Warning => Severity::Warning,
@@ -67,6 +75,9 @@ fn role(member: &MemberStatus) -> &'static str {
 }
 
 fn show(status: &ClusterStatusResponse) {
+    if status.members.is_empty() {
+        return output::line("the members and their state are unknown");
+    }
     let serving = status.members.iter().find(|member| member.id == status.member_id).map_or("", |member| &member.name);
     let health = if status.health() == Severity::Ok { "healthy" } else { severity_text(status.health()) };
     output::line(&format!("cluster {:x}, as {serving} sees it: {health}", status.cluster_id));
@@ -90,8 +101,12 @@ fn show(status: &ClusterStatusResponse) {
     let first_end =
         first_end.map(|(member, it)| format!("the first ends at {} ({}: {})", end_text(it), member.name, it.role));
     let keys = reports().map(|(_, report)| (report.revision, report.keys)).max();
+    let history = reports().max_by_key(|(_, report)| report.revision).and_then(|(_, report)| {
+        Some(format!("{} since revision {}", size_text(report.history_bytes?), report.compacted_revision.max(1)))
+    });
     let facts = [
         ("keys:", list(keys.iter().map(|(revision, keys)| format!("{keys} at revision {revision}")).collect())),
+        ("history:", history.unwrap_or_else(|| "unknown".to_owned())),
         ("alarms:", list(status.alarms.iter().map(|alarm| alarm.alarm.clone()).collect())),
         ("policies:", list(status.policies.iter().map(policy).collect())),
         ("last backup:", backup(&status.last_backup)),
@@ -99,11 +114,28 @@ fn show(status: &ClusterStatusResponse) {
         ("certificates:", list(Vec::from_iter(first_end))),
     ];
     output::table(facts.into_iter().map(|(name, text)| vec![name.to_owned(), text]).collect());
-    for problem in &status.problems {
-        let subject = if problem.member.is_empty() { String::new() } else { format!("member {}: ", problem.member) };
+    if !status.events.is_empty() {
         output::line("");
-        output::line(&format!("{}: {subject}{}", severity_text(problem.severity()), problem.text));
-        output::line(&format!("  to do: {}", problem.advice));
+        let row = |it: &ClusterEvent| vec![date::text(it.at_ms), it.kind.clone(), it.text.clone()];
+        output::headed_table(&["WHEN", "KIND", "EVENT"], status.events.iter().map(row));
+    }
+}
+
+fn show_problems(problems: &[Problem], unknown: &[String]) {
+    // A remedy that several members share is to be run once.
+    for same in problems.chunk_by(|one, next| one.advice == next.advice) {
+        output::line("");
+        for problem in same {
+            let subject =
+                if problem.member.is_empty() { String::new() } else { format!("member {}: ", problem.member) };
+            output::line(&format!("{}: {subject}{}", severity_text(problem.severity()), problem.text));
+        }
+        output::line(&format!("  to do: {}", same[0].advice));
+    }
+    if !unknown.is_empty() {
+        output::line("");
+        output::line("unknown: whether these endpoints see it otherwise");
+        unknown.iter().for_each(|failure| output::line(&format!("  {failure}")));
     }
 }
 
@@ -117,7 +149,11 @@ fn row(member: &MemberStatus) -> Vec<String> {
             size_text(report.db_bytes),
             percent.map_or("none".to_owned(), |percent| format!("{percent}% of {}", size_text(report.quota_bytes))),
             size_text(report.disk_free_bytes),
-            if report.fsync_p99_us == 0 { "idle".to_owned() } else { output::millis_text(report.fsync_p99_us.into()) },
+            match (report.wal_wait_ms / 1_000, report.fsync_p99_us) {
+                (0, 0) => "idle".to_owned(),
+                (0, micros) => output::millis_text(micros.into()),
+                (seconds, _) => format!("over {}", time_text(seconds)),
+            },
             time_text(report.uptime_ms / 1_000),
         ]
     });
@@ -129,7 +165,7 @@ fn end_text(certificate: &CertificateStatus) -> String {
     date::text(u64::try_from(certificate.not_after_s).unwrap_or(0).saturating_mul(1_000))
 }
 
-fn as_json(status: &ClusterStatusResponse) -> Value {
+fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
     let problem = |it: &Problem| {
         let (severity, member) = (severity_text(it.severity()), Some(&it.member).filter(|name| !name.is_empty()));
         json!({ "severity": severity, "code": it.code, "member": member, "text": it.text, "advice": it.advice })
@@ -141,6 +177,8 @@ fn as_json(status: &ClusterStatusResponse) -> Value {
     json!({
         "health": severity_text(status.health()),
         "problems": Value::from_iter(status.problems.iter().map(problem)),
+        "unknown": unknown,
+        "events": Value::from_iter(status.events.iter().map(|it| json!({ "at_ms": it.at_ms, "kind": it.kind, "text": it.text }))),
         "cluster_id": format!("{:x}", status.cluster_id),
         "member_id": format!("{:x}", status.member_id),
         "members": Value::from_iter(status.members.iter().map(member_json)),
@@ -164,6 +202,8 @@ fn member_json(member: &MemberStatus) -> Value {
         "is_learner": member.is_learner,
         "is_reachable": member.is_reachable,
         "client_urls": member.client_urls,
+        "peer_urls": member.peer_urls,
+        "last_seen_ms": Some(member.seen_ms).filter(|ms| *ms > 0),
         "version": build.map(|build| &build.version),
         "commit": build.map(|build| &build.commit),
         "level": build.map(|build| build.level),
@@ -173,6 +213,9 @@ fn member_json(member: &MemberStatus) -> Value {
         "keys": number(|report| report.keys),
         "db_bytes": number(|report| report.db_bytes),
         "in_use_bytes": number(|report| report.in_use_bytes),
+        "history_bytes": report.and_then(|report| report.history_bytes),
+        "compacted_revision": report.map(|report| report.compacted_revision),
+        "oldest_fsync_ms": number(|report| report.wal_wait_ms),
         "quota_bytes": number(|report| report.quota_bytes),
         "disk_free_bytes": number(|report| report.disk_free_bytes),
         "fsync_p99_us": number(|report| report.fsync_p99_us.into()),

@@ -114,7 +114,7 @@ fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
         ("plugin record --out r --for 5", "such as 90s"),
         ("plugin list --cert c.pem", "--cert and --key go together"),
         ("snapshot restore a --from d", "exactly one source"),
-        ("backup now --endpoints a,b", "name one endpoint"),
+        ("backup now --endpoints a:1,b", "'b' is not host:port"),
         ("backup list d --cacert c", "cannot be used with"),
         ("backup list --fuel 1", "need its file"),
         ("backup now a\n\n\u{1b}[2J", r"a\u000a\u000a\u001b[2J"),

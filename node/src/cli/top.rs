@@ -1,4 +1,4 @@
-//! `kuorum top`: the largest prefixes, the busiest prefixes, and the busiest callers.
+//! `kuorum top`: the largest prefixes, the busiest prefixes, callers and methods, the holders of leases, and watchers that lag.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use kuorum_net::channel::AuthChannel;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{
-    CallCounts, CallerName, Child, ChildrenRequest, ChildrenResponse, TopCaller, TopPrefix, TopRequest, TopResponse,
+    CallCounts, CallerName, Child, ChildrenRequest, ChildrenResponse, LaggingWatcher, LeaseHolder, TopCaller,
+    TopMethod, TopPrefix, TopRequest, TopResponse,
 };
 use serde_json::{Value, json};
 use tonic::{Response, Status};
@@ -52,10 +53,15 @@ fn window(text: &str) -> Result<Duration, &'static str> {
 pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }: TopArgs) -> Result<()> {
     let window_s = u32::try_from(window.as_secs())?;
     let request = TopRequest { prefix: prefix.unwrap_or_default(), depth, window_s, limit };
-    let (large, top) = cluster.call_upgraded("this command", async |service| {
+    let (large, top) = crate::client::block_on(async {
         // First, so that it does not count the calls below.
-        let top = MonitorClient::new(service.clone()).top(request.clone()).await?.into_inner();
-        Ok(Response::new((largest(service, &request).await?, top)))
+        let top = async |service| MonitorClient::new(service).top(request.clone()).await;
+        let (connection, top) = cluster.open_upgraded("this command", top).await?;
+        let large = connection.read(async |_, serializable| {
+            let level = ChildrenRequest { limit, largest: true, serializable, ..Default::default() };
+            largest(connection.service.clone(), &request, level).await.map(Response::new)
+        });
+        Ok((large.await?, top))
     })?;
     match output {
         OutputFormat::Json => output::json(&as_json(&large, &top)),
@@ -69,9 +75,13 @@ pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }:
 
 /// The largest prefixes of all levels, with the keys of the first. A child is never larger than its parent, so only the rows
 /// that are kept need to be opened.
-async fn largest(service: AuthChannel, request: &TopRequest) -> Result<ChildrenResponse, Status> {
+async fn largest(
+    service: AuthChannel,
+    request: &TopRequest,
+    each: ChildrenRequest,
+) -> Result<ChildrenResponse, Status> {
     let mut client = KeysClient::new(service);
-    let below = |prefix: Bytes| ChildrenRequest { prefix, limit: request.limit, largest: true, start: Bytes::new() };
+    let below = |prefix: Bytes| ChildrenRequest { prefix, ..each.clone() };
     let mut all = client.children(below(request.prefix.clone())).await?.into_inner();
     let mut level = all.children.clone();
     for _ in 1..request.depth {
@@ -100,22 +110,52 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
         if tenths == 0 && count > 0 { "<0.1".to_owned() } else { format!("{}.{}", tenths / 10, tenths % 10) }
     };
     let row = |counts: Option<CallCounts>, name: String| {
-        let CallCounts { calls, reads, writes, written_bytes } = counts.unwrap_or_default();
+        let CallCounts { calls, reads, writes, written_bytes, errors } = counts.unwrap_or_default();
         let written = size_text(written_bytes * 1_000 / span_ms);
-        vec![rate(calls), share(calls, total.calls), rate(reads), rate(writes), written, name]
+        vec![rate(calls), share(calls, total.calls), rate(reads), rate(writes), written, rate(errors), name]
     };
-    let headings = |last| ["CALLS/S", "SHARE", "READS/S", "WRITES/S", "WRITTEN/S", last];
+    let headings = |last| ["CALLS/S", "SHARE", "READS/S", "WRITES/S", "WRITTEN/S", "ERRORS/S", last];
     output::line("");
     output::line(&format!("Busiest, of {} calls in the last {}", total.calls, time_text(span_ms / 1_000)));
     table(&headings("PREFIX OR KEY"), top.prefixes.iter().map(|it| row(it.counts, name(&it.name))).collect());
     output::line("");
     output::line("Callers");
-    let caller = |it: &TopCaller| row(it.counts, caller_text(&it.caller.clone().unwrap_or_default()));
+    let caller = |it: &TopCaller| row(it.counts, caller_text(&it.caller));
     table(&headings("CALLER"), top.callers.iter().map(caller).collect());
+    output::line("");
+    output::line("Methods");
+    let method = |it: &TopMethod| {
+        let errors: Vec<_> = it.errors.iter().map(|error| format!("{} {}", error.count, error.code)).collect();
+        vec![rate(it.calls), share(it.calls, total.calls), it.method.clone(), errors.join(", ")]
+    };
+    table(&["CALLS/S", "SHARE", "METHOD", "ERRORS"], top.methods.iter().map(method).collect());
+    output::line("");
+    output::line(&if top.leases > 0 { format!("Leases, of {} in all", top.leases) } else { "Leases".to_owned() });
+    let holder = |it: &LeaseHolder| {
+        vec![it.leases.to_string(), it.keys.to_string(), rate(it.grants), rate(it.renewals), caller_text(&it.caller)]
+    };
+    table(&["HOLDS", "KEYS", "GRANTS/S", "RENEWALS/S", "CALLER"], top.lease_holders.iter().map(holder).collect());
+    output::line("");
+    output::line("Watchers that lag");
+    table(
+        &["LAG", "REVISIONS", "READS", "MEMBER", "CALLER", "PORT", "PREFIX OR KEY"],
+        top.watchers.iter().map(watcher_row).collect(),
+    );
+}
+
+fn watcher_row(it: &LaggingWatcher) -> Vec<String> {
+    let (lag, reads) = (time_text(it.lag_ms / 1_000), if it.is_stalled { "no" } else { "yes" }.to_owned());
+    let key = name(if it.is_range && *it.key == [0] { b"" } else { &it.key });
+    vec![lag, it.revisions.to_string(), reads, it.member.clone(), caller_text(&it.caller), it.port.to_string(), key]
 }
 
 fn name(key: &[u8]) -> String {
-    let text = key_text(key);
+    let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
+    let shown = |it: char| if it.is_control() { escaped(it.to_string().as_bytes()) } else { it.to_string() };
+    let text: String = key
+        .utf8_chunks()
+        .flat_map(|chunk| chunk.valid().chars().map(shown).chain([escaped(chunk.invalid())]))
+        .collect();
     match text.char_indices().nth(NAME_CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None if key.is_empty() => "(all keys)".to_owned(),
@@ -127,7 +167,8 @@ fn table(headings: &[&str], rows: Vec<Vec<String>>) {
     if rows.is_empty() { output::line("none") } else { output::headed_table(headings, rows.into_iter()) }
 }
 
-fn caller_text(CallerName { user, certificate, address }: &CallerName) -> String {
+fn caller_text(caller: &Option<CallerName>) -> String {
+    let Some(CallerName { user, certificate, address }) = caller else { return "the member itself".to_owned() };
     match (user.as_str(), certificate.as_str()) {
         ("", "") => address.clone(),
         ("", certificate) => format!("CN={certificate} at {address}"),
@@ -137,9 +178,14 @@ fn caller_text(CallerName { user, certificate, address }: &CallerName) -> String
 
 fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
     let with_counts = |mut row: Value, counts: Option<CallCounts>| {
-        let CallCounts { calls, reads, writes, written_bytes } = counts.unwrap_or_default();
-        for (name, count) in [("calls", calls), ("reads", reads), ("writes", writes), ("written_bytes", written_bytes)]
-        {
+        let CallCounts { calls, reads, writes, written_bytes, errors } = counts.unwrap_or_default();
+        for (name, count) in [
+            ("calls", calls),
+            ("reads", reads),
+            ("writes", writes),
+            ("written_bytes", written_bytes),
+            ("errors", errors),
+        ] {
             row[name] = count.into();
         }
         row
@@ -147,9 +193,28 @@ fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
     let child = |it: &Child| json!({ "name": key_text(&it.name), "is_prefix": it.is_prefix, "keys": it.keys, "bytes": it.bytes });
     let prefix =
         |it: &TopPrefix| with_counts(json!({ "name": key_text(&it.name), "is_prefix": it.is_prefix }), it.counts);
-    let caller = |it: &TopCaller| {
-        let CallerName { user, certificate, address } = it.caller.clone().unwrap_or_default();
-        with_counts(json!({ "user": user, "certificate": certificate, "address": address }), it.counts)
+    let with_caller = |mut row: Value, caller: &Option<CallerName>| {
+        let CallerName { user, certificate, address } = caller.clone().unwrap_or_default();
+        [row["user"], row["certificate"], row["address"]] = [user, certificate, address].map(Value::from);
+        row
+    };
+    let caller = |it: &TopCaller| with_counts(with_caller(json!({}), &it.caller), it.counts);
+    let method = |it: &TopMethod| {
+        let errors = Value::from_iter(it.errors.iter().map(|error| (error.code.clone(), error.count)));
+        json!({ "method": it.method, "calls": it.calls, "errors": errors })
+    };
+    let holder = |it: &LeaseHolder| {
+        with_caller(
+            json!({ "leases": it.leases, "keys": it.keys, "grants": it.grants, "renewals": it.renewals }),
+            &it.caller,
+        )
+    };
+    let watcher = |it: &LaggingWatcher| {
+        let row = json!({
+            "key": key_text(&it.key), "is_range": it.is_range, "lag_ms": it.lag_ms, "revisions": it.revisions,
+            "is_stalled": it.is_stalled, "member": it.member, "port": it.port,
+        });
+        with_caller(row, &it.caller)
     };
     json!({
         "keys": large.keys,
@@ -159,6 +224,10 @@ fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
         "total": with_counts(json!({}), top.total),
         "busiest": Value::from_iter(top.prefixes.iter().map(prefix)),
         "callers": Value::from_iter(top.callers.iter().map(caller)),
+        "methods": Value::from_iter(top.methods.iter().map(method)),
+        "leases": top.leases,
+        "lease_holders": Value::from_iter(top.lease_holders.iter().map(holder)),
+        "lagging_watchers": Value::from_iter(top.watchers.iter().map(watcher)),
         "missing_members": top.missing,
     })
 }

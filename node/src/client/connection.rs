@@ -1,22 +1,28 @@
-//! The connection to a member.
+//! The connection to a member. Every command gets one here, and has its failures worded here.
 
+use std::fmt;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
-use kuorum_proto::kuorum::v1::PluginListRequest;
+use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
+use kuorum_proto::kuorum::v1::{IdentityRequest, IdentityResponse, PluginListRequest};
 use tokio::task::JoinSet;
-use tonic::{Code, Response, Status};
+use tokio::time::sleep;
+use tonic::{Code, Request, Response, Status};
 
-use super::login;
+use super::race::{Candidate, race};
 use super::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
+use super::{login, output};
 
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
 const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a call that needs a quorum runs before the member is asked whether it has one, and how often it is asked then.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<AuthChannel>;
 
@@ -28,41 +34,77 @@ pub(crate) struct ClusterEndpoints {
     pub(crate) timeout: Duration,
 }
 
+impl ClusterEndpoints {
+    /// Those of a member's client URLs that may be called. If `--endpoints` has TLS, no password or token is sent without it.
+    pub(crate) fn usable(&self, urls: &[String]) -> Vec<String> {
+        let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
+        urls.iter()
+            .filter(|url| url.starts_with("https://") || (!needs_tls && url.starts_with("http://")))
+            .cloned()
+            .collect()
+    }
+}
+
+/// The error of a login at this endpoint, which has no quorum.
+#[derive(Debug)]
+pub(crate) struct NoLogin(String);
+
+impl fmt::Display for NoLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is up, but has no leader with a working quorum, and a login with a password needs one", self.0)
+    }
+}
+
+impl std::error::Error for NoLogin {}
+
+/// A member, and whether it serves.
+impl Candidate for (MemberConnection, bool) {
+    fn is_good(&self) -> bool {
+        self.1
+    }
+}
+
+#[derive(Clone)]
 pub(crate) struct MemberConnection {
     pub(crate) client: Client,
     /// For clients of other services.
     pub(crate) service: AuthChannel,
     pub(crate) channel: Channel,
-    has_token: bool,
+    pub(crate) token: TokenInterceptor,
     pub(crate) endpoint: String,
     pub(crate) timeout: Duration,
 }
 
 impl MemberConnection {
-    /// Connects to the first member that responds.
+    /// Connects to the first member that serves, or else to the first that responds, and logs in.
     pub(crate) async fn open(members: &ClusterEndpoints) -> Result<Self> {
-        let mut last = anyhow!("no endpoint is named");
-        for endpoint in &members.endpoints {
-            match Self::to(members, endpoint).await {
-                // With a single endpoint, the first request shows whether it responds.
-                Ok(connection) if members.endpoints.len() == 1 => return Ok(connection),
-                Ok(mut connection) => match connection.check_responds().await {
-                    Ok(()) => return Ok(connection),
-                    Err(error) => last = error,
-                },
-                Err(error) => last = error,
-            }
+        if let [endpoint] = &members.endpoints[..] {
+            return Self::to(members, endpoint).await;
         }
-        Err(last)
+        let attempt = async |endpoint: &str| {
+            let connection = Self::connect(members, endpoint).await?;
+            connection.serves().await.map(|serves| (connection, serves))
+        };
+        let finish = race(&members.endpoints, attempt).await;
+        let failures: String = finish.failures.iter().map(|failure| format!("; {failure}")).collect();
+        let (mut connection, _) = finish.first()?;
+        connection.log_in().await.map_err(|error| anyhow!("{error:#}{failures}"))?;
+        Ok(connection)
     }
 
     pub(crate) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
+        let mut connection = Self::connect(members, endpoint).await?;
+        connection.log_in().await.map(|()| connection)
+    }
+
+    /// Connects without a login.
+    pub(crate) async fn connect(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
-        let channel = members.access.connect(endpoint, settings).await?;
-        Self::over(channel, endpoint.to_owned(), members.timeout).await
+        let channel = kuorum_net::channel::connect(endpoint, &members.access.tls, settings).await?;
+        Ok(Self::with_login(channel, TokenInterceptor::default(), endpoint.to_owned(), members.timeout))
     }
 
     /// Connects a member to itself. Authentication must be off.
@@ -71,31 +113,32 @@ impl MemberConnection {
         Ok(Self::with_login(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
     }
 
-    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> Result<Self> {
-        let login = login::from_environment(&channel).await?;
-        Ok(Self::with_login(channel, login, endpoint, timeout))
-    }
-
-    fn with_login(channel: Channel, login: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
-        let has_token = login.has_token();
-        let service = AuthChannel::new(channel.clone(), login);
+    fn with_login(channel: Channel, token: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
+        let service = AuthChannel::new(channel.clone(), token.clone());
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Self { client, service, channel, has_token, endpoint, timeout }
+        Self { client, service, channel, token, endpoint, timeout }
     }
 
-    /// Logs in again, after a stream has ended with an [auth error](is_auth_error).
-    pub(crate) async fn log_in_again(&mut self) -> Result<()> {
-        *self = Self::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
+    /// Logs in, if the environment names a user. Fails with [`NoLogin`] without a quorum.
+    pub(crate) async fn log_in(&mut self) -> Result<()> {
+        let token = tokio::select! {
+            token = self.in_time(login::from_environment(&self.channel)) => token??,
+            identity = self.until_stalled() => match identity.auth_enabled {
+                true => return Err(NoLogin(self.endpoint.clone()).into()),
+                false => TokenInterceptor::default(),
+            },
+        };
+        *self = Self::with_login(self.channel.clone(), token, self.endpoint.clone(), self.timeout);
         Ok(())
     }
 
     /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with it.
     pub(crate) fn keep_token_alive(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
-        if self.has_token {
+        if self.token.has_token() {
             tasks.spawn(async move {
                 loop {
-                    tokio::time::sleep(TOKEN_REFRESH_INTERVAL).await;
+                    sleep(TOKEN_REFRESH_INTERVAL).await;
                     // The stream reports any error.
                     client.list(PluginListRequest { serializable: true }).await.ok();
                 }
@@ -104,19 +147,42 @@ impl MemberConnection {
         tasks
     }
 
-    /// Checks that the member responds. A stalled process accepts connections, but never responds.
-    pub(crate) async fn check_responds(&mut self) -> Result<()> {
-        let request = PluginListRequest { serializable: true };
-        match tokio::time::timeout(self.timeout, self.client.list(request)).await {
-            Ok(Err(status)) if is_transport_error(&status) => Err(self.error_of(&status)),
-            // A refusal is a response too.
-            Ok(_) => Ok(()),
-            Err(_) => Err(self.timeout_error()),
+    /// Whether the member serves linearizable reads. Fails if it does not respond: a paused process still accepts connections.
+    pub(crate) async fn serves(&self) -> Result<bool> {
+        let mut request = Request::new(IdentityRequest { checks_reads: true });
+        // An older build does not try the read, but obeys this.
+        request.metadata_mut().insert("hasleader", tonic::metadata::AsciiMetadataValue::from_static("true"));
+        match self.in_time(MonitorClient::new(self.channel.clone()).identity(request)).await? {
+            Ok(identity) => Ok(!identity.get_ref().is_stalled && !identity.get_ref().refuses_calls),
+            Err(status) if is_transport_error(&status) => {
+                Err(anyhow!("the connection to {} broke{}", self.endpoint, certificate_hint(&self.endpoint)))
+            }
+            Err(status) => Ok(!matches!(status.code(), Code::Unavailable | Code::Unimplemented)),
         }
     }
 
-    fn timeout_error(&self) -> anyhow::Error {
-        anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs())
+    /// Resolves once the member has said twice in a row that it serves no linearizable read.
+    async fn until_stalled(&self) -> IdentityResponse {
+        let (mut client, mut was_stalled) = (MonitorClient::new(self.channel.clone()), false);
+        sleep(STALL_CHECK_INTERVAL).await;
+        loop {
+            let pause = sleep(STALL_CHECK_INTERVAL);
+            let identity = client
+                .identity(IdentityRequest { checks_reads: true })
+                .await
+                .map(Response::into_inner)
+                .unwrap_or_default();
+            if std::mem::replace(&mut was_stalled, identity.is_stalled) && identity.is_stalled {
+                return identity;
+            }
+            pause.await;
+        }
+    }
+
+    /// Waits up to the command's timeout.
+    pub(crate) async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T> {
+        let late = |_| anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs());
+        tokio::time::timeout(self.timeout, call).await.map_err(late)
     }
 
     /// Makes a call, and waits for its response up to the command's timeout.
@@ -124,11 +190,39 @@ impl MemberConnection {
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
     ) -> Result<T> {
-        match tokio::time::timeout(self.timeout, call(&mut self.client)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.error_of(&status)),
-            Err(_) => Err(self.timeout_error()),
+        let response = self.in_time(call(&mut self.client.clone())).await?;
+        response.map(Response::into_inner).map_err(|status| self.error_of(&status))
+    }
+
+    /// Makes a linearizable read. Without a quorum it warns, and passes true for a serializable one.
+    pub(crate) async fn read<T>(
+        &self,
+        read: impl AsyncFn(&mut Client, bool) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let mut connection = self.clone();
+        tokio::select! {
+            response = connection.call(async |client| read(client, false).await) => return response,
+            _ = self.until_stalled() => self.warn_of_stale(),
         }
+        connection.call(async |client| read(client, true).await).await
+    }
+
+    fn warn_of_stale(&self) {
+        output::warn(&[format!(
+            "{} has no working quorum, so its data may be out of date; see kuorum status",
+            self.endpoint
+        )]);
+    }
+
+    /// Like [`MemberConnection::warn_of_stale`], if the member says so.
+    pub(crate) async fn warn_if_stale(&self) -> Result<()> {
+        let identity = self
+            .in_time(MonitorClient::new(self.channel.clone()).identity(IdentityRequest { checks_reads: true }))
+            .await?;
+        if identity.is_ok_and(|identity| identity.get_ref().is_stalled) {
+            self.warn_of_stale();
+        }
+        Ok(())
     }
 
     /// The error of a call, with the member's message if there is one.
@@ -150,6 +244,11 @@ pub(crate) fn is_auth_error(status: &Status) -> bool {
     codes.contains(&status.code())
 }
 
+/// Whether a call was refused for its token, so that it is safe to repeat after a new login.
+pub(crate) fn has_stale_token(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
+}
+
 /// Whether the connection failed, and not the member. Only transport errors have a source.
 pub(crate) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
@@ -163,8 +262,19 @@ fn status_error(status: &Status) -> anyhow::Error {
                 "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with --endpoints"
             )
         }
-        _ if !message.is_empty() => anyhow!("{message}"),
+        _ if !message.is_empty() => anyhow!("{message}{}", advice(message)),
         Code::Unimplemented => anyhow!("the member does not support plugins"),
         code => anyhow!("{code}"),
+    }
+}
+
+/// The remedy for those of etcd's errors that do not name one.
+fn advice(message: &str) -> &'static str {
+    match message.trim_start_matches("etcdserver: ") {
+        "user name is empty" => ": authentication is on, so set KUORUM_USER to NAME:PASSWORD",
+        "permission denied" => ": set KUORUM_USER to a user who has the right, such as root",
+        "rpc not supported for learner" => ": name a voter with --endpoints",
+        "no leader" | "request timed out" => ": this needs a quorum; see kuorum status",
+        _ => "",
     }
 }

@@ -1,17 +1,11 @@
-//! Opens channels to members, with or without TLS.
+//! The TLS settings of a command.
 
 use std::time::Duration;
 
 use kuorum_config::SecurityConfig;
-use kuorum_net::channel::{self, Channel, Endpoint, TokenInterceptor};
-
-use super::login;
 
 /// How long each endpoint may take to accept a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How often a silent member is pinged during a backup or a snapshot.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct ClientTls {
     pub(crate) tls: SecurityConfig,
@@ -27,20 +21,6 @@ impl ClientTls {
             (false, true) => format!("https://{endpoint}"),
             (false, false) => format!("http://{endpoint}"),
         }
-    }
-
-    /// Connects to the member at a URL. Fails also if a certificate can't be used.
-    pub(crate) async fn connect(&self, url: &str, settings: impl Fn(Endpoint) -> Endpoint) -> anyhow::Result<Channel> {
-        channel::connect(url, &self.tls, settings).await
-    }
-
-    /// Connects for a long call, and logs in if the environment names a user.
-    pub(crate) async fn log_in(&self, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
-        let settings =
-            |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
-        let channel = self.connect(url, settings).await?;
-        let login = login::from_environment(&channel).await?;
-        Ok((channel, login))
     }
 }
 

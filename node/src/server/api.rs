@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn node(
     config: &Config,
     handles: &SharedHandles,
-    store: &store::RunningStore,
+    (store, monitor): (&store::RunningStore, service::monitor::Monitor),
     trusted_keys: TrustedKeys,
     plugins_changed: watch::Receiver<()>,
 ) -> std::io::Result<Node> {
@@ -68,6 +68,7 @@ pub(super) fn node(
         backups: handles.backups.clone(),
         backup_target: service::backup::configured_target(&config.backup),
         activity: service::activity::Activity::default(),
+        monitor,
         repair: handles.repair.clone(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),

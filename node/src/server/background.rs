@@ -85,7 +85,8 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
     scheduler::start(async move || {
         tokio::join!(
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
-            quota::run(Arc::clone(&context), node),
+            quota::run(Arc::clone(&context), Arc::clone(&node)),
+            super::monitoring::find_etcd(&node),
             corruption::run(context, others, intervals),
         );
     })

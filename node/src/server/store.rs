@@ -31,10 +31,9 @@ const OLD_STORE_POLL: Duration = Duration::from_millis(100);
 const OLD_STORE_POLLS_MAX: u32 = 300;
 /// The bytes of changes that may be queued for the watch thread.
 const WATCH_FEED_BYTES_MAX: usize = 64 << 20;
-/// The bytes of recent changes that are cached for watchers that lag slightly. That is a thousand pods with their previous values.
-const WATCH_RECENT_BYTES_MAX: usize = 64 << 20;
-/// The bytes that may be buffered for one watch stream. That suffices for a client that reads at full speed, and one that lags
-/// further catches up in larger batches.
+/// The bytes of recent changes that are cached for watchers that lag slightly. That is 1,600 pods with their previous values.
+const WATCH_RECENT_BYTES_MAX: usize = 48 << 20;
+/// The bytes that may be buffered for one watch stream. For a client that reads fast, this grows to 8 MiB.
 const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
 
 /// The parts and callbacks that only these threads need.

@@ -34,7 +34,7 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 mod member_space;
-pub(crate) mod monitor;
+pub mod monitor;
 pub mod peer_rpc;
 pub mod plugin;
 pub mod quota;
@@ -110,6 +110,7 @@ pub struct Node {
     /// The target that the flags name. A plugin may replace its directory.
     pub backup_target: BackupTarget,
     pub activity: activity::Activity,
+    pub monitor: monitor::Monitor,
     pub repair: repair::Repair,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
@@ -178,7 +179,7 @@ impl Node {
             return self.is_learner();
         }
         // If the leader does not answer in time, the local state decides.
-        let _caught_up = tokio::time::timeout(PROMOTION_TIMEOUT, self.consensus.read_barrier()).await;
+        let _caught_up = Box::pin(tokio::time::timeout(PROMOTION_TIMEOUT, self.consensus.read_barrier())).await;
         self.is_learner()
     }
 

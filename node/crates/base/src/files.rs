@@ -16,9 +16,16 @@ pub mod unsynced;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::{fs, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::clock::in_flight::InFlight;
+
+/// The unfinished writes and fsyncs of the WAL, and flushes of the store.
+pub static WAL_WRITES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
+pub static FLUSHES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
 
 /// Descriptors for the WAL, value files, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
 /// connections.

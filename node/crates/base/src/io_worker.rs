@@ -3,14 +3,18 @@
 use std::cell::Cell;
 
 thread_local! {
-    static IS_IO_WORKER: Cell<bool> = const { Cell::new(false) };
+    static NUMBER: Cell<Option<u16>> = const { Cell::new(None) };
 }
 
-/// Marks the calling thread as an I/O worker.
-pub fn enter() {
-    IS_IO_WORKER.set(true);
+/// Marks the calling thread as the I/O worker with this number.
+pub fn enter(number: u16) {
+    NUMBER.set(Some(number));
 }
 
 pub fn is_current() -> bool {
-    IS_IO_WORKER.get()
+    number().is_some()
+}
+
+pub(crate) fn number() -> Option<u16> {
+    NUMBER.get()
 }

@@ -14,7 +14,7 @@ pub enum StreamingType {
 }
 
 /// A gRPC method that the server routes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Method {
     Range,

@@ -13,6 +13,7 @@ mod group;
 mod latency;
 mod method;
 mod peer;
+mod per_worker;
 mod plugin;
 mod process;
 mod registrar;
@@ -26,7 +27,7 @@ use ::metrics::Counter;
 pub use backup::BackupMetrics;
 pub use group::{
     ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, RepairMetrics,
-    ServerMetrics, WatchMetrics,
+    ServerMetrics, WatchLagMetrics, WatchMetrics,
 };
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
@@ -55,6 +56,7 @@ pub struct Metrics {
     /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
+    watch_lag: OnceLock<WatchLagMetrics>,
     repairs: OnceLock<RepairMetrics>,
     audit_lines_lost: OnceLock<Counter>,
     policies: OnceLock<PolicyMetrics>,
@@ -84,6 +86,8 @@ pub struct RecentLoad {
     /// The latencies of writes by this member's clients, from the proposal to the response.
     pub writes: LatencyWindow,
     pub fsyncs: LatencyWindow,
+    /// The values that were repaired since the start.
+    pub repaired_values: AtomicU64,
     writes_per_s: AtomicU32,
     growth_bytes_per_s: AtomicI64,
     puts: AtomicU64,
@@ -168,6 +172,7 @@ impl Metrics {
             latencies: Latencies::default(),
             alarms: Mutex::default(),
             client_buffer: OnceLock::new(),
+            watch_lag: OnceLock::new(),
             repairs: OnceLock::new(),
             audit_lines_lost: OnceLock::new(),
             policies: OnceLock::new(),
@@ -196,8 +201,8 @@ impl Metrics {
     /// The request counter for this request type and API version. Clients choose the version, so the caller must bound the
     /// number of versions.
     pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
-        self.registrar
-            .labelled_counter("etcd_server_client_requests_total", [("type", kind), ("client_api_version", version)])
+        let labels = [("type", kind), ("client_api_version", version)];
+        self.registrar.per_worker(self.registrar.labelled_counter("etcd_server_client_requests_total", labels))
     }
 
     /// Records a change of the cluster version.
@@ -223,6 +228,26 @@ impl Metrics {
     pub fn set_etcd_size_estimate(&self, bytes: f64) {
         let help = "Estimated size of the same data in etcd.";
         self.registrar.labelled_gauge("kuorum_etcd_db_size_estimate_bytes", help, []).set(bytes);
+    }
+
+    pub fn set_problem(&self, code: &str, severity: i32) {
+        let help =
+            "The severity of each problem of `kuorum status` on this member: 0 none, 1 note, 2 warning, 3 critical.";
+        self.registrar.labelled_gauge("kuorum_problem", help, [("code", code)]).set(severity);
+    }
+
+    pub fn set_disk(&self, free_bytes: f64, wal_wait_seconds: f64) {
+        self.registrar
+            .labelled_gauge("kuorum_disk_free_bytes", "Free space on the disk of the store.", [])
+            .set(free_bytes);
+        let help = "The age of the oldest unfinished write or fsync of the WAL.";
+        self.registrar.labelled_gauge("kuorum_disk_oldest_fsync_seconds", help, []).set(wal_wait_seconds);
+    }
+
+    pub fn set_certificate_expiry(&self, role: &str, unix_seconds: f64) {
+        let (name, help) =
+            ("kuorum_certificate_expiry_timestamp_seconds", "When the first certificate of this role expires.");
+        self.registrar.labelled_gauge(name, help, [("role", role)]).set(unix_seconds);
     }
 
     /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.
@@ -270,6 +295,10 @@ impl Metrics {
     /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
     pub fn client_buffer(&self) -> &ClientBufferMetrics {
         self.client_buffer.get_or_init(|| ClientBufferMetrics::register(&self.registrar))
+    }
+
+    pub fn watch_lag(&self) -> &WatchLagMetrics {
+        self.watch_lag.get_or_init(|| WatchLagMetrics::register(&self.registrar))
     }
 
     pub fn repairs(&self) -> &RepairMetrics {
@@ -326,6 +355,7 @@ impl Metrics {
 
     /// Renders all metrics, including the process metrics, in Prometheus' text format.
     pub fn render(&self) -> String {
+        self.registrar.fold_counters();
         let mut text = self.handle.render();
         self.latencies.append(&mut text);
         process::append(&mut text);

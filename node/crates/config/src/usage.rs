@@ -21,6 +21,9 @@ pub(super) const SHORT: &str = "Usage:
   kuorum --config-file PATH
     Take the configuration from a YAML file; other flags and variables are then ignored, except the --follow ones.
 
+  kuorum status | top | console | check disk
+    Show the health or the activity of a running cluster, open its web console, or measure a disk.
+
   kuorum plugin ...
     Manage the plugins of a running cluster; `kuorum plugin --help` says how.
 

@@ -331,6 +331,10 @@ impl Admitter {
         !self.free_space.is_wal_blocked()
     }
 
+    pub fn free_space(&self) -> &FreeSpace {
+        &self.free_space
+    }
+
     /// Whether this member's disk lacks space for the largest ordinary write.
     pub fn is_disk_full(&self) -> bool {
         !self.free_space.has_space_for(space::ORDINARY_WRITE_BYTES_MAX.min(self.limits.request_bytes_max as u64))

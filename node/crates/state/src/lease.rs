@@ -167,7 +167,11 @@ impl Leases {
         Some(record(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
     }
 
-    pub(crate) fn exists(&self, id: LeaseId) -> bool {
+    pub fn count(&self) -> usize {
+        self.0.lock().leases.len()
+    }
+
+    pub fn exists(&self, id: LeaseId) -> bool {
         self.0.lock().leases.contains_key(&id)
     }
 

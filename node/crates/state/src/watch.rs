@@ -8,8 +8,10 @@
 //! The thread works in *turns* of bounded length. However many requests wait, it notifies watchers of new changes after a few.
 //! A stream's requests are bounded, because it reads the next one only when few wait ([`WatchRequests::wait_ready`]).
 //!
+//! The thread never reads the disk. Two pools run its [`reads`], and writers are slowed while the first falls behind ([`lag`]).
+//!
 //! Four bounds hold. [`WatchOptions::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes are
-//! not passed on, and watchers catch up from the store. [`WatchOptions::recent_bytes_max`] limits the recent changes that
+//! not passed on, and their watchers catch up from the store. [`WatchOptions::recent_bytes_max`] limits the recent changes that
 //! are kept. [`WatchOptions::stream_bytes_max`] limits the bytes that wait for one client, and [`WatchOptions::budget`] those
 //! that wait for all clients.
 
@@ -17,14 +19,17 @@
 pub mod bench;
 mod core;
 mod encode;
+mod event_bytes;
 mod excerpt;
 #[cfg(test)]
 mod golden;
 mod groups;
 mod intervals;
+mod lag;
 #[cfg(test)]
 mod model;
 mod outbox;
+mod reads;
 mod recent;
 mod stream;
 mod watcher;
@@ -36,16 +41,23 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kuorum_proto::etcdserverpb::WatchCreateRequest;
+use kuorum_proto::kuorum::v1::{CallerName, LaggingWatcher};
+use parking_lot::Mutex;
 use prost::Message as _;
 
-use self::core::{WatchCore, WatchCounts, WatchInput};
+use self::core::{HISTORY_READS_MAX, PREFETCHES_MAX, WatchCore, WatchCounts, WatchInput};
 pub use self::encode::EncodedWatchResponse;
+pub use self::event_bytes::EventBytes;
+use self::lag::WatchLag;
+use self::reads::StoreRead;
 use kuorum_base::budget::Budget;
-use kuorum_base::clock::now_ms;
+use kuorum_base::clock::in_flight::Operation;
+use kuorum_base::clock::{Stopwatch, now_ms};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
+use kuorum_store::mvcc::query::{Change, PreviousVersion};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CommittedBatch, Store};
+use kuorum_store::mvcc::{CommittedBatch, Store, TouchedKeys};
 
 use crate::cluster::HeaderFields;
 use crate::watch::outbox::{Outbox, PolledResponse};
@@ -60,6 +72,12 @@ const SWEEP_MS: u64 = 1_000;
 /// that they reach the bound.
 const REQUESTS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 1_024 };
 
+/// From this many watchers on, batches that have queued up are sent as one. So a backlog makes each event cheaper.
+const JOINING_WATCHERS_MIN: usize = 64;
+
+/// The threads that prefetch. They mostly wait for the disk.
+const PREFETCH_THREADS: usize = 8;
+
 /// Bounds and intervals of the watch thread.
 #[derive(Clone)]
 pub struct WatchOptions {
@@ -70,7 +88,8 @@ pub struct WatchOptions {
     pub feed_bytes_max: usize,
     /// Bytes of recent changes that are cached for slightly unsynced watchers.
     pub recent_bytes_max: usize,
-    /// Bytes that may wait for one client. Past this its watchers become unsynced, and its next requests stay unread.
+    /// Bytes that may wait for one client, or more while it reads fast. Past this its watchers become unsynced, and its next
+    /// requests stay unread.
     pub stream_bytes_max: usize,
     /// The memory budget for all unread responses.
     pub budget: Budget,
@@ -83,12 +102,16 @@ struct WatchQueue {
     next_stream: AtomicU64,
     /// The lowest revision that an unsynced watcher needs, as last measured. 0 when all are synced.
     slowest: AtomicI64,
+    lag: WatchLag,
+    // A lock, since the watch thread replaces the list and I/O workers copy it.
+    lagging: Mutex<Vec<LaggingWatcher>>,
 }
 
 enum WatchMessage {
     Input(WatchInput),
     StreamRequest(StreamRequest),
-    Changes(CommittedBatch, usize),
+    /// A batch, its bytes, and the time since its commit.
+    Changes(CommittedBatch, usize, Stopwatch),
     Stop,
 }
 
@@ -107,7 +130,13 @@ impl WatchQueue {
             waiting_bytes: AtomicUsize::new(0),
             next_stream: AtomicU64::new(0),
             slowest: AtomicI64::new(0),
+            lag: WatchLag::default(),
+            lagging: Mutex::default(),
         }
+    }
+
+    fn run(&self, read: StoreRead) {
+        self.inbox.push(WatchMessage::Input(WatchInput::Read(read.run())));
     }
 }
 
@@ -115,7 +144,6 @@ impl WatchQueue {
 #[derive(Clone)]
 pub struct WatchHub {
     queue: Arc<WatchQueue>,
-    unread_bytes_max: usize,
 }
 
 /// Apply's handle for sending committed changes to the watch thread.
@@ -124,17 +152,19 @@ pub struct WatchFeed {
     bytes_max: usize,
 }
 
-/// The running watch thread.
+/// The running watch thread, and its pools.
 pub struct WatchThread {
     queue: Arc<WatchQueue>,
-    thread: JoinHandle<()>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl WatchThread {
     /// Closes every stream and ends the thread.
     pub fn stop(self) {
         self.queue.inbox.push(WatchMessage::Stop);
-        self.thread.join().expect("the watch thread does not panic: it has no input that it trusts");
+        for thread in self.threads {
+            thread.join().expect("the watch threads do not panic: they have no input that they trust");
+        }
     }
 }
 
@@ -145,11 +175,17 @@ pub fn start(
     started: Instant,
 ) -> std::io::Result<(WatchHub, WatchFeed, WatchThread)> {
     let (hub, feed, queue) = channels(&options);
+    let mut threads = Vec::new();
+    let pools = ReadPools {
+        prefetches: start_pool("watch-prefetch", PREFETCH_THREADS, &queue, &mut threads)?,
+        histories: start_pool("watch-history", HISTORY_READS_MAX, &queue, &mut threads)?,
+    };
     let (ready_tx, ready_rx) = crossbeam_channel::bounded::<()>(0);
     let thread = std::thread::Builder::new().name("watch".into()).spawn({
         let queue = Arc::clone(&queue);
         move || {
             let mut watch_loop = WatchLoop::new(queue, WatchCore::new(store, header_fields, options));
+            watch_loop.pools = Some(pools);
             drop(ready_tx);
             while watch_loop.run_turn(TICK, || now_ms(started)) {
                 set_gauges(watch_loop.core.counts());
@@ -158,7 +194,35 @@ pub fn start(
     })?;
     // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is dropped.
     ready_rx.recv().ok();
-    Ok((hub, feed, WatchThread { queue, thread }))
+    threads.push(thread);
+    Ok((hub, feed, WatchThread { queue, threads }))
+}
+
+type ReadQueue = crossbeam_channel::Sender<(StoreRead, Option<Operation>)>;
+
+struct ReadPools {
+    prefetches: ReadQueue,
+    histories: ReadQueue,
+}
+
+/// Starts threads that run reads until their queue is dropped.
+fn start_pool(
+    name: &str,
+    count: usize,
+    queue: &Arc<WatchQueue>,
+    threads: &mut Vec<JoinHandle<()>>,
+) -> std::io::Result<ReadQueue> {
+    let (sender, reads): (ReadQueue, _) = crossbeam_channel::bounded(PREFETCHES_MAX);
+    for (queue, reads) in std::iter::repeat_n((Arc::clone(queue), reads), count) {
+        let run = move || {
+            for (read, prefetch) in reads {
+                queue.run(read);
+                prefetch.inspect(|prefetch| queue.lag.record(prefetch.begun.elapsed()));
+            }
+        };
+        threads.push(std::thread::Builder::new().name(name.into()).spawn(run)?);
+    }
+    Ok(sender)
 }
 
 /// Makes the watch loop without its thread, for the simulation.
@@ -174,7 +238,7 @@ pub fn without_thread(
 
 fn channels(options: &WatchOptions) -> (WatchHub, WatchFeed, Arc<WatchQueue>) {
     let queue = Arc::new(WatchQueue::new());
-    let hub = WatchHub { queue: Arc::clone(&queue), unread_bytes_max: options.stream_bytes_max };
+    let hub = WatchHub { queue: Arc::clone(&queue) };
     let feed = WatchFeed { queue: Arc::clone(&queue), bytes_max: options.feed_bytes_max };
     (hub, feed, queue)
 }
@@ -183,6 +247,8 @@ fn channels(options: &WatchOptions) -> (WatchHub, WatchFeed, Arc<WatchQueue>) {
 pub struct WatchLoop {
     queue: Arc<WatchQueue>,
     core: WatchCore,
+    /// `None` in the simulation, where a turn runs its reads itself.
+    pools: Option<ReadPools>,
     /// Requests that wait for a turn.
     requests: VecDeque<StreamRequest>,
     /// True when the next turn has work and must not wait for messages.
@@ -192,7 +258,7 @@ pub struct WatchLoop {
 
 impl WatchLoop {
     fn new(queue: Arc<WatchQueue>, core: WatchCore) -> Self {
-        Self { queue, core, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
+        Self { queue, core, pools: None, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
     }
 
     /// Takes one turn. Reads the messages that have arrived, and waits for them if there is no other work. Returns
@@ -201,6 +267,9 @@ impl WatchLoop {
         let mut messages = Vec::new();
         self.queue.inbox.take(&mut messages, if self.has_work { Duration::ZERO } else { wait });
         let mut handled = 0;
+        if self.core.counts().watchers >= JOINING_WATCHERS_MIN {
+            messages.dedup_by(join_batches);
+        }
         for message in messages {
             match message {
                 WatchMessage::Input(input) => self.core.handle(input),
@@ -208,11 +277,11 @@ impl WatchLoop {
                     self.requests.push_back(request);
                     handled += usize::from(handled < REQUESTS_PER_TURN && self.handle_next());
                 }
-                WatchMessage::Changes(committed, bytes) => {
+                WatchMessage::Changes(committed, bytes, age) => {
                     self.queue.waiting_bytes.fetch_sub(bytes, Ordering::AcqRel);
-                    let CommittedBatch { revision, compacted, changes } = committed;
-                    metrics::get().watch.events.increment(changes.len() as u64);
-                    self.core.handle(WatchInput::Published { revision, compacted, changes });
+                    metrics::get().watch.events.increment(committed.changes.len() as u64);
+                    self.core.handle(WatchInput::Committed(committed));
+                    self.queue.lag.record(age.elapsed());
                 }
                 WatchMessage::Stop => {
                     self.core.close_all();
@@ -227,12 +296,24 @@ impl WatchLoop {
         self.core.handle(WatchInput::Tick { now_ms });
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_MS;
-            let slowest = self.core.slowest().map_or(0, |revision| revision.0);
+            let slowest = self.core.sweep().map_or(0, |revision| revision.0);
             self.queue.slowest.store(slowest, Ordering::Relaxed);
-            self.core.free_memory();
+            self.queue.lag.sweep();
+            let lagging = self.core.lagging();
+            *self.queue.lagging.lock() = lagging;
         }
         self.has_work = self.core.run_turn() || !self.requests.is_empty();
+        self.core.take_reads().into_iter().for_each(|read| self.begin_read(read));
         true
+    }
+
+    fn begin_read(&self, read: StoreRead) {
+        let Some(pools) = &self.pools else { return self.queue.run(read) };
+        let queued = match read {
+            StoreRead::Prefetch(..) => pools.prefetches.try_send((read, Some(self.queue.lag.prefetches.begin()))),
+            StoreRead::History(..) => pools.histories.try_send((read, None)),
+        };
+        assert!(queued.is_ok(), "the core has requested more reads than its bound");
     }
 
     /// Handles the oldest request. Returns false if there is none. A request of a closed stream costs next to
@@ -254,6 +335,29 @@ impl WatchLoop {
     }
 }
 
+/// Moves a batch's changes to the batch before it. Returns false if the messages are not two such batches.
+fn join_batches(later: &mut WatchMessage, earlier: &mut WatchMessage) -> bool {
+    let (WatchMessage::Changes(later, more_bytes, _), WatchMessage::Changes(earlier, bytes, _)) = (later, earlier)
+    else {
+        return false;
+    };
+    if earlier.changes.is_empty() || later.changes.is_empty() {
+        return false;
+    }
+    earlier.changes.append(&mut later.changes);
+    (earlier.revision, earlier.compacted, *bytes) = (later.revision, later.compacted, *bytes + *more_bytes);
+    true
+}
+
+/// The approximate memory that a batch holds.
+fn batch_bytes(committed: &CommittedBatch) -> usize {
+    let bytes = |change: &Change| {
+        let previous = if let PreviousVersion::Known(kv) = &change.previous { kv.value.len() } else { 0 };
+        size_of::<Change>() + change.kv.key.len() + change.kv.value.len() + previous
+    };
+    committed.changes.iter().map(bytes).chain(committed.omitted.iter().map(TouchedKeys::bytes)).sum()
+}
+
 #[expect(clippy::cast_precision_loss, reason = "gauges are floats, and counts stay far below 2^53")]
 fn set_gauges(counts: WatchCounts) {
     let metrics = &metrics::get().watch;
@@ -264,23 +368,22 @@ fn set_gauges(counts: WatchCounts) {
 
 impl WatchFeed {
     /// Passes committed changes on to the watch thread. Never waits for a client.
-    pub fn publish(&mut self, committed: CommittedBatch) {
-        let size = |change: &kuorum_store::mvcc::query::Change| change.kv.key.len() + change.kv.value.len() + 64;
-        let bytes: usize = committed.changes.iter().map(size).sum();
+    pub fn publish(&mut self, mut committed: CommittedBatch) {
         let waiting = self.queue.waiting_bytes.load(Ordering::Acquire);
-        // A batch without changes costs no memory, so it always passes. Above all, a compaction must not unsync every watcher.
-        if bytes > 0 && waiting > 0 && waiting + bytes > self.bytes_max {
-            let CommittedBatch { revision, compacted, .. } = committed;
-            self.queue.inbox.push(WatchMessage::Input(WatchInput::Skipped { revision, compacted }));
-            return;
+        if waiting > self.bytes_max {
+            committed.omit_changes();
+            // Summaries are small, but they need a bound too.
+            committed.omitted.take_if(|_| waiting / 4 > self.bytes_max);
         }
+        let bytes = batch_bytes(&committed);
         self.queue.waiting_bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.queue.inbox.push(WatchMessage::Changes(committed, bytes));
+        self.queue.inbox.push(WatchMessage::Changes(committed, bytes, Stopwatch::start()));
     }
 
     /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
     pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
+        store.retain_history(compacted);
         self.queue.inbox.push(WatchMessage::Input(WatchInput::Replaced { store, revision, compacted }));
     }
 }
@@ -292,13 +395,27 @@ impl WatchHub {
         (slowest != 0).then_some(Revision(slowest))
     }
 
+    /// The longest time that a change has waited for the watch thread or for its `prev_kv`, within the last second or two.
+    pub fn lag(&self) -> Duration {
+        self.queue.lag.recent()
+    }
+
+    /// The watchers that lag most, the slowest first, as of the last sweep.
+    pub fn lagging(&self) -> Vec<LaggingWatcher> {
+        self.queue.lagging.lock().clone()
+    }
+
+    /// How long a write should wait before it is proposed, so that this member keeps up with its events.
+    pub fn write_delay(&self) -> Duration {
+        self.queue.lag.write_delay()
+    }
+
     /// Opens a stream for one client.
     pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
         self.queue.inbox.push(WatchMessage::Input(WatchInput::Open(stream, outbox.clone())));
-        let (queue, unread_bytes_max) = (Arc::clone(&self.queue), self.unread_bytes_max);
-        let requests = WatchRequests { queue, stream, outbox: outbox.clone(), unread_bytes_max };
+        let requests = WatchRequests { queue: Arc::clone(&self.queue), stream, outbox: outbox.clone() };
         (requests, WatchResponses { queue: Arc::clone(&self.queue), stream, outbox })
     }
 }
@@ -309,14 +426,18 @@ pub struct WatchRequests {
     queue: Arc<WatchQueue>,
     stream: u64,
     outbox: Outbox,
-    unread_bytes_max: usize,
 }
 
 impl WatchRequests {
     /// Waits until the client may make another request. It may do so when few of its requests wait for the watch thread
     /// and it has read most of its responses.
     pub async fn wait_ready(&self) {
-        self.outbox.wait_ready(self.unread_bytes_max).await;
+        self.outbox.wait_ready().await;
+    }
+
+    /// Names the client and its port, for [`WatchHub::lagging`].
+    pub fn set_owner(&self, caller: CallerName, port: u16) {
+        self.queue.inbox.push(WatchMessage::Input(WatchInput::Owner(self.stream, caller, port)));
     }
 
     pub fn create(&self, request: WatchCreateRequest) {
@@ -397,7 +518,7 @@ impl Drop for WatchResponses {
 #[cfg(test)]
 mod tests {
     use kuorum_store::mvcc::filter::CompactionFloor;
-    use kuorum_store::mvcc::query::{Change, ChangeKind, PreviousVersion};
+    use kuorum_store::mvcc::query::ChangeKind;
     use kuorum_store::mvcc::revision::ChangeId;
     use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
@@ -414,33 +535,29 @@ mod tests {
         let kv = kuorum_proto::mvccpb::KeyValue { value: vec![b'v'; value_bytes].into(), ..Default::default() };
         let change = Change { id, kind: ChangeKind::Put, kv, previous: PreviousVersion::Absent };
         let changes = if value_bytes == 0 { Vec::new() } else { vec![change] };
-        CommittedBatch { revision: Revision(revision), compacted: Revision(-1), changes }
+        CommittedBatch { revision: Revision(revision), compacted: Revision(-1), changes, omitted: None }
     }
 
     #[test]
     fn changes_past_the_bound_are_not_passed_on_while_others_wait() {
         let queue = Arc::new(WatchQueue::new());
         let mut feed = WatchFeed { queue: Arc::clone(&queue), bytes_max: 1_000 };
-        // The first batch passes whatever its size, and a batch without changes always passes.
-        for (revision, bytes) in [(2, 5_000), (3, 10), (3, 0)] {
+        for (revision, bytes) in [(2, 10), (3, 2_000), (4, 10)] {
             feed.publish(committed(revision, bytes));
         }
         let mut messages = Vec::new();
         queue.inbox.take(&mut messages, Duration::ZERO);
-        let [
-            WatchMessage::Changes(first, bytes),
-            WatchMessage::Input(WatchInput::Skipped { revision, .. }),
-            WatchMessage::Changes(last, 0),
-        ] = &messages[..]
-        else {
+        messages.dedup_by(join_batches);
+        let [WatchMessage::Changes(joined, bytes, _), WatchMessage::Changes(last, ..)] = &messages[..] else {
             panic!("{} messages of other kinds", messages.len());
         };
-        assert_eq!((first.changes.len(), *revision, last.changes.len()), (1, Revision(3), 0));
+        assert_eq!((joined.changes.len(), joined.revision), (2, Revision(3)));
+        assert_eq!((last.changes.len(), last.revision, last.omitted.is_some()), (0, Revision(4), true));
         queue.waiting_bytes.fetch_sub(*bytes, Ordering::AcqRel);
-        feed.publish(committed(4, 10));
+        feed.publish(committed(5, 10));
         let mut messages = Vec::new();
         queue.inbox.take(&mut messages, Duration::ZERO);
-        assert!(matches!(messages[..], [WatchMessage::Changes(..)]));
+        assert!(matches!(&messages[..], [WatchMessage::Changes(batch, ..)] if batch.changes.len() == 1));
     }
 
     #[test]

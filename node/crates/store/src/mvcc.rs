@@ -45,6 +45,7 @@ pub mod sink;
 mod size;
 pub(crate) mod startup;
 pub mod store;
+mod touched_keys;
 pub mod tree;
 pub mod usage;
 pub(crate) mod value_cache;
@@ -70,6 +71,7 @@ pub use read_budget::ReadBudget;
 pub use size::StoreSizes;
 pub use startup::{LoadedCheckpoint, open, open_with};
 pub use store::{KvHash, Store};
+pub use touched_keys::TouchedKeys;
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
 pub use versions::KeyVersions;

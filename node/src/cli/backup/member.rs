@@ -5,15 +5,13 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use futures::future::join_all;
 use kuorum_base::progress::Progress;
-use kuorum_net::channel::{Channel, TokenInterceptor};
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
-use tonic::Status;
 
-use crate::cli::access::MemberEndpoint;
 use crate::client::block_on;
+use crate::client::connection::{ClusterEndpoints, MemberConnection};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,25 +19,25 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct MemberBackupLists {
-    /// The response of the member that `--endpoints` names.
+    /// The response of the member that the command has connected to.
     pub(super) own: BackupListResponse,
     /// The names of the others, each with its response or error.
     pub(super) others: Vec<(String, Result<BackupListResponse>)>,
 }
 
 /// Has the member take a backup. Shows progress on standard error.
-pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
+pub(super) fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
     block_on(async {
-        let connection = member.access.log_in(&member.url).await?;
-        let mut client = BackupsClient::with_interceptor(connection.0.clone(), connection.1.clone());
+        let connection = MemberConnection::open(members).await?;
+        let mut client = BackupsClient::new(connection.service.clone());
         let taken = client.take(request);
         tokio::pin!(taken);
         let mut progress = Progress::new("backing up", 0);
         let taken = loop {
             tokio::select! {
-                taken = &mut taken => break taken.map_err(|status| status_error(&status))?.into_inner(),
+                taken = &mut taken => break taken.map_err(|status| connection.error_of(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                    if let Ok(listed) = list_at(connection.clone()).await {
+                    if let Ok(listed) = list_at(&connection).await {
                         progress.set(listed.under_way_bytes);
                     }
                 }
@@ -47,53 +45,52 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> Resul
         };
         if taken.backup.as_ref().is_some_and(|backup| backup.id.ends_with("-full")) {
             // The member may have lacked entries. Listing makes the others see the gap, and fill it if they have them.
-            list_others(member, connection).await;
+            list_others(members, &connection).await;
         }
         Ok(taken)
     })
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
-pub(super) fn list(member: &MemberEndpoint) -> Result<MemberBackupLists> {
+pub(super) fn list(members: &ClusterEndpoints) -> Result<MemberBackupLists> {
     block_on(async {
-        let connection = member.access.log_in(&member.url).await?;
+        let connection = MemberConnection::open(members).await?;
         // The others come first, so that this member's list includes the backups that they add.
-        let others = list_others(member, connection.clone()).await;
-        Ok(MemberBackupLists { own: list_at(connection).await?, others })
+        let others = list_others(members, &connection).await;
+        Ok(MemberBackupLists { own: list_at(&connection).await?, others })
     })
 }
 
-async fn list_at((channel, login): (Channel, TokenInterceptor)) -> Result<BackupListResponse> {
-    let mut client = BackupsClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
-    Ok(client.list(BackupListRequest {}).await.map_err(|status| status_error(&status))?.into_inner())
+async fn list_at(connection: &MemberConnection) -> Result<BackupListResponse> {
+    let mut client = BackupsClient::new(connection.service.clone()).max_decoding_message_size(usize::MAX);
+    Ok(connection
+        .in_time(client.list(BackupListRequest {}))
+        .await?
+        .map_err(|status| connection.error_of(&status))?
+        .into_inner())
 }
 
 /// Calls the other members at their client URLs. Uses only URLs with the endpoint's scheme, so that no password leaves TLS.
 async fn list_others(
-    member: &MemberEndpoint,
-    (channel, login): (Channel, TokenInterceptor),
+    members: &ClusterEndpoints,
+    connection: &MemberConnection,
 ) -> Vec<(String, Result<BackupListResponse>)> {
-    let mut cluster = ClusterClient::with_interceptor(channel, login);
+    let mut cluster = ClusterClient::new(connection.service.clone());
     // A member that refuses this refuses the list of backups too, with the reason.
     let Ok(listed) = cluster.member_list(MemberListRequest { linearizable: false }).await else { return Vec::new() };
     let listed = listed.into_inner();
     let own = listed.header.map(|header| header.member_id);
-    let scheme = |url: &str| url.split_once("://").map(|(scheme, _)| scheme.to_owned());
     let others = listed.members.into_iter().filter(|other| Some(other.id) != own && !other.is_learner);
     let responses = others.map(|other| async move {
         let call = async {
-            let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.url));
+            let urls = members.usable(&other.client_ur_ls);
+            let is_tls = |url: &str| url.starts_with("https://");
+            let url = urls.iter().find(|url| is_tls(url) == is_tls(&connection.endpoint));
             let url = url.ok_or_else(|| anyhow!("it has no client URL with the scheme of the endpoint"))?;
-            list_at(member.access.log_in(url).await?).await
+            list_at(&MemberConnection::to(members, url).await?).await
         };
         let response = tokio::time::timeout(OTHERS_TIMEOUT, call).await;
         (other.name, response.unwrap_or_else(|_| Err(anyhow!("it does not answer in time"))))
     });
     join_all(responses).await
-}
-
-fn status_error(status: &Status) -> anyhow::Error {
-    let message = status.message();
-    let reason = message.strip_prefix("kuorum: ").or(message.strip_prefix("etcdserver: ")).unwrap_or(message);
-    anyhow!("{}", if reason.is_empty() { status.code().description() } else { reason })
 }

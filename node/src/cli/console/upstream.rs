@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use anyhow::Result;
 use axum::body::Body;
@@ -11,8 +12,9 @@ use futures::stream::{self, StreamExt as _};
 use hyper::Response;
 use hyper::header::AUTHORIZATION;
 use kuorum_api::http::console;
+use kuorum_base::clock::Stopwatch;
 use kuorum_base::method::{Method, StreamingType};
-use kuorum_net::channel::{AuthChannel, Channel, TokenInterceptor};
+use kuorum_net::channel::{AuthChannel, TokenInterceptor};
 use kuorum_proto::kuorum::v1::IdentityRequest;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
@@ -21,16 +23,18 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status, Streaming};
 
-use crate::client::connection::{ClusterEndpoints, MemberConnection, is_transport_error};
+use crate::client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 
 /// The largest request is a component in base64.
 #[expect(clippy::cast_possible_truncation, reason = "a component has some megabytes")]
 const REQUEST_BYTES_MAX: usize = 2 * COMPONENT_BYTES_MAX as usize;
+/// How long a member is used without a check that it still serves, and how long that check may take.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Upstream {
     members: ClusterEndpoints,
-    /// The connection, without and with the login of KUORUM_USER. `None` after a failure: the next call tries all members.
-    connection: RefCell<Option<(Channel, AuthChannel)>>,
+    /// The connection, and the time since it was checked. `None` after a failure: the next call tries all members.
+    connection: RefCell<Option<(MemberConnection, Stopwatch)>>,
 }
 
 impl Upstream {
@@ -38,8 +42,8 @@ impl Upstream {
     pub(super) async fn open(members: ClusterEndpoints) -> Result<Self> {
         let mut connection = MemberConnection::open(&members).await?;
         let mut client = MonitorClient::new(connection.service.clone());
-        connection.call(async |_| client.identity(IdentityRequest {}).await).await?;
-        Ok(Self { members, connection: RefCell::new(Some((connection.channel, connection.service))) })
+        connection.call(async |_| client.identity(IdentityRequest::default()).await).await?;
+        Ok(Self { members, connection: RefCell::new(Some((connection, Stopwatch::start()))) })
     }
 
     pub(super) async fn call(&self, method: Method, request: Request) -> Result<Response<Body>, Status> {
@@ -75,7 +79,7 @@ impl Upstream {
         token: Option<AsciiMetadataValue>,
         requests: Vec<Bytes>,
     ) -> Result<(Option<Bytes>, Streaming<Bytes>), Status> {
-        let (channel, mut service) = self.connect().await?;
+        let MemberConnection { channel, mut service, .. } = self.connect().await?;
         let mut request = tonic::Request::new(stream::iter(requests));
         if method == Method::Watch {
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -91,13 +95,23 @@ impl Upstream {
         Ok((responses.message().await?, responses))
     }
 
-    async fn connect(&self) -> Result<(Channel, AuthChannel), Status> {
-        if let Some(connection) = self.connection.borrow().clone() {
-            return Ok(connection);
-        }
-        let opened = MemberConnection::open(&self.members).await;
-        let opened = opened.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-        Ok(self.connection.borrow_mut().insert((opened.channel, opened.service)).clone())
+    /// Moves on from a member that no longer serves, unless no other can be used.
+    async fn connect(&self) -> Result<MemberConnection, Status> {
+        let known = self.connection.borrow().clone();
+        let connection = match known {
+            Some((known, checked)) if checked.elapsed() < CHECK_INTERVAL || self.members.endpoints.len() == 1 => {
+                return Ok(known);
+            }
+            Some((known, _)) => match tokio::time::timeout(CHECK_INTERVAL, known.serves()).await {
+                Ok(Ok(true)) => known,
+                _ => MemberConnection::open(&self.members).await.unwrap_or(known),
+            },
+            None => MemberConnection::open(&self.members)
+                .await
+                .map_err(|error| Status::unavailable(format!("{error:#}")))?,
+        };
+        self.connection.replace(Some((connection.clone(), Stopwatch::start())));
+        Ok(connection)
     }
 
     fn explain(&self, status: Status) -> Status {
@@ -107,10 +121,6 @@ impl Upstream {
         }
         status
     }
-}
-
-fn has_stale_token(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
 }
 
 fn json_of(method: Method, message: &[u8]) -> Result<Vec<u8>, Status> {

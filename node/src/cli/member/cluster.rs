@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use kuorum_config::Url;
-use kuorum_net::channel::{AuthChannel, Channel, TokenInterceptor};
+use kuorum_net::channel::{AuthChannel, TokenInterceptor};
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest, StatusRequest};
@@ -19,8 +19,9 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use super::plan::View;
-use crate::client::login;
-use crate::client::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
+use crate::client::connection::{ClusterEndpoints, MemberConnection, has_stale_token};
+use crate::client::race::{Candidate, race};
+use crate::client::tls::CONNECT_TIMEOUT;
 
 /// Longer than a member's default request timeout of 7 s, so that the member can say what is wrong.
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);
@@ -36,25 +37,13 @@ pub(super) struct CallError {
     pub(super) text: String,
 }
 
+impl From<anyhow::Error> for CallError {
+    fn from(error: anyhow::Error) -> Self {
+        Self { code: Code::Unavailable, text: format!("{error:#}") }
+    }
+}
+
 impl CallError {
-    fn unavailable(text: String) -> Self {
-        Self { code: Code::Unavailable, text }
-    }
-
-    fn of(status: &Status, url: &str) -> Self {
-        // Only transport errors have a source.
-        match (std::error::Error::source(status), status.message()) {
-            (Some(_), _) => Self::unavailable(format!("the connection to {url} broke{}", certificate_hint(url))),
-            (None, _) if status.code() == Code::Unimplemented => {
-                Self { code: status.code(), text: format!("{url} is not a member of a Kuorum cluster") }
-            }
-            (None, text) if text.ends_with("user name is empty") => {
-                Self { code: status.code(), text: format!("{text}: set KUORUM_USER to NAME:PASSWORD") }
-            }
-            (None, text) => Self { code: status.code(), text: format!("{url}: {text}") },
-        }
-    }
-
     /// Whether the same call can't succeed later.
     pub(super) fn is_final(&self) -> bool {
         matches!(self.code, Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented)
@@ -78,8 +67,7 @@ pub(super) enum LearnerStatus {
 }
 
 pub(super) struct Cluster {
-    access: ClientTls,
-    endpoints: Vec<String>,
+    members: ClusterEndpoints,
     /// The client URLs of the voters that responded last.
     advertised: Vec<String>,
     /// The voters that did not.
@@ -90,9 +78,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Connects to the first of the endpoints that is a voter and has a quorum.
-    pub(super) async fn open(endpoints: Vec<String>, access: ClientTls) -> Result<Self, CallError> {
-        let voter = Voter::first(&access, &endpoints, |_| true).await?;
-        Ok(Self { access, endpoints, advertised: Vec::new(), silent: BTreeSet::new(), voter, has_failed: false })
+    pub(super) async fn open(members: ClusterEndpoints) -> Result<Self, CallError> {
+        let members = ClusterEndpoints { timeout: CALL_TIMEOUT, ..members };
+        let voter = Voter::first(&members, &members.endpoints, |_| true).await?;
+        Ok(Self { members, advertised: Vec::new(), silent: BTreeSet::new(), voter, has_failed: false })
     }
 
     pub(super) async fn view(&mut self) -> Result<View, CallError> {
@@ -147,15 +136,15 @@ impl Cluster {
     }
 
     async fn applied_index(&mut self, url: &str, id: u64) -> Option<u64> {
-        let channel = self.access.connect(url, |endpoint| endpoint).await.ok()?;
+        let channel = MemberConnection::connect(&self.members, url).await.ok()?.channel;
         // A learner logs nobody in. It accepts the tokens that voters have issued since it started.
         let status = async |token: TokenInterceptor| {
             MaintenanceClient::new(AuthChannel::new(channel.clone(), token)).status(StatusRequest {}).await
         };
-        let mut response = status(self.voter.token.clone()).await;
-        if response.as_ref().is_err_and(is_token_stale) {
-            self.voter.log_in().await.ok()?;
-            response = status(self.voter.token.clone()).await;
+        let mut response = status(self.voter.connection.token.clone()).await;
+        if response.as_ref().is_err_and(has_stale_token) {
+            self.voter.connection.log_in().await.ok()?;
+            response = status(self.voter.connection.token.clone()).await;
         }
         let response = response.ok()?.into_inner();
         (response.header?.member_id == id).then_some(response.raft_applied_index)
@@ -164,54 +153,48 @@ impl Cluster {
     /// Connects to a voter of this cluster whose id is wanted. It tries `preferred` first.
     async fn find(&self, preferred: &[String], is_wanted: impl Fn(u64) -> bool) -> Result<Voter, CallError> {
         let mut seen = BTreeSet::new();
-        let urls = preferred.iter().chain(&self.endpoints).chain(&self.advertised);
+        let urls = preferred.iter().chain(&self.members.endpoints).chain(&self.advertised);
         let urls: Vec<String> = urls.filter(|url| seen.insert(*url)).cloned().collect();
-        Voter::first(&self.access, &urls, |voter| voter.cluster_id == self.voter.cluster_id && is_wanted(voter.id))
+        Voter::first(&self.members, &urls, |voter| voter.cluster_id == self.voter.cluster_id && is_wanted(voter.id))
             .await
     }
 
-    /// The client URLs of a member that may be called. If `--endpoints` has TLS, no password or token is sent without it.
     fn client_urls(&self, member: &Member) -> Vec<String> {
-        let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
-        let is_usable = |url: &&String| url.starts_with("https://") || (!needs_tls && url.starts_with("http://"));
-        member.client_ur_ls.iter().filter(is_usable).cloned().collect()
+        self.members.usable(&member.client_ur_ls)
     }
 }
 
-/// The connection to one voter.
+/// The connection to one voter that has a quorum.
 pub(super) struct Voter {
     id: u64,
     cluster_id: u64,
-    url: String,
-    channel: Channel,
-    token: TokenInterceptor,
+    connection: MemberConnection,
+}
+
+impl Candidate for Voter {
+    fn is_good(&self) -> bool {
+        true
+    }
 }
 
 impl Voter {
-    async fn first(access: &ClientTls, urls: &[String], is_wanted: impl Fn(&Self) -> bool) -> Result<Self, CallError> {
-        let mut errors = Vec::new();
-        for url in urls {
-            match Self::open(access, url).await {
-                Ok(voter) if is_wanted(&voter) => return Ok(voter),
-                Ok(_) => errors.push(format!("{url} belongs to another member")),
-                Err(error) => errors.push(error.text),
-            }
-        }
-        errors.dedup();
-        Err(CallError::unavailable(errors.join("; ")))
+    async fn first(
+        members: &ClusterEndpoints,
+        urls: &[String],
+        is_wanted: impl Fn(&Self) -> bool,
+    ) -> Result<Self, CallError> {
+        let attempt = async |url: &str| {
+            Some(Self::open(members, url).await?)
+                .filter(&is_wanted)
+                .ok_or_else(|| anyhow::anyhow!("{url} belongs to another member"))
+        };
+        Ok(race(urls, attempt).await.first()?)
     }
 
-    async fn open(access: &ClientTls, url: &str) -> Result<Self, CallError> {
-        let connected = within(url, access.log_in(url)).await?;
-        let (channel, token) = connected.map_err(|error| CallError::unavailable(format!("{error:#}")))?;
-        let mut voter = Self { id: 0, cluster_id: 0, url: url.to_owned(), channel, token };
+    async fn open(members: &ClusterEndpoints, url: &str) -> Result<Self, CallError> {
+        let mut voter = Self { id: 0, cluster_id: 0, connection: MemberConnection::to(members, url).await? };
         let request = MemberListRequest { linearizable: true };
         let listed = voter.call(async |service| ClusterClient::new(service).member_list(request).await).await;
-        let listed =
-            listed.map_err(|error| match error.text.contains("etcdserver: ") && error.code == Code::Unavailable {
-                true => CallError::unavailable(format!("{error} (no membership change works without a quorum)")),
-                false => error,
-            });
         let header = listed?.header.unwrap_or_default();
         Ok(Self { id: header.member_id, cluster_id: header.cluster_id, ..voter })
     }
@@ -237,30 +220,14 @@ impl Voter {
         &mut self,
         call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
     ) -> Result<T, CallError> {
-        let mut response = within(&self.url, call(self.service())).await?;
-        if response.as_ref().is_err_and(is_token_stale) {
-            self.log_in().await?;
-            response = within(&self.url, call(self.service())).await?;
+        let connection = &mut self.connection;
+        let mut response = connection.in_time(call(connection.service.clone())).await?;
+        if response.as_ref().is_err_and(has_stale_token) {
+            connection.log_in().await?;
+            response = connection.in_time(call(connection.service.clone())).await?;
         }
-        response.map(Response::into_inner).map_err(|status| CallError::of(&status, &self.url))
+        response
+            .map(Response::into_inner)
+            .map_err(|status| CallError { code: status.code(), text: connection.error_of(&status).to_string() })
     }
-
-    async fn log_in(&mut self) -> Result<(), CallError> {
-        let token = within(&self.url, login::from_environment(&self.channel)).await?;
-        self.token = token.map_err(|error| CallError::unavailable(format!("{error:#}")))?;
-        Ok(())
-    }
-
-    fn service(&self) -> AuthChannel {
-        AuthChannel::new(self.channel.clone(), self.token.clone())
-    }
-}
-
-fn is_token_stale(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
-}
-
-async fn within<T>(url: &str, call: impl Future<Output = T>) -> Result<T, CallError> {
-    let late = |_| CallError::unavailable(format!("{url} did not answer within {} s", CALL_TIMEOUT.as_secs()));
-    timeout(CALL_TIMEOUT, call).await.map_err(late)
 }

@@ -47,9 +47,9 @@ pub(in crate::cli) struct ReplaceArgs {
 }
 
 pub(super) fn execute(ReplaceArgs { old, with, output, cluster }: ReplaceArgs) -> Result<()> {
-    let ClusterEndpoints { endpoints, access, timeout } = cluster.resolve()?;
+    let members @ ClusterEndpoints { timeout, .. } = cluster.resolve()?;
     crate::client::block_on(async {
-        let mut cluster = Cluster::open(endpoints, access).await.map_err(|error| {
+        let mut cluster = Cluster::open(members).await.map_err(|error| {
             let is_gone = error.text.contains("Connection refused");
             anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })
         })?;

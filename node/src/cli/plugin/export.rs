@@ -57,8 +57,9 @@ pub(super) fn export(cluster: &ClusterFlags, output: OutputFormat, export: &Expo
 
 async fn download(connection: &mut MemberConnection, export: &ExportArgs) -> Result<(PluginRevision, Bytes)> {
     let name = &export.name;
-    let request = PluginInspectRequest { name: name.clone(), serializable: false };
-    let plugin = connection.call(async |client| client.inspect(request).await).await?.plugin;
+    let request = |serializable| PluginInspectRequest { name: name.clone(), serializable };
+    let plugin =
+        connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?.plugin;
     let revision = choose(plugin.context("the answer holds no plugin")?, export.revision)?;
     if export.signature_out.is_some() && revision.signature.is_empty() {
         bail!("revision {} of {name} is not signed: leave out --signature-out", revision.number);

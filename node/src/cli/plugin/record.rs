@@ -87,9 +87,9 @@ async fn write_until(
 /// Waits until each member has responded once more, or is unreachable. One that stalled briefly still has records to send.
 async fn ping_all(members: &ClusterEndpoints) {
     for endpoint in &members.endpoints {
-        if let Ok(mut connection) = MemberConnection::to(members, endpoint).await {
+        if let Ok(connection) = MemberConnection::connect(members, endpoint).await {
             // A member that does not respond sends no records either.
-            connection.check_responds().await.ok();
+            connection.serves().await.ok();
         }
     }
 }

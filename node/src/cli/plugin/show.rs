@@ -17,8 +17,8 @@ use crate::client::output::{self, OutputFormat, hex, member_label, mode_text};
 const HASH_SHOWN_DIGITS: usize = 12;
 
 pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> Result<bool> {
-    let request = PluginListRequest { serializable: false };
-    let response = connection.call(async |client| client.list(request).await).await?;
+    let response =
+        connection.read(async |client, serializable| client.list(PluginListRequest { serializable }).await).await?;
     match output {
         OutputFormat::Json => output::json(&json!({
             "policy_epoch": response.policy_epoch,
@@ -82,8 +82,8 @@ fn backup_failure_text(failure: &PluginBackupFailure) -> String {
 }
 
 pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
-    let request = PluginInspectRequest { name: name.to_owned(), serializable: false };
-    let response = connection.call(async |client| client.inspect(request).await).await?;
+    let request = |serializable| PluginInspectRequest { name: name.to_owned(), serializable };
+    let response = connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?;
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
     let plugin = plugin.context("the answer holds no plugin")?;
     if output == OutputFormat::Json {

@@ -21,7 +21,7 @@ pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat
         };
         match shown {
             Ok(()) => return Ok(true),
-            Err(status) if is_auth_error(&status) => connection.log_in_again().await?,
+            Err(status) if is_auth_error(&status) => connection.log_in().await?,
             Err(status) => return Err(connection.error_of(&status)),
         }
         lines = connection.call(async |client| client.tail(request.clone()).await).await?;

@@ -5,20 +5,20 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 
-use crate::client::tls::ClientTls;
+use crate::client::connection::{ClusterEndpoints, MemberConnection};
 
 const HASH_BYTES: usize = 32;
 
 /// Saves a snapshot. Returns etcdctl's message.
-pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> Result<String> {
-    let version = write_file(file, |out| crate::client::block_on(receive(endpoint, access, out)))?;
+pub(super) fn save(members: &ClusterEndpoints, file: &Path) -> Result<String> {
+    let version = write_file(file, |out| crate::client::block_on(receive(members, out)))?;
     Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
 }
 
@@ -48,13 +48,11 @@ pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) 
 }
 
 /// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.
-async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> Result<String> {
-    let (channel, login) = access.log_in(endpoint).await?;
-    let mut client = MaintenanceClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
-    let refused = |status: tonic::Status| {
-        let hint = std::error::Error::source(&status).map_or("", |_| crate::client::tls::certificate_hint(endpoint));
-        anyhow!("{endpoint}: {}{hint}", status.message())
-    };
+async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
+    let connection = MemberConnection::open(members).await?;
+    connection.warn_if_stale().await?;
+    let mut client = MaintenanceClient::new(connection.service.clone()).max_decoding_message_size(usize::MAX);
+    let (endpoint, refused) = (&connection.endpoint, |status| connection.error_of(&status));
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
     let mut progress = None;

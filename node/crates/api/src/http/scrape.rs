@@ -67,6 +67,12 @@ fn sample(node: &Node) {
     let client_buffer = metrics.client_buffer();
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);
+    metrics.watch_lag().seconds.set(node.watch.lag().as_secs_f64());
+    metrics.watch_lag().slowest_seconds.set(node.watch.lagging().first().map_or(0.0, |it| it.lag_ms as f64 / 1e3));
+    metrics.set_disk(node.admitter.disk_free_bytes() as f64, kuorum_base::files::WAL_WRITES.oldest().as_secs_f64());
+    let mut certificates = crate::service::monitor::certificates(node);
+    certificates.sort_by_key(|certificate| std::cmp::Reverse(certificate.not_after_s));
+    certificates.iter().for_each(|it| metrics.set_certificate_expiry(&it.role, it.not_after_s as f64));
     let mvcc = &metrics.mvcc;
     let sizes = node.sizes();
     mvcc.db_bytes.set(sizes.allocated_bytes as f64);

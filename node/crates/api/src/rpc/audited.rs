@@ -8,8 +8,7 @@ use kuorum_base::metrics::CODES;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::call::Call;
-use super::io_workers::ApiContext;
+use super::context::ApiContext;
 use crate::audit::{AuditEntry, AuditLog};
 use crate::service::caller::Caller;
 use crate::service::users::name_of;
@@ -31,15 +30,15 @@ pub(super) struct AuditedCall {
 
 impl AuditedCall {
     /// `None` when the audit log is off.
-    pub(super) fn begin(call: &Call) -> Option<Box<Self>> {
-        let audit = call.api.options.audit.clone()?;
+    pub(super) fn begin(api: &Arc<ApiContext>, caller: &Arc<Caller>, method: Method) -> Option<Box<Self>> {
+        let audit = api.options.audit.clone()?;
         Some(Box::new(Self {
             audit,
-            api: Arc::clone(&call.api),
-            caller: Arc::clone(&call.caller),
-            method: call.method,
+            api: Arc::clone(api),
+            caller: Arc::clone(caller),
+            method,
             begun: Instant::now(),
-            user: name_of(&call.api.node, &call.caller),
+            user: name_of(&api.node, caller),
             request: OnceLock::new(),
         }))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::metrics::Counter;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use hyper::header::{AUTHORIZATION, HeaderMap};
+use hyper::header::HeaderMap;
 use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::metrics;
 use kuorum_state::refusal::Refusal;
@@ -16,16 +16,16 @@ use tonic::Code;
 
 use super::audited::AuditedCall;
 use super::client::ClientState;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{Encoding, Inflater};
-use super::io_workers::{ApiContext, becomes_true};
 use crate::service;
 use crate::service::caller::Caller;
 
 /// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that is
 /// never dropped.
 const VERSIONS_MAX: usize = 32;
-/// Longer values are not real versions, and would stay in memory for the whole call.
+/// Longer values are not real versions.
 const VERSION_BYTES_MAX: usize = 32;
 /// The label for versions beyond these limits.
 const OTHER_VERSION: &str = "other";
@@ -44,8 +44,38 @@ pub(super) struct Call {
     pub(super) deadline: Option<Instant>,
     pub(super) encoding: Encoding,
     requires_leader: bool,
-    /// `None` when the client's API version is not valid UTF-8.
-    version: Option<String>,
+    /// The client's API version, as an index into this I/O worker's counters. `None` when it is not valid UTF-8.
+    version: Option<usize>,
+}
+
+/// The first value of each header that matters. One pass costs less than a lookup for each.
+#[derive(Default)]
+struct Metadata<'a> {
+    version: Option<&'a [u8]>,
+    encoding: Option<&'a [u8]>,
+    timeout: Option<&'a [u8]>,
+    token: Option<&'a [u8]>,
+    authorization: Option<&'a [u8]>,
+    requires_leader: Option<&'a [u8]>,
+}
+
+impl<'a> Metadata<'a> {
+    fn of(headers: &'a HeaderMap) -> Self {
+        let mut metadata = Self::default();
+        for (name, value) in headers {
+            let field = match name.as_str() {
+                "client-api-version" => &mut metadata.version,
+                "grpc-encoding" => &mut metadata.encoding,
+                "grpc-timeout" => &mut metadata.timeout,
+                "token" => &mut metadata.token,
+                "authorization" => &mut metadata.authorization,
+                "hasleader" => &mut metadata.requires_leader,
+                _ => continue,
+            };
+            field.get_or_insert(value.as_bytes());
+        }
+        metadata
+    }
 }
 
 impl Call {
@@ -55,26 +85,21 @@ impl Call {
         method: Method,
         headers: &HeaderMap,
     ) -> Result<Self, RpcError> {
-        let version = match headers.get("client-api-version") {
-            None => Some("unknown".to_owned()),
-            Some(version) => std::str::from_utf8(version.as_bytes()).ok().map(|version| {
-                let is_short = version.len() <= VERSION_BYTES_MAX;
-                if is_short { version } else { OTHER_VERSION }.to_owned()
-            }),
-        };
-        let encoding = encoding(headers, &api, &client)?;
+        let metadata = Metadata::of(headers);
+        let version = metadata.version.map_or(Ok("unknown"), std::str::from_utf8).ok().map(version_slot);
+        let encoding = encoding(metadata.encoding, &api, &client)?;
         Ok(Self {
             api,
             // The token is kept even with authentication off, since this member's state may be stale.
-            caller: match token(headers) {
+            caller: match metadata.token.or(metadata.authorization).map(token) {
                 None => Arc::clone(client.caller()),
                 Some(token) => client.caller().with_token(token),
             },
             client,
             method,
-            deadline: deadline(headers)?,
+            deadline: deadline(metadata.timeout)?,
             encoding,
-            requires_leader: headers.get("hasleader").is_some_and(|value| value == "true"),
+            requires_leader: metadata.requires_leader == Some(b"true"),
             version,
         })
     }
@@ -87,10 +112,11 @@ impl Call {
         if self.method.reads_keys() && self.api.node.is_corrupt() {
             return Err(Refusal::Corrupt.into());
         }
-        let Some(version) = &self.version else {
+        let Some(version) = self.version else {
             return Err(RpcError::InvalidClientVersion);
         };
-        count_version(self.method, version);
+        let kind = usize::from(self.method.kind() != StreamingType::Unary);
+        VERSIONS.with_borrow(|versions| versions[version].1[kind].increment(1));
         if self.requires_leader && self.api.node.consensus.status().leader.is_none() {
             return Err(Refusal::NoLeader.into());
         }
@@ -131,30 +157,29 @@ async fn loses_leader(api: &ApiContext) {
     }
 }
 
-/// The auth token, from either of etcd's headers. One that is not valid UTF-8 matches no user.
-fn token(headers: &HeaderMap) -> Option<String> {
-    let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION))?;
+/// An auth token that is not valid UTF-8 matches no user.
+fn token(token: &[u8]) -> String {
     if token.len() > TOKEN_BYTES_MAX {
         // Replaced by an invalid token, so that it does not stay in memory for the whole call.
-        return Some(String::new());
+        return String::new();
     }
-    let text = String::from_utf8_lossy(token.as_bytes());
-    Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned())
+    let text = String::from_utf8_lossy(token);
+    text.strip_prefix("Bearer ").unwrap_or(&text).to_owned()
 }
 
-fn encoding(headers: &HeaderMap, api: &ApiContext, client: &ClientState) -> Result<Encoding, RpcError> {
-    match headers.get("grpc-encoding").map(|value| value.as_bytes()) {
+fn encoding(name: Option<&[u8]>, api: &ApiContext, client: &ClientState) -> Result<Encoding, RpcError> {
+    match name {
         None | Some(b"identity" | b"") => Ok(Encoding::Identity),
         Some(b"gzip") => Ok(Encoding::Gzip(Inflater { client: client.address, pool: api.node.pools.medium.clone() })),
         Some(other) => Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
     }
 }
 
-fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, RpcError> {
-    let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
-    match value.to_str().ok().and_then(parse_timeout) {
+fn deadline(timeout: Option<&[u8]>) -> Result<Option<Instant>, RpcError> {
+    let Some(value) = timeout else { return Ok(None) };
+    match std::str::from_utf8(value).ok().and_then(parse_timeout) {
         Some(timeout) => Ok(Instant::now().checked_add(timeout)),
-        None => Err(RpcError::MalformedTimeout(String::from_utf8_lossy(value.as_bytes()).into_owned())),
+        None => Err(RpcError::MalformedTimeout(String::from_utf8_lossy(value).into_owned())),
     }
 }
 
@@ -181,20 +206,17 @@ thread_local! {
     static VERSIONS: RefCell<Vec<(String, [Counter; 2])>> = const { RefCell::new(Vec::new()) };
 }
 
-fn count_version(method: Method, version: &str) {
-    let kind = usize::from(method.kind() != StreamingType::Unary);
+fn version_slot(version: &str) -> usize {
     VERSIONS.with_borrow_mut(|versions| {
-        if let Some((_, counters)) = versions.iter().find(|(known, _)| known == version) {
-            counters[kind].increment(1);
-            return;
-        }
-        let version = if versions.len() < VERSIONS_MAX { version } else { OTHER_VERSION };
-        let counters = ["unary", "stream"].map(|kind| metrics::get().client_requests(kind, version));
-        counters[kind].increment(1);
-        if versions.len() < VERSIONS_MAX {
-            versions.push((version.to_owned(), counters));
-        }
-    });
+        let fits = versions.len() < VERSIONS_MAX && version.len() <= VERSION_BYTES_MAX;
+        let label = if fits { version } else { OTHER_VERSION };
+        let find = |wanted| versions.iter().position(|(known, _)| known == wanted);
+        find(version).or_else(|| find(label)).unwrap_or_else(|| {
+            versions
+                .push((label.to_owned(), ["unary", "stream"].map(|kind| metrics::get().client_requests(kind, label))));
+            versions.len() - 1
+        })
+    })
 }
 
 /// Records a call's metrics and audit line. If it is dropped before `end`, the call counts as canceled by the client.
@@ -205,8 +227,11 @@ pub(super) struct CallRecorder {
     is_open: bool,
     /// Set only when the audit log is on.
     audited: Option<Box<AuditedCall>>,
+    api: Arc<ApiContext>,
     /// Set only for streams, whose messages are sampled one by one.
-    stream: Option<(Arc<ApiContext>, Arc<Caller>)>,
+    stream: Option<Arc<Caller>>,
+    /// The sample of a unary call, if it got one.
+    pub(super) sample: Option<Arc<service::activity::Sample>>,
 }
 
 impl CallRecorder {
@@ -214,8 +239,9 @@ impl CallRecorder {
         let (methods, method) = (&metrics::get().methods, call.method);
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
-        let stream = (method.kind() != StreamingType::Unary).then(|| (Arc::clone(&call.api), Arc::clone(&call.caller)));
-        Self { method, started, is_open: true, audited: AuditedCall::begin(call), stream }
+        let stream = (method.kind() != StreamingType::Unary).then(|| Arc::clone(&call.caller));
+        let audited = AuditedCall::begin(&call.api, &call.caller, method);
+        Self { method, started, is_open: true, audited, api: Arc::clone(&call.api), stream, sample: None }
     }
 
     pub(super) fn received(&self) {
@@ -224,8 +250,8 @@ impl CallRecorder {
 
     pub(super) fn received_on_stream(&self, message: &Bytes) {
         self.received();
-        if let Some((api, caller)) = &self.stream {
-            service::activity::count(&api.node, caller, self.method, message);
+        if let Some(caller) = &self.stream {
+            service::activity::count(&self.api.node, caller, self.method, message);
         }
     }
 
@@ -244,6 +270,10 @@ impl CallRecorder {
         if std::mem::take(&mut self.is_open) {
             let seconds = self.started.map(|started| started.elapsed().as_secs_f64());
             metrics::get().methods.count_handled(self.method, code as usize, seconds);
+            // Most streams end when their client cancels them.
+            if code != Code::Ok && (code != Code::Cancelled || self.stream.is_none()) {
+                self.api.node.activity.count_error(self.method, metrics::CODES[code as usize], self.sample.as_deref());
+            }
             if let Some(audited) = &self.audited {
                 audited.end(code);
             }

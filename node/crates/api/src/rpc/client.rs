@@ -14,10 +14,11 @@ use kuorum_base::warn;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id};
 
-use super::connection::CONNECTION_WINDOW_BYTES;
 use super::listen::ListenerRole;
 use crate::service::caller::Caller;
 
+/// The HTTP/2 flow control window of a connection.
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// One concurrent call is allowed per this many bytes of the budget.
 const CALL_BYTES: usize = 4 << 10;
 const CALLS_MIN: usize = 10_000;

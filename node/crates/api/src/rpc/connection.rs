@@ -8,22 +8,20 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::fmt::Display;
 use std::future::{poll_fn, ready};
+use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Context;
 use std::time::Duration;
 
 use axum::Router;
-use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, Version};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use hyper_util::server::graceful::GracefulConnection;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use kuorum_base::{debug, warn};
 use kuorum_state::refusal::Refusal;
 use tokio::net::TcpStream;
@@ -31,14 +29,16 @@ use tokio::time::Instant;
 use tower::Service as _;
 
 use super::client::{ClientState, OpenCall};
+use super::connection_slots::ConnectionSlot;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::establish::{Established, HttpSocket, establish};
 use super::gateway::UpgradeTask;
-use super::inbound::{CountedBody, InboundSocket, PollCounter};
-use super::io_workers::{AcceptedSocket, ApiContext, becomes_true};
-use super::listen::ListenerRole;
-use super::reply::{self, OpenReply, ReplyBody};
-use super::{console, gateway, grpc};
+use super::inbound::InboundSocket;
+use super::listen::{ListenEndpoint, ListenerRole};
+use super::reply::{self, OpenReply, ReplyBody, ResponseFuture};
+use super::request_body::{CountedBody, IncomingBody};
+use super::{console, gateway, grpc, http2};
 use crate::http::{self, ForeignOrigin};
 
 /// The buffer size of an HTTP/1.1 connection, which bounds the request head.
@@ -48,16 +48,6 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// The content type of gRPC requests, which may have an encoding as a suffix.
 const GRPC: &[u8] = b"application/grpc";
-/// The flow control window of a stream. It fits the largest message at the default limit, which saves a round trip.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
-const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// Bytes of all headers of one request.
-const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// Streams that a client may reset before they are accepted. hyper's default of 20 disconnects legitimate clients that cancel a
-/// burst of calls. Without a limit, a rapid reset attack could keep a core busy.
-const PENDING_RESETS_MAX: usize = 1024;
 
 /// How often an I/O worker logs a request from a disallowed origin. A web page can send them endlessly.
 const ORIGIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,6 +55,14 @@ const ORIGIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 thread_local! {
     /// When this I/O worker last logged one.
     static ORIGIN_LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// An accepted socket, queued for an I/O worker.
+pub(super) struct AcceptedSocket {
+    pub(super) socket: std::net::TcpStream,
+    pub(super) address: SocketAddr,
+    pub(super) endpoint: ListenEndpoint,
+    pub(super) slot: ConnectionSlot,
 }
 
 /// The HTTP routers for each kind of listener. Cheap to clone.
@@ -95,6 +93,7 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
     let established = tokio::select! {
         established = establish(socket, &endpoint, &client) => established,
         () = &mut idle => return,
+        () = becomes_true(api.stopping.clone()) => return,
     };
     match established {
         None => {}
@@ -103,7 +102,7 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
             drop(idle);
             api.node.peers.accept(socket, slot);
         }
-        Some(Established::Http(socket)) => {
+        Some(Established::Http(socket, version)) => {
             let evicted = poll_fn(|cx| {
                 if client.is_active() {
                     idle.disarm();
@@ -111,76 +110,77 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
                 Pin::new(&mut idle).poll(cx)
             });
             tokio::select! {
-                () = serve_http(&api, routes, socket, &client) => {}
+                () = serve_http(&api, routes, (socket, version), &client) => {}
                 () = evicted => {}
             }
         }
     }
 }
 
-async fn serve_http(api: &Arc<ApiContext>, routes: Routers, socket: HttpSocket, client: &Arc<ClientState>) {
+async fn serve_http(
+    api: &Arc<ApiContext>,
+    routes: Routers,
+    (socket, version): (HttpSocket, Version),
+    client: &Arc<ClientState>,
+) {
     let is_secure = matches!(socket, HttpSocket::Secure(_));
-    let builder = builder(api, client.role);
     let routes = match client.role {
         ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp => routes.client,
         ListenerRole::Metrics => routes.metrics,
         ListenerRole::Peer => routes.peer,
     };
-    let upgraded = UpgradeTask::default();
-    let service = service_fn(|request: Request<Incoming>| {
+    let begin = |request: Request<CountedBody>| {
         client.record_request();
-        let mut request = request.map(|body| CountedBody::new(body, client, api));
-        // Only HTTP/1.1 can be upgraded to a WebSocket, so gRPC calls allocate no extension map.
-        if request.version() != Version::HTTP_2 {
-            request.extensions_mut().insert(upgraded.clone());
-        }
         let open = OpenCall::begin(&api.calls, client);
         let response = match open {
             Some(_) => route(api, &routes, client, request, is_secure),
             None => Box::pin(ready(refuse(&request, client))),
         };
-        async move { Ok::<_, Infallible>(response.await.map(|reply| OpenReply { reply, _call: open })) }
-    });
-    let polls = PollCounter::default();
-    let socket = TokioIo::new(InboundSocket::new(socket, polls.clone(), Arc::clone(client)));
-    match client.role {
-        ListenerRole::Client | ListenerRole::ClientHttp => {
-            until_closed(api, builder.serve_connection_with_upgrades(socket, service), polls).await;
-            tokio::select! {
-                () = upgraded.run() => {}
-                () = becomes_true(api.stopping.clone()) => {}
-            }
-        }
-        ListenerRole::Grpc | ListenerRole::Metrics | ListenerRole::Peer => {
-            until_closed(api, builder.serve_connection(socket, service), polls).await;
-        }
+        (response, open)
+    };
+    let closed = if version == Version::HTTP_2 {
+        let counted = |body| CountedBody::new(IncomingBody::Http2(body), client, api);
+        Box::pin(http2::serve(api, socket, client, |request| begin(request.map(counted)))).await
+    } else {
+        Box::pin(serve_http1(api, socket, client, begin)).await
+    };
+    if let Err(error) = closed {
+        // A disconnect or protocol error of the client is no fault of this process.
+        debug!("a client connection ended with an error", error = error.to_string());
     }
 }
 
-/// Serves requests until either side closes the connection, or the node stops. Boxed, because the compiler cannot otherwise prove
-/// that the future is `Send`.
-fn until_closed<'a, C>(api: &'a ApiContext, connection: C, polls: PollCounter) -> BoxFuture<'a, ()>
-where
-    C: GracefulConnection<Error: Display + Send> + Send + 'a,
-{
-    Box::pin(async move {
-        let mut connection = pin!(connection);
-        let poll = |connection: Pin<&mut C>, cx: &mut Context<'_>| {
-            polls.next();
-            connection.poll(cx)
-        };
-        let closed = tokio::select! {
-            closed = poll_fn(|cx| poll(connection.as_mut(), cx)) => closed,
+/// Serves requests, and then the WebSocket if there is one, until either side closes the connection or the node stops.
+async fn serve_http1(
+    api: &Arc<ApiContext>,
+    socket: HttpSocket,
+    client: &Arc<ClientState>,
+    begin: impl Fn(Request<CountedBody>) -> (ResponseFuture, Option<OpenCall>),
+) -> io::Result<()> {
+    let upgraded = UpgradeTask::default();
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(upgraded.clone());
+        let (response, open) = begin(request.map(|body| CountedBody::new(IncomingBody::Http1(body), client, api)));
+        async move { Ok::<_, Infallible>(response.await.map(|reply| OpenReply { reply, _call: open })) }
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX).writev(true);
+    let socket = TokioIo::new(InboundSocket::new(socket, Arc::clone(client)));
+    let closed = {
+        let mut connection = pin!(builder.serve_connection(socket, service).with_upgrades());
+        tokio::select! {
+            closed = &mut connection => closed,
             () = becomes_true(api.stopping.clone()) => {
                 connection.as_mut().graceful_shutdown();
-                poll_fn(|cx| poll(connection.as_mut(), cx)).await
+                connection.await
             }
-        };
-        if let Err(error) = closed {
-            // A disconnect or protocol error of the client is no fault of this process.
-            debug!("a client connection ended with an error", error = error.to_string());
         }
-    })
+    };
+    tokio::select! {
+        () = upgraded.run() => {}
+        () = becomes_true(api.stopping.clone()) => {}
+    }
+    closed.map_err(io::Error::other)
 }
 
 /// Refuses a request because too many are in flight.
@@ -218,7 +218,7 @@ fn route(
     client: &Arc<ClientState>,
     mut request: Request<CountedBody>,
     is_secure: bool,
-) -> grpc::ResponseFuture {
+) -> ResponseFuture {
     if let Err(foreign) = api.options.access.check_origin(request.uri().path(), request.headers()) {
         return Box::pin(ready(refuse_origin(&request, client, foreign)));
     }
@@ -236,33 +236,4 @@ fn route(
         let Ok(response): Result<Response<axum::body::Body>, Infallible> = routes.call(request).await;
         response.map(|body| ReplyBody::Http(body, client))
     })
-}
-
-fn builder(api: &ApiContext, role: ListenerRole) -> Builder<TokioExecutor> {
-    let options = &api.options;
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(HEAD_BYTES_MAX)
-        // Forced, because `InboundSocket` denies vectored writes until its first write. hyper would then copy response bodies.
-        .writev(true);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        .max_concurrent_streams(options.concurrent_streams_max)
-        .keep_alive_interval(options.keepalive_interval)
-        .keep_alive_timeout(options.keepalive_timeout);
-    match role {
-        ListenerRole::Client => builder,
-        ListenerRole::Grpc => builder.http2_only(),
-        ListenerRole::ClientHttp | ListenerRole::Metrics | ListenerRole::Peer => builder.http1_only(),
-    }
 }

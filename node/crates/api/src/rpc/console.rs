@@ -9,8 +9,8 @@ use axum::routing::any;
 use hyper::Response;
 use tonic::Status;
 
+use super::context::ApiContext;
 use super::gateway;
-use super::io_workers::ApiContext;
 use crate::http::{OverTls, console};
 
 pub(super) fn routes(api: &Arc<ApiContext>) -> Router {

@@ -15,11 +15,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper::Version;
 use kuorum_base::{debug, warn};
 use kuorum_net::tls::{ClientCertificate, TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -49,7 +50,7 @@ pub(super) enum HttpSocket {
 /// An established connection: from a peer, or from an HTTP client.
 pub(super) enum Established {
     Peer(transport::PeerSocket),
-    Http(HttpSocket),
+    Http(HttpSocket, Version),
 }
 
 /// Establishes a connection. `None` if it was closed or rejected.
@@ -77,14 +78,24 @@ pub(super) async fn establish(
 async fn establish_plain(socket: TcpStream, role: ListenerRole) -> Option<Established> {
     let prefix = match role {
         ListenerRole::Peer => &MAGIC,
-        ListenerRole::Client | ListenerRole::Grpc => PREFACE,
-        ListenerRole::ClientHttp | ListenerRole::Metrics => return Some(Established::Http(HttpSocket::Plain(socket))),
+        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp => PREFACE,
+        ListenerRole::Metrics => return Some(Established::Http(HttpSocket::Plain(socket), Version::HTTP_11)),
     };
     let begins = tokio::time::timeout(PREFACE_TIMEOUT, begins_with(&socket, prefix)).await.ok()?.ok()?;
     if begins && role == ListenerRole::Peer {
         return Some(Established::Peer(blocking(socket)?.into()));
     }
-    Some(Established::Http(HttpSocket::Plain(socket)))
+    Some(Established::Http(HttpSocket::Plain(socket), version(role, begins)))
+}
+
+fn version(role: ListenerRole, has_preface: bool) -> Version {
+    match role {
+        ListenerRole::Grpc => Version::HTTP_2,
+        ListenerRole::Client | ListenerRole::ClientHttp if has_preface => Version::HTTP_2,
+        ListenerRole::Client | ListenerRole::ClientHttp | ListenerRole::Metrics | ListenerRole::Peer => {
+            Version::HTTP_11
+        }
+    }
 }
 
 /// Converts the socket to blocking mode, for a dedicated thread. `None` if the connection is closed.
@@ -138,7 +149,13 @@ async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: 
             let (socket, tls) = stream.into_inner();
             Some(Established::Peer(transport::PeerSocket::accepted(blocking(socket)?, tls)))
         }
-        Ok(Ok(stream)) => Some(Established::Http(HttpSocket::Secure(Box::new(stream)))),
+        Ok(Ok(mut stream)) => {
+            // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to tell PRI from POST.
+            let is_announced = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+            let first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf()).await.ok()?.ok()?;
+            let has_preface = first.iter().zip(PREFACE).all(|(a, b)| a == b) && (first.len() > 1 || is_announced);
+            Some(Established::Http(HttpSocket::Secure(Box::new(stream)), version(client.role, has_preface)))
+        }
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             // Only at debug level, since every TCP health probe causes this.
             debug!("a connection ended during the TLS handshake", "remote-addr" = client.address.to_string());

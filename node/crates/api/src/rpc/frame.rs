@@ -19,9 +19,9 @@ use futures::stream::{BoxStream, StreamExt as _};
 use hyper::body::{Body, Frame};
 
 use super::error::RpcError;
-use super::inbound;
 use super::partial::{PartialRequest, PartialRequests};
 use super::reply::HEADER_BYTES;
+use super::request_body::CountedBody;
 use crate::service::thread_pool::ThreadPool;
 
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
@@ -29,16 +29,16 @@ const INLINE_INFLATE_BYTES_MAX: usize = 32 << 10;
 
 /// The framed messages that a client sends in one call.
 pub(crate) enum RequestStream {
-    Grpc(inbound::CountedBody),
+    Grpc(CountedBody),
     /// From the JSON gateway, which frames them.
     Json(BoxStream<'static, Bytes>),
 }
 
 impl Body for RequestStream {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         match &mut *self {
             Self::Grpc(body) => Pin::new(body).poll_frame(cx),
             Self::Json(messages) => messages.poll_next_unpin(cx).map(|next| next.map(|data| Ok(Frame::data(data)))),

@@ -30,10 +30,10 @@ use kuorum_state::refusal::Refusal;
 
 use super::call::Call;
 use super::client::ClientState;
+use super::context::{ApiContext, RpcOptions};
 use super::error::RpcError;
 use super::frame::RequestStream;
-use super::io_workers::ApiContext;
-use super::{RpcOptions, grpc};
+use super::grpc;
 use crate::http::gateway::{self, ErrorBody};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");

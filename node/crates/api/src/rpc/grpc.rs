@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
@@ -25,11 +24,11 @@ use tonic::{Code, Status};
 
 use super::call::{Call, CallRecorder};
 use super::client::ClientState;
+use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{MessageDecoder, RequestStream};
-use super::inbound::CountedBody;
-use super::io_workers::{ApiContext, becomes_true};
-use super::reply::{self, ReplyBody};
+use super::reply::{self, ReplyBody, ResponseFuture};
+use super::request_body::CountedBody;
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
@@ -39,9 +38,6 @@ use crate::service::{
     Node, activity, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin,
     quota, upgrade,
 };
-
-/// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
-pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 type Messages = MessageDecoder<RequestStream>;
 
@@ -258,11 +254,12 @@ where
     let node = &call.api.node;
     let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
     metrics::get().client.received_bytes.increment(message.len() as u64);
-    activity::count(node, &call.caller, call.method, &message);
+    let sample = activity::count(node, &call.caller, call.method, &message);
     let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
     let request = decode(node, message)?;
     let recorder = recorder.insert(CallRecorder::start(call));
     recorder.received();
+    recorder.sample = sample;
     if let (Some(audited), Some(message)) = (recorder.audited(), &audit_copy) {
         audited.keep_request(message);
     }
@@ -271,7 +268,9 @@ where
     call.check().await?;
     call.authorize().await?;
     let response = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
-    let (response, bytes) = reply::unary(encoded(call, response).await?, &call.client);
+    let response = encoded(call, response).await?;
+    recorder.sample.iter().for_each(|sample| sample.answered(&response.first));
+    let (response, bytes) = reply::unary(response, &call.client);
     recorder.sent(1, bytes);
     Ok(response)
 }

@@ -11,19 +11,12 @@ pub mod fuzz;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use http_body_util::BodyExt as _;
-use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::runtime::Handle;
 
 use super::authority::HeaderBlock;
 use super::client::ClientState;
-use super::io_workers::{ApiContext, becomes_true};
 
 /// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames fit
 /// into them, which is below h2's limit.
@@ -40,87 +33,10 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const SETTINGS: u8 = 4;
-/// How long a request body is drained after its response.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// SETTINGS frames that one connection may send. Each visits all its streams, and ordinary clients send a dozen.
 const SETTINGS_MAX: usize = 500;
 /// The default maximum frame size, which this server does not raise (RFC 9113, 4.2).
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
-
-/// Counts the polls of a connection's task. h2 reads again after each accepted stream, so reads alone do not mark a new poll.
-#[derive(Clone, Default)]
-pub(super) struct PollCounter(Arc<AtomicU64>);
-
-impl PollCounter {
-    /// Must be called before each poll of the connection.
-    pub(super) fn next(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// A request body that reports consumed bytes to its [`ClientState`].
-pub(crate) struct CountedBody {
-    /// `None` after the end of the body.
-    body: Option<Incoming>,
-    client: Arc<ClientState>,
-    api: Arc<ApiContext>,
-}
-
-impl CountedBody {
-    pub(super) fn new(body: Incoming, client: &Arc<ClientState>, api: &Arc<ApiContext>) -> Self {
-        Self { body: Some(body), client: Arc::clone(client), api: Arc::clone(api) }
-    }
-}
-
-impl Drop for CountedBody {
-    /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection once it
-    /// has reset a thousand such streams. Drained bytes count as consumed.
-    fn drop(&mut self) {
-        let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
-        let (Some(permit), Ok(runtime)) = (self.client.try_drain(), Handle::try_current()) else { return };
-        let (client, stopping) = (Arc::clone(&self.client), self.api.stopping.clone());
-        runtime.spawn(async move {
-            let _permit = permit;
-            let rest = async {
-                while let Some(Ok(frame)) = body.frame().await {
-                    client.count_inbound(-bytes_of(&frame));
-                }
-            };
-            tokio::select! {
-                () = rest => {}
-                () = tokio::time::sleep(DRAIN_TIMEOUT) => {}
-                () = becomes_true(stopping) => {}
-            }
-        });
-    }
-}
-
-fn bytes_of(frame: &Frame<Bytes>) -> isize {
-    frame.data_ref().map_or(0, Bytes::len).cast_signed()
-}
-
-impl hyper::body::Body for CountedBody {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(body).poll_frame(cx));
-        match &frame {
-            Some(Ok(frame)) => self.client.count_inbound(-bytes_of(frame)),
-            Some(Err(_)) | None => self.body = None,
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Incoming::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
-    }
-}
 
 /// A socket that coalesces small inbound DATA frames.
 pub(super) struct InboundSocket<S> {
@@ -128,39 +44,35 @@ pub(super) struct InboundSocket<S> {
     client: Arc<ClientState>,
     frames: FrameParser,
     headers: HeaderBlock,
-    polls: PollCounter,
-    poll_number: u64,
     /// Read since the last yield.
     read_bytes: usize,
     read_frames: usize,
     /// SETTINGS frames so far.
     settings: usize,
-    has_written: bool,
 }
 
 impl<S> InboundSocket<S> {
-    pub(super) fn new(socket: S, polls: PollCounter, client: Arc<ClientState>) -> Self {
+    pub(super) fn new(socket: S, client: Arc<ClientState>) -> Self {
         Self {
             socket,
             client,
             frames: FrameParser::Preface { seen: 0 },
             headers: HeaderBlock::Untouched,
-            polls,
-            poll_number: 0,
             read_bytes: 0,
             read_frames: 0,
             settings: 0,
-            has_written: false,
         }
+    }
+
+    /// Must be called before each poll of an HTTP/2 connection. h2 reads again after each accepted stream, so reads alone do not
+    /// mark a new poll.
+    pub(super) fn begin_poll(&mut self) {
+        (self.read_bytes, self.read_frames) = (0, 0);
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let poll_number = self.polls.0.load(Ordering::Relaxed);
-        if std::mem::replace(&mut self.poll_number, poll_number) != poll_number {
-            (self.read_bytes, self.read_frames) = (0, 0);
-        }
         if self.read_bytes >= POLL_BYTES_MAX || self.read_frames >= POLL_FRAMES_MAX {
             if matches!(self.frames, FrameParser::NotHttp2) {
                 // HTTP/1.1 reads once per poll, and a WebSocket does not count polls.
@@ -195,7 +107,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for InboundSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.has_written = true;
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
@@ -204,15 +115,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for InboundSocket<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.has_written = true;
         Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
     }
 
-    /// Returns false before the first write, so that small responses share a write. h2 asks once before it writes. After true it
-    /// writes each message of 256 bytes or more separately, and after false only those of 1,024 or more (`CHAIN_THRESHOLD`).
-    /// Later calls only decide how it writes.
     fn is_write_vectored(&self) -> bool {
-        self.has_written && self.socket.is_write_vectored()
+        self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -437,11 +344,10 @@ mod tests {
         let sent = [PREFACE, &frame(DATA, 0, 3, &[7; 16_000]).repeat(200)].concat();
         for is_consumed in [true, false] {
             let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, budget.clone()));
-            let polls = PollCounter::default();
-            let mut inbound = InboundSocket::new(&sent[..], polls.clone(), Arc::clone(&client));
+            let mut inbound = InboundSocket::new(&sent[..], Arc::clone(&client));
             let (mut buffer, mut read) = (vec![0; 64 << 10], 0);
             let outcome = loop {
-                polls.next();
+                inbound.begin_poll();
                 match inbound.read(&mut buffer).await {
                     Ok(0) => break Ok(()),
                     Ok(bytes) => read += bytes,
@@ -459,35 +365,28 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn reading_yields_while_a_client_sends() {
-        assert_eq!(yields_for(&vec![b'x'; 3 * POLL_BYTES_MAX], 8 << 10).await, 2);
+    #[test]
+    fn reading_yields_while_a_client_sends() {
+        assert_eq!(yields_for(&vec![b'x'; 3 * POLL_BYTES_MAX], 8 << 10), 2);
         // Calls without a body.
         let calls: Vec<u8> = (0..3 * POLL_FRAMES_MAX - 1).flat_map(|_| frame(1, 5, 3, &[0; 90])).collect();
-        assert_eq!(yields_for(&[PREFACE, &calls].concat(), 99).await, 2);
+        assert_eq!(yields_for(&[PREFACE, &calls].concat(), 99), 2);
     }
 
-    async fn yields_for(sent: &[u8], step: usize) -> usize {
-        let pace = PollCounter::default();
+    fn yields_for(sent: &[u8], step: usize) -> usize {
         let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, Budget::new(8 << 20)));
-        let mut inbound = InboundSocket::new(sent, pace.clone(), client);
+        let mut inbound = InboundSocket::new(sent, client);
         let mut buffer = vec![0; step];
         let (mut read, mut polls) = (0, 0);
         while read < sent.len() {
-            let mut reading = std::pin::pin!(inbound.read(&mut buffer));
-            read += std::future::poll_fn(|cx| {
-                let polled = reading.as_mut().poll(cx);
-                if polled.is_pending() {
-                    if sent.starts_with(PREFACE) {
-                        assert!(reading.as_mut().poll(cx).is_pending(), "it reads on in the same turn");
-                    }
-                    pace.next();
-                    polls += 1;
-                }
-                polled
-            })
-            .await
-            .unwrap();
+            let mut try_read = || futures::FutureExt::now_or_never(inbound.read(&mut buffer));
+            let Some(outcome) = try_read() else {
+                assert!(!sent.starts_with(PREFACE) || try_read().is_none(), "it reads on in the same turn");
+                inbound.begin_poll();
+                polls += 1;
+                continue;
+            };
+            read += outcome.unwrap();
         }
         polls
     }

@@ -18,13 +18,14 @@ use kuorum_base::{files, info, metrics, warn};
 use kuorum_raft::consensus::pending::Mailboxes;
 use kuorum_state::command::TXN_STACK_BYTES;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::RpcOptions;
 use super::client::{CHECK_INTERVAL, CallCounter, ClientState, WorkerConnections};
-use super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::connection::AcceptedSocket;
+use super::connection_slots::ConnectionSlots;
+use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
 use super::listener::Listener;
 use super::partial::PartialRequests;
@@ -43,29 +44,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const LEADERLESS_CHECKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
 const FOLD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The state that every call uses. Each I/O worker has its own copy in its own `Arc`, so that cores do not contend on one
-/// reference count.
-#[derive(Clone)]
-pub(super) struct ApiContext {
-    pub(super) node: Arc<Node>,
-    pub(super) options: RpcOptions,
-    /// Becomes true when the node stops.
-    pub(super) stopping: watch::Receiver<bool>,
-    /// True while there has been no leader for some time.
-    pub(super) leaderless: watch::Receiver<bool>,
-    pub(super) gateway_permits: Arc<Semaphore>,
-    pub(super) partials: PartialRequests,
-    pub(super) calls: Arc<CallCounter>,
-}
-
-/// An accepted socket, queued for an I/O worker.
-pub(super) struct AcceptedSocket {
-    pub(super) socket: std::net::TcpStream,
-    address: SocketAddr,
-    pub(super) endpoint: ListenEndpoint,
-    pub(super) slot: ConnectionSlot,
-}
 
 type SocketQueue = mpsc::Sender<AcceptedSocket>;
 
@@ -110,7 +88,13 @@ pub fn serve(
         queues.push(queue);
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(workers().into()).build()?;
         let api = Arc::new(api.clone());
-        let worker = IoWorker { number, api, mailboxes: mailboxes.clone(), leaderless_tx: leaderless_sender.take() };
+        let worker = IoWorker {
+            number,
+            api,
+            mailboxes: mailboxes.clone(),
+            leaderless_tx: leaderless_sender.take(),
+            opened: opened.clone(),
+        };
         let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || worker.run(runtime, sockets))?);
     }
@@ -243,11 +227,13 @@ struct IoWorker {
     mailboxes: Mailboxes,
     /// Set on the I/O worker that runs the global tasks.
     leaderless_tx: Option<watch::Sender<bool>>,
+    /// Becomes true when clients are served.
+    opened: watch::Receiver<bool>,
 }
 
 impl IoWorker {
     fn run(self, runtime: Runtime, sockets: mpsc::Receiver<AcceptedSocket>) {
-        kuorum_base::io_worker::enter();
+        kuorum_base::io_worker::enter(self.number);
         runtime.block_on(self.serve(sockets));
         // Blocking tasks that still run have no caller left.
         runtime.shutdown_background();
@@ -261,6 +247,7 @@ impl IoWorker {
             let node = Arc::clone(&self.api.node);
             tokio::spawn(node.peer_rpcs.clone().serve(Arc::clone(&node)));
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
+            tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
             tokio::spawn(service::full_disk::monitor(node));
         }
         let routes = connection::Routers::new(&self.api);
@@ -296,11 +283,6 @@ impl IoWorker {
         // Tasks that outlast the grace period are aborted with the set.
         drop(tokio::time::timeout(STOP_GRACE, drained).await);
     }
-}
-
-/// Resolves once the value is true or its sender is dropped.
-pub(super) async fn becomes_true(mut value: watch::Receiver<bool>) {
-    drop(value.wait_for(|value| *value).await);
 }
 
 /// Tells streams that require a leader when there has been none for [`LEADERLESS_CHECKS_MAX`] election timeouts.

@@ -4,12 +4,12 @@
 //! tracked (see [`super::client`]).
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -18,9 +18,9 @@ use kuorum_base::budget::Budget;
 use prost::Message;
 use tonic::Status;
 
-use super::call::Call;
 use super::client::{ClientState, OpenCall};
 use super::error::RpcError;
+use super::event_batch::EventBatch;
 use crate::service::encoded::{COUNTED_BYTES_MIN, EncodedResponse, PIECE_BYTES, split_pieces};
 
 const CONTENT_TYPE_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -31,8 +31,9 @@ const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 pub(super) const HEADER_BYTES: usize = 5;
 /// Messages up to this size are encoded on the I/O worker: a tenth of a millisecond, or more if they have many fields.
 const INLINE_ENCODE_BYTES_MAX: usize = 128 << 10;
-/// Message parts up to this size are copied into the preceding piece instead of becoming a separate one.
-const JOINED_BYTES_MAX: usize = 1 << 10;
+
+/// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
+pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 /// The response body of one request, for gRPC or HTTP.
 pub(crate) enum ReplyBody {
@@ -193,10 +194,10 @@ pub(super) fn header(bytes: usize) -> [u8; HEADER_BYTES] {
     [0, a, b, c, d]
 }
 
-fn ok_trailers() -> Frame<BodyChunk> {
+pub(super) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(STATUS, STATUS_OK);
-    Frame::trailers(trailers)
+    trailers
 }
 
 impl Body for ReplyBody {
@@ -210,7 +211,7 @@ impl Body for ReplyBody {
         let (frame, last) = match &mut *self {
             Self::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
                 Some(piece) => (Frame::data(piece), false),
-                None => (ok_trailers(), true),
+                None => (Frame::trailers(ok_trailers()), true),
             },
             Self::Stream(messages) => match ready!(messages.poll_next_unpin(cx)) {
                 Some(Ok(chunk)) => (Frame::data(chunk), false),
@@ -219,7 +220,7 @@ impl Body for ReplyBody {
                     put_status(&status, &mut trailers);
                     (Frame::trailers(trailers), true)
                 }
-                None => (ok_trailers(), true),
+                None => (Frame::trailers(ok_trailers()), true),
             },
             Self::Done => return Poll::Ready(None),
             Self::Http(body, client) => {
@@ -284,6 +285,7 @@ pub(crate) enum BodyChunk {
     },
     /// None of them is empty.
     Pieces(VecDeque<Bytes>),
+    Events(Box<EventBatch>),
 }
 
 impl BodyChunk {
@@ -298,8 +300,8 @@ pub(super) struct StreamAccount {
 }
 
 impl StreamAccount {
-    pub(super) fn of(call: &Call) -> Self {
-        Self { client: Arc::clone(&call.client) }
+    pub(super) fn of(client: &Arc<ClientState>) -> Self {
+        Self { client: Arc::clone(client) }
     }
 
     /// Counts a chunk that no other stream shares.
@@ -317,23 +319,7 @@ impl StreamAccount {
             BodyChunk::Pieces(pieces) => {
                 BodyChunk::Pieces(pieces.into_iter().map(|piece| self.track_bytes(piece)).collect())
             }
-        }
-    }
-
-    /// Counts messages with shared parts. Those parts already count against the budget, once for all streams.
-    pub(super) fn track_batch(&self, messages: MessageBatch) -> BodyChunk {
-        match messages.into_chunk() {
-            BodyChunk::Pieces(pieces) => {
-                let mut counted = VecDeque::with_capacity(pieces.len());
-                for (index, piece) in pieces.into_iter().enumerate() {
-                    match index % 2 {
-                        0 => counted.push_back(self.track_bytes(piece)),
-                        _ => counted.extend(self.in_pieces(piece)),
-                    }
-                }
-                BodyChunk::Pieces(counted)
-            }
-            whole => self.track(whole),
+            BodyChunk::Events(batch) => BodyChunk::Events(batch),
         }
     }
 
@@ -352,50 +338,13 @@ impl StreamAccount {
     }
 }
 
-/// Batches messages into one chunk. Small parts are copied into one piece, and large ones are referenced.
-#[derive(Default)]
-pub(crate) struct MessageBatch {
-    pieces: VecDeque<Bytes>,
-    /// The bytes that follow the pieces.
-    last: Vec<u8>,
-    pub(super) count: usize,
-    pub(super) bytes: usize,
-}
-
-impl MessageBatch {
-    /// Adds a message of two parts, of which others may share the second.
-    pub(crate) fn add(&mut self, first: &[u8], second: &Bytes) {
-        let bytes = first.len() + second.len();
-        let joined: &[u8] = if second.len() <= JOINED_BYTES_MAX { second } else { &[] };
-        self.last.reserve(HEADER_BYTES + first.len() + joined.len());
-        for part in [&header(bytes)[..], first, joined] {
-            self.last.extend_from_slice(part);
-        }
-        if joined.len() < second.len() {
-            self.pieces.extend([std::mem::take(&mut self.last).into(), second.clone()]);
-        }
-        self.count += 1;
-        self.bytes += bytes;
-    }
-
-    /// Pieces at even indexes belong to this stream, and those at odd indexes are shared.
-    pub(crate) fn into_chunk(mut self) -> BodyChunk {
-        if self.pieces.is_empty() {
-            return BodyChunk::Whole(self.last.into());
-        }
-        if !self.last.is_empty() {
-            self.pieces.push_back(self.last.into());
-        }
-        BodyChunk::Pieces(self.pieces)
-    }
-}
-
 impl Buf for BodyChunk {
     fn remaining(&self) -> usize {
         match self {
             Self::Whole(bytes) => bytes.len(),
             Self::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
             Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            Self::Events(batch) => batch.remaining(),
         }
     }
 
@@ -405,31 +354,14 @@ impl Buf for BodyChunk {
             Self::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
             Self::Framed { message, .. } => message,
             Self::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
-        }
-    }
-
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        match self {
-            Self::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
-                slices[0] = IoSlice::new(&header[*sent..]);
-                slices[1] = IoSlice::new(message);
-                2
-            }
-            Self::Pieces(pieces) => {
-                let filled = slices.iter_mut().zip(pieces);
-                filled.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
-            }
-            Self::Whole(_) | Self::Framed { .. } => {
-                let Some(first) = slices.first_mut() else { return 0 };
-                *first = IoSlice::new(self.chunk());
-                1
-            }
+            Self::Events(batch) => batch.chunk(),
         }
     }
 
     fn advance(&mut self, count: usize) {
         match self {
             Self::Whole(bytes) => bytes.advance(count),
+            Self::Events(batch) => batch.advance(count),
             Self::Framed { sent, message, .. } => {
                 let of_header = count.min(HEADER_BYTES - *sent);
                 *sent += of_header;
@@ -467,41 +399,6 @@ mod tests {
                 chunk.advance(piece);
             }
             assert_eq!(written, b"\0\0\0\0\x07message", "in steps of {step}");
-        }
-    }
-
-    #[test]
-    fn a_vectored_write_offers_header_and_message_at_once() {
-        let mut chunk = BodyChunk::framed(Bytes::from_static(b"message"));
-        chunk.advance(2);
-        let mut slices = [IoSlice::new(&[]); 4];
-        assert_eq!(chunk.chunks_vectored(&mut slices), 2);
-        assert_eq!((&*slices[0], &*slices[1]), (&b"\0\0\x07"[..], &b"message"[..]));
-    }
-
-    #[test]
-    fn messages_with_large_parts_are_written_in_order_however_they_are_cut() {
-        let large = Bytes::from(vec![b'l'; JOINED_BYTES_MAX + 1]);
-        let mut expected = Vec::new();
-        for step in [1, 7, 1_000, 5_000] {
-            let mut messages = MessageBatch::default();
-            expected.clear();
-            for second in [&Bytes::from_static(b"small"), &large, &Bytes::new(), &large] {
-                messages.add(b"own", second);
-                expected.extend([&header(3 + second.len())[..], b"own", second].concat());
-            }
-            assert_eq!((messages.count, messages.bytes), (4, expected.len() - 4 * HEADER_BYTES));
-            let mut chunk = messages.into_chunk();
-            let mut written = Vec::new();
-            while chunk.has_remaining() {
-                let mut slices = [IoSlice::new(&[]); 3];
-                let count = chunk.chunks_vectored(&mut slices);
-                let ahead: Vec<u8> = slices[..count].iter().flat_map(|slice| slice.iter().copied()).collect();
-                let taken = ahead.len().min(step);
-                written.extend_from_slice(&ahead[..taken]);
-                chunk.advance(taken);
-            }
-            assert!(written == expected, "in steps of {step}");
         }
     }
 }

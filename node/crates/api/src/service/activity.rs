@@ -4,11 +4,12 @@
 //! does not depend on the load or on the number of keys and callers. A call that is not sampled costs an atomic addition and a
 //! random number. Unlike counters by prefix, a sample can be grouped at any depth and filtered by a user's permissions later.
 
+pub(super) mod leases;
 pub(super) mod top;
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +27,6 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
 use parking_lot::Mutex;
 use prost::Message as _;
-use rand::seq::IndexedRandom as _;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
@@ -39,8 +39,8 @@ const RESERVOIR_MS: u64 = 20_000;
 /// The time that the sample and the load reach back.
 const WINDOW_MS_MAX: u64 = 300_000;
 const LOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// The keys of a transaction that are kept, and the bytes of each. With these, a sample takes at most about 2 KiB.
-const KEYS_MAX: usize = 4;
+/// The keys of a transaction that are kept, and the bytes of each. With these, a sample takes at most about 3 KiB.
+const KEYS_MAX: usize = 8;
 const KEY_BYTES_MAX: usize = 128;
 /// A ranking takes some milliseconds. A member has room for the queries of seven.
 const QUERIES_MAX: usize = 4;
@@ -54,6 +54,7 @@ pub struct Activity {
     // A lock, since every I/O worker samples. Under load it is taken for a few calls in a thousand.
     recent: Mutex<Recent>,
     pub(super) refusals: RefusalLog,
+    pub(super) leases: Arc<leases::LeaseOwners>,
     /// Permits for asking all members about their activity, and for ranking this member's sample. Any user may cause both.
     pub(super) queries: Semaphore,
     pub(super) rankings: Semaphore,
@@ -63,9 +64,9 @@ pub struct Activity {
 
 impl Default for Activity {
     fn default() -> Self {
-        let (calls, recent, refusals, backup_list_due_ms) = Default::default();
+        let (calls, recent, refusals, leases, backup_list_due_ms) = Default::default();
         let (queries, rankings) = (Semaphore::new(QUERIES_MAX), Semaphore::new(RANKINGS_MAX));
-        Self { calls, recent, refusals, queries, rankings, backup_list_due_ms }
+        Self { calls, recent, refusals, leases, queries, rankings, backup_list_due_ms }
     }
 }
 
@@ -76,6 +77,8 @@ struct Recent {
     past: VecDeque<Arc<Reservoir>>,
     /// Each point with its time.
     load: VecDeque<(u64, LoadPoint)>,
+    /// The calls that have failed since the last point.
+    errors: u64,
 }
 
 #[derive(Clone, Default)]
@@ -84,33 +87,52 @@ struct Reservoir {
     /// The calls that the samples stand for.
     calls: u64,
     samples: Vec<Arc<Sample>>,
+    /// All failed calls, by method and gRPC code. A sample would miss the rare ones.
+    errors: HashMap<(Method, &'static str), u64>,
 }
 
-struct Sample {
+pub(crate) struct Sample {
     caller: CallerName,
+    method: Method,
     keys: Vec<KeyUse>,
-    request_bytes: usize,
+    /// Set at the end of a unary call: whether a transaction's compares held, or the gRPC code of a failure.
+    outcome: OnceLock<Result<bool, &'static str>>,
 }
 
 /// A key or a range that a call reads or writes.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Default)]
 struct KeyUse {
     key: Bytes,
     /// The end of the range, as on the wire.
     range_end: Bytes,
     /// An operation as a refusal names it. `None` for a read.
     write: Option<&'static str>,
+    /// Whether it is in the branch of a transaction whose compares fail.
+    is_on_failure: bool,
+    /// The size of the key and its value.
+    bytes: u64,
+    /// The bytes that it stands for, with those of the call's keys that are not kept.
+    weighted_bytes: u64,
 }
 
-/// Counts a request, or a message of a stream.
-pub(crate) fn count(node: &Node, caller: &Caller, method: Method, message: &Bytes) {
+/// Counts a request, or a message of a stream. Returns its sample, if it gets one.
+pub(crate) fn count(node: &Node, caller: &Caller, method: Method, message: &Bytes) -> Option<Arc<Sample>> {
     if method.is_monitoring() {
-        return;
+        return None;
     }
-    if let Some(slot) = node.activity.next_slot() {
-        let keys = keys_of(node, method, message.clone()).unwrap_or_default();
-        let sample = Sample { caller: name(node, caller), keys: shortened(&keys), request_bytes: message.len() };
-        node.activity.keep(slot, sample);
+    let slot = node.activity.next_slot()?;
+    let keys = shortened(&keys_of(node, method, message.clone()).unwrap_or_default());
+    let sample = Arc::new(Sample { caller: name(node, caller), method, keys, outcome: OnceLock::new() });
+    node.activity.keep(slot, Arc::clone(&sample));
+    Some(sample)
+}
+
+impl Sample {
+    /// Notes a success, by the beginning of the encoded response.
+    pub(crate) fn answered(&self, response: &[u8]) {
+        // A header of under 128 bytes comes first, and then `succeeded`, which is field 2, if it is true.
+        let after_header = response.get(1).and_then(|length| response.get(2 + usize::from(*length)));
+        self.outcome.get_or_init(|| Ok(self.method != Method::Txn || after_header == Some(&(2 << 3))));
     }
 }
 
@@ -163,6 +185,7 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
             write_p99_us: latencies.writes.p99_us(),
             fsync_p99_us: latencies.fsyncs.p99_us(),
             db_bytes: node.sizes().allocated_bytes,
+            errors: std::mem::take(&mut node.activity.recent.lock().errors),
         };
         (last_ms, counted) = (now_ms, if is_new { 0 } else { calls });
         let load = &mut node.activity.recent.lock().load;
@@ -172,6 +195,17 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
 }
 
 impl Activity {
+    pub(crate) fn count_error(&self, method: Method, code: &'static str, sample: Option<&Sample>) {
+        if let Some(sample) = sample {
+            sample.outcome.get_or_init(|| Err(code));
+        }
+        if !method.is_monitoring() {
+            let recent = &mut *self.recent.lock();
+            *recent.current.errors.entry((method, code)).or_default() += 1;
+            recent.errors += 1;
+        }
+    }
+
     /// Counts a call. Returns its place in the reservoir, if it gets one (Vitter's algorithm R).
     fn next_slot(&self) -> Option<usize> {
         let before = self.calls.fetch_add(1, Ordering::Relaxed);
@@ -179,12 +213,12 @@ impl Activity {
         usize::try_from(slot).ok().filter(|slot| *slot < SAMPLES_MAX)
     }
 
-    fn keep(&self, slot: usize, sample: Sample) {
+    fn keep(&self, slot: usize, sample: Arc<Sample>) {
         let samples = &mut self.recent.lock().current.samples;
         if samples.len() < SAMPLES_MAX {
-            samples.push(Arc::new(sample));
+            samples.push(sample);
         } else {
-            samples[slot] = Arc::new(sample);
+            samples[slot] = sample;
         }
     }
 
@@ -219,7 +253,7 @@ impl Activity {
     }
 }
 
-fn name(node: &Node, caller: &Caller) -> CallerName {
+pub(crate) fn name(node: &Node, caller: &Caller) -> CallerName {
     let user = node.users.auth.is_enabled().then(|| users::known_name(node, caller, TokenUse::Check)).flatten();
     caller_name(user.as_deref(), caller.certificate.as_deref(), caller.peer)
 }
@@ -245,15 +279,19 @@ fn keys_of(node: &Node, method: Method, message: Bytes) -> Option<Vec<KeyUse>> {
 
 /// The writes of both branches. The reads only if there are none: most are the read half of a compare-and-swap.
 fn keys_of_txn(txn: &TxnRequest) -> Vec<KeyUse> {
-    let (mut txns, mut keys) = (vec![txn], Vec::new());
-    while let Some(txn) = txns.pop().filter(|_| keys.len() < TXN_OPERATIONS_MAX) {
+    let (mut txns, mut keys) = (vec![(txn, None)], Vec::new());
+    while let Some((txn, outer)) = txns.pop().filter(|_| keys.len() < TXN_OPERATIONS_MAX) {
         keys.extend(txn.compare.iter().map(|compare| KeyUse::read(&compare.key, &compare.range_end)));
-        for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
-            match request {
-                Request::RequestRange(range) => keys.push(KeyUse::read(&range.key, &range.range_end)),
-                Request::RequestPut(put) => keys.push(KeyUse::put(put)),
-                Request::RequestDeleteRange(delete) => keys.push(KeyUse::delete(delete)),
-                Request::RequestTxn(nested) => txns.push(nested),
+        for (index, op) in txn.success.iter().chain(&txn.failure).enumerate() {
+            let is_on_failure = outer.unwrap_or(index >= txn.success.len());
+            match &op.request {
+                Some(Request::RequestRange(range)) => keys.push(KeyUse::read(&range.key, &range.range_end)),
+                Some(Request::RequestPut(put)) => keys.push(KeyUse { is_on_failure, ..KeyUse::put(put) }),
+                Some(Request::RequestDeleteRange(delete)) => {
+                    keys.push(KeyUse { is_on_failure, ..KeyUse::delete(delete) })
+                }
+                Some(Request::RequestTxn(nested)) => txns.push((nested, Some(is_on_failure))),
+                None => {}
             }
         }
     }
@@ -263,28 +301,43 @@ fn keys_of_txn(txn: &TxnRequest) -> Vec<KeyUse> {
     keys
 }
 
-/// Copies a few keys, chosen at random. A key that is cut becomes the range of its beginning, so it is shown only to a user who may
-/// read all that it could have been.
+/// Copies a few keys, by priority sampling: large ones nearly always, and their weighted bytes add up to those of all on average.
+///
+/// A key that is cut becomes the range of its beginning, so it is shown only to a user who may read all that it could have been.
 fn shortened(keys: &[KeyUse]) -> Vec<KeyUse> {
-    let short = |KeyUse { key, range_end, write }: &KeyUse| {
+    let mut ranked: Vec<_> =
+        keys.iter().map(|key| ((key.bytes << 16) / rand::random_range(1..=1 << 16), key)).collect();
+    ranked.sort_unstable_by_key(|(priority, _)| std::cmp::Reverse(*priority));
+    let threshold = ranked.get(KEYS_MAX).map_or(0, |(priority, _)| *priority);
+    let short = |(_, used @ KeyUse { key, range_end, .. }): (u64, &KeyUse)| {
         let key_start = &key[..key.len().min(KEY_BYTES_MAX)];
         let range_end = match (range_end.get(..KEY_BYTES_MAX), key.len() > KEY_BYTES_MAX) {
             (Some(end), _) => prefix_end(end),
             (None, true) if range_end.is_empty() => prefix_end(key_start),
             (None, _) => range_end.to_vec(),
         };
-        KeyUse { key: Bytes::copy_from_slice(key_start), range_end: range_end.into(), write: *write }
+        KeyUse {
+            key: Bytes::copy_from_slice(key_start),
+            range_end: range_end.into(),
+            weighted_bytes: used.bytes.max(threshold),
+            ..*used
+        }
     };
-    keys.sample(&mut rand::rng(), KEYS_MAX).map(short).collect()
+    ranked.into_iter().take(KEYS_MAX).map(short).collect()
 }
 
 impl KeyUse {
     fn read(key: &Bytes, range_end: &Bytes) -> Self {
-        Self { key: key.clone(), range_end: range_end.clone(), write: None }
+        Self { key: key.clone(), range_end: range_end.clone(), bytes: key.len() as u64, ..Self::default() }
     }
 
     fn put(put: &PutRequest) -> Self {
-        Self { key: put.key.clone(), range_end: Bytes::new(), write: Some("put") }
+        Self {
+            key: put.key.clone(),
+            write: Some("put"),
+            bytes: (put.key.len() + put.value.len()) as u64,
+            ..Self::default()
+        }
     }
 
     fn delete(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Self {

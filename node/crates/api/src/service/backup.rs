@@ -9,7 +9,7 @@ use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
-    BackupTarget,
+    BackupTarget, ClusterStatusRequest,
 };
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
@@ -76,12 +76,12 @@ async fn refresh(node: &Node, timeout: Duration) {
 }
 
 /// Sums up the backups that this member can restore. `None` if it takes no backups.
-pub(super) async fn report(node: &Node) -> Result<Option<BackupReport>> {
+pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Result<Option<BackupReport>> {
     if target(node).is_none() {
         return Ok(None);
     }
     let now_ms = now_ms(node.started);
-    let postpone = |due_ms| (due_ms <= now_ms).then_some(now_ms + REPORT_LIST_INTERVAL_MS);
+    let postpone = |due_ms| (due_ms <= now_ms && !request.skips_listing).then_some(now_ms + REPORT_LIST_INTERVAL_MS);
     if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
         refresh(node, REPORT_LIST_TIMEOUT).await;
     }

@@ -55,6 +55,9 @@ pub(crate) async fn children(
     if request.largest && !request.start.is_empty() {
         return Err(Refusal::Invalid("the largest children have only one page; leave out `start`".to_owned()));
     }
+    if !request.serializable {
+        node.consensus.read_barrier().await?;
+    }
     let (permit, visible) = visible_below(&node, &caller, &request.prefix, &request.start).await?;
     let (store, budget) = (node.store.get(), node.budget.clone());
     let list = move || EncodedResponse::of(&list_level(&store, &request, &visible), &budget);
@@ -114,6 +117,7 @@ pub(crate) async fn search(node: Arc<Node>, caller: Arc<Caller>, request: Search
     if !(1..=TEXT_BYTES_MAX).contains(&request.text.len()) {
         return Err(Refusal::Invalid(format!("the text to search for must have from 1 to {TEXT_BYTES_MAX} bytes")));
     }
+    node.consensus.read_barrier().await?;
     let (permit, visible) = visible_below(&node, &caller, &request.prefix, &request.start).await?;
     node.wait_for_budget(BudgetUse::LargeResponse).await?;
     let deadline = Instant::now() + SEARCH_TIME_MAX;
@@ -144,7 +148,6 @@ async fn visible_below(
     if !start.is_empty() && !start.starts_with(prefix) {
         return Err(Refusal::Invalid("`start` is not below the prefix; pass `next` of the previous page".to_owned()));
     }
-    node.consensus.read_barrier().await?;
     let permit = users::permit_browsing(node, caller).await?;
     let (permit, visible) =
         node.pools.medium.run(caller.peer, || permit.readable().map(|keys| (permit, keys))).await??;

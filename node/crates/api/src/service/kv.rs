@@ -44,7 +44,7 @@ async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest
     let begun = Instant::now();
     let range = RangeRead { node: Arc::clone(&node), query };
     let response = match reads::inline(&range.node, &caller, &range).await {
-        Ok(None) => large_range(range, &caller).await,
+        Ok(None) => Box::pin(large_range(range, &caller)).await,
         Ok(Some(response)) => Ok(response),
         Err(refusal) => Err(refusal),
     };

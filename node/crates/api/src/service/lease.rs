@@ -36,6 +36,7 @@ pub(crate) async fn grant(
     }
     match writes::propose(&node, &caller, WriteRequest::LeaseGrant { grant, requested_id }).await? {
         Reply::LeaseGrant(mut response) => {
+            node.activity.leases.granted(LeaseId(response.id), super::activity::name(&node, &caller));
             node.fill_header(&mut response.header);
             Ok(response)
         }

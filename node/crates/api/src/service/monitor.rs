@@ -3,7 +3,10 @@
 //! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here needs a
 //! quorum. An answer names the members that it lacks.
 
+pub mod events;
+mod health;
 mod problems;
+mod remedies;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::metrics;
+use kuorum_base::{files, metrics};
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
@@ -23,8 +26,11 @@ use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
 use kuorum_state::policy::plugins::revisions_of;
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::key_ranges::KeyRanges;
 use tokio::time::timeout;
 
+pub use self::health::Monitor;
+pub use self::remedies::shell_word;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
 use super::member_space::call_member;
@@ -35,6 +41,9 @@ use super::{Node, Result, backup, keys, upgrade, users};
 /// A member that takes longer for an answer counts as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a member judges the cluster by itself, for its metrics and events: while all is well, and otherwise.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(5);
+const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(1);
 const READABLE_RANGES_MAX: usize = 128;
 
 pub(super) struct MemberAnswer {
@@ -44,16 +53,45 @@ pub(super) struct MemberAnswer {
     pub(super) report: Option<ReportResponse>,
 }
 
+/// Keeps the health, its metrics and the events up to date. Runs on one I/O worker. `opened` resolves when clients are served.
+pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
+    health::export(&[]);
+    let opened = futures::FutureExt::shared(opened);
+    let judging = async {
+        // A member that starts without a quorum has metrics too.
+        timeout(HEALTHY_INTERVAL, opened.clone()).await.ok();
+        let request = ClusterStatusRequest { with_load: true, skips_listing: true, ..Default::default() };
+        loop {
+            let is_healthy = judge(&node, request.clone()).await.health() == Severity::Ok;
+            if node.activity.leases.has_fresh() {
+                let (owners, leases) = (Arc::clone(&node.activity.leases), node.leases.clone());
+                // A busy pool only puts this off.
+                timeout(ANSWER_TIMEOUT, node.pools.medium.run(PEER_CLIENT, move || owners.census(&leases))).await.ok();
+            }
+            tokio::time::sleep(if is_healthy { HEALTHY_INTERVAL } else { UNHEALTHY_INTERVAL }).await;
+        }
+    };
+    tokio::join!(judging, events::observe(&node, opened.clone()));
+}
+
 pub(crate) async fn status(
     node: Arc<Node>,
     _: Arc<Caller>,
     request: ClusterStatusRequest,
 ) -> Result<ClusterStatusResponse> {
+    Ok(judge(&node, request).await)
+}
+
+async fn judge(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
     // Taken before the members are asked, so that entries committed meanwhile do not count as lag.
     let raft = node.consensus.status();
-    let answers = ask_all(&node, &ReportRequest { status: Some(request), ..ReportRequest::default() }).await;
+    let answers = ask_all(node, &ReportRequest { status: Some(request.clone()), ..ReportRequest::default() }).await;
     let mut members: Vec<MemberStatus> = answers.into_iter().map(member_status).collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
+    node.monitor.recall(&mut members, &request);
+    let events = events::merge(
+        members.iter_mut().flat_map(|it| &mut it.report).map(|report| std::mem::take(&mut report.events)),
+    );
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
     let newest = reports().max_by_key(|report| (report.term, report.leader != 0));
     let leader = newest.map_or(raft.leader.map_or(0, |leader| leader.0), |report| report.leader);
@@ -77,16 +115,18 @@ pub(crate) async fn status(
         members,
         alarms: node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm).collect(),
         quota_warning: warning.map(|decision| decision.reason),
-        policies: policies(&node),
+        policies: policies(node),
         last_backup,
         last_verified_backup,
         now_ms: unix_ms(),
+        events,
         ..ClusterStatusResponse::default()
     };
-    status.problems = problems::find(&status);
+    status.problems = problems::find(&status, &request.endpoint);
     let worst = status.problems.first().map(|problem| problem.severity());
     status.set_health(worst.filter(|worst| *worst != Severity::Note).unwrap_or(Severity::Ok));
-    Ok(status)
+    node.monitor.publish(&status);
+    status
 }
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
@@ -96,6 +136,7 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
         name: label(&member),
         is_learner: member.is_learner,
         client_urls: member.client_urls,
+        peer_urls: member.peer_urls,
         is_reachable,
         version,
         commit,
@@ -118,7 +159,8 @@ fn policies(node: &Node) -> Vec<PolicyStatus> {
     let policy = |(name, revision): (&str, &PluginRevision)| {
         let standing = standings.iter().find(|it| it.name == name && it.revision == revision.number);
         let kinds = standing.map(|standing| standing.kinds.clone()).unwrap_or_default();
-        PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds }
+        let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
+        PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds, has_previous }
     };
     plugins.iter().flat_map(revisions_of).map(policy).filter(|policy| policy.mode() != PluginMode::Off).collect()
 }
@@ -127,7 +169,7 @@ pub(crate) async fn top(node: Arc<Node>, caller: Arc<Caller>, request: TopReques
     keys::check_length(&request.prefix)?;
     let asked = ReportRequest { top: Some(request.clone()), ..ReportRequest::default() };
     let (reports, missing) = reports_for(&node, &caller, asked).await?;
-    let rankings = reports.into_iter().filter_map(|(_, report)| report.top).collect();
+    let rankings = reports.into_iter().filter_map(|(member, report)| Some((member, report.top?))).collect();
     Ok(TopResponse { missing, ..top::merge(&request, rankings) })
 }
 
@@ -151,19 +193,39 @@ pub(crate) async fn refusals(
     Ok(all)
 }
 
-pub(crate) async fn identity(node: Arc<Node>, caller: Arc<Caller>, _: IdentityRequest) -> Result<IdentityResponse> {
+pub(crate) async fn identity(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: IdentityRequest,
+) -> Result<IdentityResponse> {
+    let is_stalled =
+        if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
     let permit = users::permit(&node, &caller, |_, _| Ok(())).await?;
-    let auth_enabled = node.users.auth.is_enabled();
+    let (auth_enabled, refuses_calls) = (node.users.auth.is_enabled(), node.is_learner() || node.is_corrupt());
+    let public = IdentityResponse { auth_enabled, is_stalled, refuses_calls, ..IdentityResponse::default() };
     let member = node.members.get(node.header_fields.member_id).as_ref().map(label).unwrap_or_default();
+    let (health, problem) = node.monitor.health().unzip();
     let describe = move || {
         if permit.limited_user().is_some_and(Author::is_anonymous) {
-            return Ok(IdentityResponse { auth_enabled, ..IdentityResponse::default() });
+            return Ok(public);
         }
-        let readable = permit.readable()?;
-        let ranges = readable.iter().take(READABLE_RANGES_MAX).map(keys::wire_range);
-        let readable = ranges.map(|(key, range_end)| ReadableRange { key, range_end }).collect();
-        let is_root = permit.limited_user().is_none();
-        Ok(IdentityResponse { auth_enabled, user: permit.author.user, is_root, readable, member })
+        let listed = |keys: KeyRanges| {
+            let ranges = keys.iter().take(READABLE_RANGES_MAX).map(keys::wire_range);
+            ranges.map(|(key, range_end)| ReadableRange { key, range_end }).collect::<Vec<_>>()
+        };
+        let (writable, is_root) = (permit.writable()?, permit.limited_user().is_none());
+        let knows_writable = writable.iter().nth(READABLE_RANGES_MAX).is_none();
+        Ok(IdentityResponse {
+            readable: listed(permit.readable()?),
+            writable: listed(writable),
+            knows_writable,
+            health: health.map(Into::into),
+            problem: problem.flatten().filter(|_| is_root),
+            user: permit.author.user,
+            is_root,
+            member,
+            ..public
+        })
     };
     node.pools.medium.run(caller.peer, describe).await?
 }
@@ -213,7 +275,7 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
     let mut response = ReportResponse::default();
     // The name as the sample has it.
     let user = request.user.as_deref().map(|user| caller_name(Some(user), None, PEER_CLIENT).user);
-    if let Some(status) = request.status {
+    if let Some(status) = &request.status {
         response.status = Some(member_report(node, status).await?);
     }
     if request.refusals.is_some() {
@@ -225,22 +287,31 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
     if let Some(top) = request.top.clone() {
         // The member that asks can't cancel this work.
         let _turn = node.activity.rankings.try_acquire().map_err(|_| Refusal::TooManyRequests)?;
-        let (window, users) = (node.activity.window(&top, now_ms(node.started)), node.users.auth.view());
+        let (mut window, users) = (node.activity.window(&top, now_ms(node.started)), node.users.auth.view());
         let author = request.user.clone().map(|user| Author { user, revision: request.auth_revision });
+        let (owners, leases, watch) = (Arc::clone(&node.activity.leases), node.leases.clone(), node.watch.clone());
         let rank = move || -> Result<_> {
+            (window.holders, window.watchers) = (owners.census(&leases), watch.lagging());
             // Fails if this member's users are not those that the serving member checked.
             let readable = author.map(|author| users::readable(&users, &author)).transpose()?;
-            Ok(window.rank(&top, user.zip(readable).map(|(user, readable)| Viewer { user, readable }).as_ref()))
+            let viewer = user.zip(readable).map(|(user, readable)| Viewer { user, readable });
+            let leases = if viewer.is_none() { leases.count() as u64 } else { 0 };
+            Ok(TopResponse { leases, ..window.rank(&top, viewer.as_ref()) })
         };
         response.top = Some(node.pools.medium.run(PEER_CLIENT, rank).await??);
     }
     Ok(response)
 }
 
-async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<MemberReport> {
-    // The other figures come from memory, and would look well while a disk hangs.
-    let serves_reads = node.consensus.status().leader.is_some()
-        && timeout(READ_TIMEOUT, node.consensus.read_barrier()).await.is_ok_and(|barrier| barrier.is_ok());
+/// The check of `/readyz`. It goes through the raft and apply threads, even on a lone member.
+async fn serves_reads(node: &Node) -> bool {
+    node.consensus.status().leader.is_some()
+        && matches!(timeout(READ_TIMEOUT, node.consensus.read_index()).await, Ok(Ok(())))
+}
+
+async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<MemberReport> {
+    let (serves_reads, backups) = tokio::join!(serves_reads(node), backup::report(node, request));
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let (raft, sizes, store, uptime_ms) =
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
     Ok(MemberReport {
@@ -264,11 +335,22 @@ async fn member_report(node: &Node, request: ClusterStatusRequest) -> Result<Mem
         certificates: certificates(node),
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
-        backups: backup::report(node).await?,
+        backups: backups?,
+        wal_wait_ms: millis(files::WAL_WRITES.oldest()),
+        flush_wait_ms: millis(files::FLUSHES.oldest()),
+        is_wal_blocked: node.admitter.free_space().is_wal_blocked(),
+        disk_lacking_bytes: node.admitter.free_space().lacking_bytes(),
+        history_bytes: Some(store.history_bytes()),
+        compacted_revision: store.compacted().0.max(0),
+        auto_compaction: node.monitor.auto_compaction.clone(),
+        watch_lag_ms: millis(node.watch.lag()),
+        slowest_watcher: node.watch.lagging().into_iter().next(),
+        rebuild_flags: node.monitor.rebuild_flags.clone(),
+        events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })
 }
 
-fn certificates(node: &Node) -> Vec<CertificateStatus> {
+pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {
     let mut all = Vec::new();
     for (port, credentials) in [("client port", &node.tls.clients), ("peer port", &node.tls.peers)] {
         all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {

@@ -40,7 +40,9 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
     if request.prefixes.len() > PREFIXES_MAX {
         return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_MAX} prefixes at most")));
     }
-    node.consensus.read_barrier().await?;
+    if !request.serializable {
+        node.consensus.read_barrier().await?;
+    }
     let members = node.members.list();
     let spaces = member_space::spaces(&node, members.iter().map(|member| member.id).collect()).await;
     let spaces: BTreeMap<_, _> = spaces.into_iter().collect();

@@ -95,6 +95,21 @@ impl Authorization {
         }
     }
 
+    pub(super) fn writable(&self) -> Result<KeyRanges> {
+        Ok(
+            match self
+                .users
+                .as_ref()
+                .zip(self.limited_user())
+                .map(|(users, author)| users.rights(author))
+                .transpose()?
+            {
+                Some(KeyRights::Some(permissions)) => permissions.union(KeyAccess::Write),
+                Some(KeyRights::All) | None => KeyRanges::all(),
+            },
+        )
+    }
+
     /// The caller with user name and roles, as plugins see it. `None` for an anonymous caller.
     pub(super) fn named(&self, caller: &Caller) -> Option<Arc<Caller>> {
         let users = self.users.as_ref().filter(|_| !self.author.is_anonymous())?;

@@ -87,6 +87,11 @@ impl AdmissionPool {
 /// every write allocates and moves this future.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
     let mut retries = AdmissionRetries::new(node);
+    let delay = node.watch.write_delay();
+    if !delay.is_zero() && !matches!(write, WriteRequest::LeaseGrant { .. } | WriteRequest::LeaseRevoke(_)) {
+        metrics::get().watch_lag().delayed_writes.increment(1);
+        Box::pin(tokio::time::sleep(delay)).await;
+    }
     let refusal = loop {
         let epoch = policy_versions(node);
         match propose_once(node, caller, &write, &retries).await {

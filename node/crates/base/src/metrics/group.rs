@@ -91,7 +91,7 @@ pub struct MvccMetrics {
 impl MvccMetrics {
     pub(super) fn register(r: &Registrar) -> Self {
         Self {
-            ranges: r.counter("etcd_mvcc_range_total", "Range reads served by this member."),
+            ranges: r.per_worker(r.counter("etcd_mvcc_range_total", "Range reads served by this member.")),
             puts: r.counter("etcd_mvcc_put_total", "Puts applied by this member."),
             deletes: r.counter("etcd_mvcc_delete_total", "Keys deleted by requests that this member applied."),
             txns: r.counter("etcd_mvcc_txn_total", "Txns applied by this member."),
@@ -218,12 +218,13 @@ impl ClientMetrics {
     pub(super) fn register(r: &Registrar) -> Self {
         r.describe_counter("etcd_server_client_requests_total", "Requests by the API version the client states.");
         Self {
-            received_bytes: r.counter(
+            received_bytes: r.per_worker(r.counter(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes of the messages received from gRPC clients.",
+            )),
+            sent_bytes: r.per_worker(
+                r.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of the messages sent to gRPC clients."),
             ),
-            sent_bytes: r
-                .counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of the messages sent to gRPC clients."),
         }
     }
 }
@@ -244,6 +245,29 @@ impl ClientBufferMetrics {
             bytes_max: r.gauge(
                 "kuorum_client_buffer_limit_bytes",
                 "The limit of the bytes buffered for clients; see --max-client-buffer-bytes.",
+            ),
+        }
+    }
+}
+
+pub struct WatchLagMetrics {
+    pub seconds: Gauge,
+    pub slowest_seconds: Gauge,
+    pub delayed_writes: Counter,
+}
+
+impl WatchLagMetrics {
+    pub(super) fn register(r: &Registrar) -> Self {
+        Self {
+            seconds: r.gauge(
+                "kuorum_watch_lag_seconds",
+                "The longest time that this member has lately taken to prepare an event. Slow clients do not count.",
+            ),
+            slowest_seconds: r
+                .gauge("kuorum_watch_slowest_seconds", "How far the slowest watcher is behind, for any reason."),
+            delayed_writes: r.counter(
+                "kuorum_watch_delayed_writes_total",
+                "Writes that waited because this member was behind with reading previous values for watchers.",
             ),
         }
     }

@@ -85,11 +85,13 @@ impl MethodSeries {
         let labels = [("grpc_type", kind), ("grpc_service", method.service()), ("grpc_method", method.name())];
         let [kind, service, name] = labels;
         Self {
-            started: r.labelled_counter("grpc_server_started_total", labels),
-            received: r.labelled_counter("grpc_server_msg_received_total", labels),
-            sent: r.labelled_counter("grpc_server_msg_sent_total", labels),
+            started: r.per_worker(r.labelled_counter("grpc_server_started_total", labels)),
+            received: r.per_worker(r.labelled_counter("grpc_server_msg_received_total", labels)),
+            sent: r.per_worker(r.labelled_counter("grpc_server_msg_sent_total", labels)),
             handled: CODES.map(|code| {
-                r.labelled_counter("grpc_server_handled_total", [kind, service, name, ("grpc_code", code)])
+                let counter =
+                    r.labelled_counter("grpc_server_handled_total", [kind, service, name, ("grpc_code", code)]);
+                if code == CODES[0] { r.per_worker(counter) } else { counter }
             }),
             seconds: extensive.then(|| {
                 r.labelled_histogram("grpc_server_handling_seconds", "RPC latency, with --metrics=extensive.", labels)

@@ -1,8 +1,12 @@
 //! Registers metrics with the recorder, with name, help and buckets. Only this file configures the exporter.
 
+use std::sync::Arc;
+
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
+use parking_lot::Mutex;
 
+use super::per_worker::PerWorkerCounter;
 use super::{CustomMetricKind, CustomSeries};
 use crate::logging::escaped;
 
@@ -59,11 +63,24 @@ const METADATA: Metadata<'static> = Metadata::new("kuorum", Level::INFO, None);
 
 pub(super) struct Registrar {
     recorder: PrometheusRecorder,
+    // A lock, since I/O workers register counters while a scrape folds them.
+    per_worker: Mutex<Vec<Arc<PerWorkerCounter>>>,
 }
 
 impl Registrar {
     pub(super) fn new(recorder: PrometheusRecorder) -> Self {
-        Self { recorder }
+        Self { recorder, per_worker: Mutex::default() }
+    }
+
+    /// Makes a counter cheap for many I/O workers at once. It is never freed.
+    pub(super) fn per_worker(&self, total: Counter) -> Counter {
+        let counter = Arc::new(PerWorkerCounter::new(total));
+        self.per_worker.lock().push(Arc::clone(&counter));
+        Counter::from_arc(counter)
+    }
+
+    pub(super) fn fold_counters(&self) {
+        self.per_worker.lock().iter().for_each(|counter| counter.fold());
     }
 
     pub(super) fn counter(&self, name: &'static str, help: &'static str) -> Counter {

@@ -147,6 +147,7 @@ impl Scrubber {
         let repaired = self.store.repair_values();
         for value in repaired.iter().flatten() {
             metrics::get().repairs().repaired_values.increment(1);
+            metrics::get().recent.repaired_values.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             warn!("repaired a damaged value", key = key_text(value), revision = value.revision, error = value.cause);
         }
         let asked = self.logged.clone();

@@ -12,7 +12,7 @@ pub struct StoreKvReader(pub CurrentStore);
 
 impl KvReader for StoreKvReader {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError> {
-        Ok(self.0.get().get_at(key, Revision(revision), None).map_err(kv_error)?.map(kv_pair))
+        Ok(self.0.get().get_at(key, Revision(revision)).map_err(kv_error)?.map(kv_pair))
     }
 
     fn scan(

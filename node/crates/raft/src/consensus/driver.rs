@@ -43,6 +43,8 @@ use crate::consensus::tail::LogTail;
 
 /// Committed but unapplied entries past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
 const BACKLOG_ENTRIES_MAX: u64 = 5_000;
+/// How long that bound may be exceeded first. A fast member applies as many entries in 50 ms.
+const BACKLOG_MS_MAX: u64 = 1_000;
 /// Memory of the entries that wait for the WAL or for apply, including their overhead. Past it no more are accepted.
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
 /// Messages that may wait for a WAL sync. Past it they are dropped, as on a network.
@@ -118,6 +120,8 @@ pub struct RaftDriver {
     /// The index of the last entry handed to apply. Raft's own commit index runs ahead of it.
     dispatched: Index,
     apply_progress: ApplyProgress,
+    /// The last tick at which the apply backlog was within its bound.
+    short_backlog_ticks: u64,
     /// The ConfChanges that were handed to apply and are not reported back yet, in index order. Bounded by the apply backlog.
     reconfigurations: VecDeque<Index>,
     /// A ConfChange and the entries after it. They wait until the WAL has a commit index that covers the ConfChange.
@@ -278,6 +282,7 @@ impl RaftDriver {
             node,
             options,
             now_ticks: 0,
+            short_backlog_ticks: 0,
             proposals: Proposals::default(),
             reads: PendingReads::default(),
             appends: InflightAppends::default(),
@@ -309,6 +314,9 @@ impl RaftDriver {
     /// Advances time by one tick: elections, heartbeats and timeouts.
     pub(crate) fn tick(&mut self) {
         self.now_ticks += 1;
+        if !self.has_long_backlog() {
+            self.short_backlog_ticks = self.now_ticks;
+        }
         if !self.is_leader() && !self.can_campaign() {
             self.node.raft.election_elapsed = 0;
         }
@@ -504,6 +512,10 @@ impl RaftDriver {
         }
     }
 
+    fn has_long_backlog(&self) -> bool {
+        self.node.raft.raft_log.committed - self.node.raft.raft_log.applied > BACKLOG_ENTRIES_MAX
+    }
+
     fn propose_batch(&mut self, mut submissions: Vec<Submission>) {
         if submissions.is_empty() {
             return;
@@ -512,8 +524,10 @@ impl RaftDriver {
         if !self.is_leader() || raft.lead_transferee.is_some() {
             return self.decline(submissions, Declined::NotLeader);
         }
-        let backlog = raft.raft_log.committed - raft.raft_log.applied;
-        if backlog > BACKLOG_ENTRIES_MAX || self.node.store().unapplied_bytes() > UNAPPLIED_BYTES_MAX {
+        let backlog_ms = (self.now_ticks - self.short_backlog_ticks) * self.options.tick_ms;
+        if (backlog_ms > BACKLOG_MS_MAX && self.has_long_backlog())
+            || self.node.store().unapplied_bytes() > UNAPPLIED_BYTES_MAX
+        {
             return self.decline(submissions, Declined::TooManyRequests);
         }
 

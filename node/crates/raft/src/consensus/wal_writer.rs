@@ -100,6 +100,7 @@ impl WalWriter {
     }
 
     fn append(&self, append: &WalAppend) -> Result<AppendStats, LogError> {
+        let _unfinished = kuorum_base::files::WAL_WRITES.begin();
         let mut wal = self.wal();
         if let Some(mark) = &append.mark {
             wal.restart_at(mark, append.hard_state.as_ref())?;
@@ -118,6 +119,7 @@ impl WalWriter {
     /// # Errors
     /// The same as for [`WalWriter::write`].
     pub fn compact(&self, compaction: &LogCompaction) -> Result<(), LogError> {
+        let _unfinished = kuorum_base::files::WAL_WRITES.begin();
         let mut wal = self.wal();
         let LogCompaction { mark, through, evicted } = compaction;
         let through = if self.free_space.is_low() && wal.shrink() {

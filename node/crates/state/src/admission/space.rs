@@ -72,8 +72,8 @@ pub struct FreeSpace(Arc<FreeSpaceState>);
 struct FreeSpaceState {
     /// Free bytes above the reserve, as last measured.
     spare_bytes: AtomicU64,
-    /// Whether they were fewer than [`FreeSpace::margin_bytes`].
-    lacks_margin: AtomicBool,
+    /// How many free bytes were missing to the reserve and [`FreeSpace::margin_bytes`].
+    lacking_bytes: AtomicU64,
     /// Bytes admitted since that measurement.
     admitted_bytes: AtomicU64,
     is_wal_blocked: AtomicBool,
@@ -109,11 +109,11 @@ impl FreeSpace {
     /// Records a new measurement of the disk.
     pub fn update(&self, free_bytes: u64, reserve_bytes: u64) {
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
-        let lacks_margin = spare_bytes < Self::margin_bytes(reserve_bytes);
+        let lacking_bytes = (reserve_bytes + Self::margin_bytes(reserve_bytes)).saturating_sub(free_bytes);
         self.0.admitted_bytes.store(0, Ordering::Release);
         self.0.has_queried_peers.store(false, Ordering::Release);
         self.0.spare_bytes.store(spare_bytes, Ordering::Release);
-        self.0.lacks_margin.store(lacks_margin, Ordering::Release);
+        self.0.lacking_bytes.store(lacking_bytes, Ordering::Release);
         if !self.is_low() && self.0.is_logged.swap(false, Ordering::AcqRel) {
             info!("the disk has free space again", free_bytes = free_bytes);
         }
@@ -121,7 +121,12 @@ impl FreeSpace {
 
     /// Whether the disk is full, or has too little above its reserve to take writes for long.
     pub fn is_low(&self) -> bool {
-        self.0.lacks_margin.load(Ordering::Acquire) || self.is_wal_blocked()
+        self.lacking_bytes() > 0 || self.is_wal_blocked()
+    }
+
+    /// The bytes to free, so that the disk no longer counts as low.
+    pub fn lacking_bytes(&self) -> u64 {
+        self.0.lacking_bytes.load(Ordering::Acquire)
     }
 
     /// Whether a request of this cost fits, after those that were admitted since the last measurement.

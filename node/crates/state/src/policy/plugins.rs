@@ -203,6 +203,11 @@ impl PluginRegistry {
         self.state.read().plugins.values().cloned().collect()
     }
 
+    /// Like [`PluginRegistry::list`], without copies of the configurations. `visit` runs under the registry's lock.
+    pub fn visit(&self, visit: &mut dyn FnMut(&Plugin)) {
+        self.state.read().plugins.values().for_each(visit);
+    }
+
     pub fn get(&self, name: &str) -> Option<Plugin> {
         self.state.read().plugins.get(name).cloned()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kuorum_proto::mvccpb::KeyValue;
@@ -59,8 +59,7 @@ impl BenchWatchers {
 
     /// Matches changes with watchers and puts the encoded responses into the outboxes.
     pub fn publish(&mut self, changes: CommittedBatch) {
-        let CommittedBatch { revision, compacted, changes } = changes;
-        self.core.handle(WatchInput::Published { revision, compacted, changes });
+        self.core.handle(WatchInput::Committed(changes));
     }
 }
 
@@ -74,14 +73,18 @@ impl BenchResponses {
 
 /// Encodes a put as a field of a response.
 pub fn encode_event(kv: &KeyValue) -> Bytes {
-    encode::event(ChangeKind::Put, kv, None)
+    let mut writer = encode::EventWriter::default();
+    writer.push(ChangeKind::Put, kv, None);
+    let mut event = writer.finish(&mut encode::SharedValues::new(&Budget::new(usize::MAX)));
+    event.copy_to_bytes(event.remaining())
 }
 
 /// Encodes one response with these events. Returns its size in bytes.
 pub fn encode_response(events: &[Bytes]) -> usize {
-    let events = encode::join(&events.iter().collect::<Vec<_>>());
+    let events = events.iter().cloned().collect();
     let mut bytes = 0;
-    let mut send = |response: encode::EncodedWatchResponse| bytes += response.head().len() + response.rest().len();
+    let mut send =
+        |response: encode::EncodedWatchResponse| bytes += response.head().len() + response.rest().remaining();
     encode::with_events(ResponseHeader::default(), 1, events, None, &mut send);
     bytes
 }

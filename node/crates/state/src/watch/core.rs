@@ -1,5 +1,5 @@
 //! The watch core knows all watchers and their progress, and decides what is sent. It is synchronous. Inputs come in,
-//! and responses go into outboxes.
+//! and responses go into outboxes. It never reads the disk: it requests reads, and their results are inputs.
 //!
 //! All responses of a stream go through its one outbox, in the order in which this core puts them there. So a progress
 //! notification never overtakes an event of an earlier revision (etcd#15220): one thread queues both, the event first.
@@ -11,32 +11,43 @@
 //! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers. Only changes
 //! cost more, by the watchers that they match. Work that grows with a client's backlog is split over several turns.
 
+mod history;
+mod lagging;
+mod prefetch;
+mod sweep;
+#[cfg(test)]
+mod tests;
 mod unsynced;
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use kuorum_base::budget::Budget;
+use bytes::Buf as _;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use kuorum_store::mvcc::Store;
+use kuorum_proto::kuorum::v1::CallerName;
 use kuorum_store::mvcc::query::Change;
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CommittedBatch, Store, TouchedKeys};
 
-use self::unsynced::{BYTES_PER_TURN, SyncQueue};
+pub(super) use self::history::HISTORY_READS_MAX;
+use self::history::HistoryReads;
+pub(super) use self::prefetch::PREFETCHES_MAX;
+use self::prefetch::Prefetches;
+use self::unsynced::{RESPONSE_BYTES, SyncQueue};
 use crate::cluster::HeaderFields;
-use crate::watch::excerpt::{GroupChanges, PrevKvFailure, PrevKvSource};
-use crate::watch::groups::{GroupPosition, WatcherGroups, trim};
+use crate::watch::WatchOptions;
+use crate::watch::encode::{self, SharedValues};
+use crate::watch::excerpt::{EncodedEvents, GroupChanges};
+use crate::watch::groups::{GroupPosition, WatcherGroups};
 use crate::watch::outbox::{EventOrigin, Outbox};
-use crate::watch::recent::{CachedChange, RecentChanges};
+use crate::watch::reads::{FinishedRead, StoreRead};
+use crate::watch::recent::{CachedChange, NoPrevious, RecentChanges};
 use crate::watch::stream::WatchStream;
-use crate::watch::watcher::{SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
-use crate::watch::{WatchOptions, encode};
+use crate::watch::watcher::{ReadKind, SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
 
-/// Events of fewer bytes are copied for each stream, and counted there.
-const COPIED_BYTES_MAX: usize = 1 << 10;
 /// Bytes of watched keys, over all streams. Past that, each stream gets an equal share of the same amount again.
 const WATCHED_BYTES_MAX: usize = 512 << 20;
 /// How many watchers of closed streams one turn forgets. That takes a millisecond or two, and everyone else waits.
@@ -44,23 +55,13 @@ const WATCHED_BYTES_MAX: usize = 512 << 20;
 const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 /// How many progress notifications one turn sends.
 const NOTIFICATIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
-/// How many stalled streams one turn reclaims events from.
-const RECLAIMED_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 
 type StreamId = u64;
 
 pub(super) enum WatchInput {
-    /// The store committed these changes and is now at this revision.
-    Published {
-        revision: Revision,
-        compacted: Revision,
-        changes: Vec<Change>,
-    },
-    /// The store is now at this revision, but its changes were too many to pass on.
-    Skipped {
-        revision: Revision,
-        compacted: Revision,
-    },
+    /// A batch that raises the revision, and has neither changes nor a summary, may have changed any key.
+    Committed(CommittedBatch),
+    Read(FinishedRead),
     /// Another store replaced the one in use. It was at this revision then, and may have advanced since.
     Replaced {
         store: Store,
@@ -68,6 +69,7 @@ pub(super) enum WatchInput {
         compacted: Revision,
     },
     Open(StreamId, Outbox),
+    Owner(StreamId, CallerName, u16),
     Create(StreamId, WatchCreateRequest),
     /// A create request that the service refused.
     Refuse {
@@ -114,17 +116,27 @@ pub(super) struct WatchCore {
     closing: Vec<Box<dyn Iterator<Item = u64>>>,
     /// Streams whose client may have stopped reading.
     stalled: Vec<StreamId>,
-    /// The events that are being sent and are charged to the budget, by address and length.
-    charged: HashMap<(usize, usize), Bytes>,
+    /// The values of the changes that are being sent.
+    values: SharedValues,
+    /// Requested reads that nobody has taken yet.
+    reads: Vec<StoreRead>,
+    prefetches: Prefetches,
+    history: HistoryReads,
+    /// No watcher whose client reads needs an earlier revision. `None` if all those are synced.
+    retained: Option<Revision>,
+    /// Revisions, each with the time of the first sweep that saw it.
+    timeline: VecDeque<(Revision, u64)>,
 }
 
 impl WatchCore {
     pub(super) fn new(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> Self {
         let (revision, compacted) = (store.revision(), store.compacted());
+        store.retain_history(revision.next());
         Self {
             store,
             header_fields,
             recent: RecentChanges::new(revision, options.recent_bytes_max),
+            values: SharedValues::new(&options.budget),
             options,
             revision,
             compacted,
@@ -139,25 +151,32 @@ impl WatchCore {
             progress_queue: VecDeque::new(),
             closing: Vec::new(),
             stalled: Vec::new(),
-            charged: HashMap::new(),
+            reads: Vec::new(),
+            prefetches: Prefetches::default(),
+            history: HistoryReads::default(),
+            retained: None,
+            timeline: VecDeque::new(),
         }
     }
 
     pub(super) fn handle(&mut self, input: WatchInput) {
         match input {
-            // The revision went up without changes, because they were too many to pass on.
-            WatchInput::Published { revision, compacted, changes }
-                if changes.is_empty() && revision > self.revision =>
-            {
-                self.skip(revision, compacted);
+            WatchInput::Committed(CommittedBatch { revision, compacted, changes, omitted }) => {
+                match changes.is_empty() && revision > self.revision {
+                    true => self.skip(revision, compacted, omitted.as_ref()),
+                    false => self.publish(revision, compacted, changes),
+                }
             }
-            WatchInput::Published { revision, compacted, changes } => self.publish(revision, compacted, changes),
-            WatchInput::Skipped { revision, compacted } => self.skip(revision, compacted),
+            WatchInput::Read(FinishedRead::Prefetch(reads)) => self.finish_prefetch(reads),
+            WatchInput::Read(FinishedRead::History(read, span)) => self.finish_history(&read, span),
             WatchInput::Replaced { store, revision, compacted } => {
                 self.store = store;
-                self.skip(revision, compacted);
+                self.skip(revision, compacted, None);
             }
             WatchInput::Open(stream, outbox) => self.open(stream, outbox),
+            WatchInput::Owner(stream, caller, port) => {
+                self.streams.entry(stream).and_modify(|stream| stream.owner = Some((caller, port)));
+            }
             WatchInput::Create(stream, request) => self.create(stream, &request),
             WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
             WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
@@ -183,32 +202,26 @@ impl WatchCore {
         self.send_progress();
         let forgets = self.forget_some();
         let reclaims = self.reclaim_some();
-        self.sync_watchers() || forgets || reclaims || !self.progress_queue.is_empty()
+        let syncs = self.sync_watchers();
+        self.publish_retained();
+        syncs || forgets || reclaims || !self.progress_queue.is_empty()
     }
 
-    /// Frees memory: notes streams whose clients may have stopped reading, and shrinks oversized tables.
-    pub(super) fn free_memory(&mut self) {
-        self.stalled = self.streams.iter().filter(|(_, stream)| stream.full).map(|(id, _)| *id).collect();
-        trim(&mut self.watchers);
-        trim(&mut self.streams);
-        self.synced.trim();
+    /// The requested reads. Each must come back as a [`WatchInput::Read`].
+    pub(super) fn take_reads(&mut self) -> Vec<StoreRead> {
+        std::mem::take(&mut self.reads)
+    }
+
+    /// Runs the requested reads on this thread. Returns false if there were none.
+    #[cfg(test)]
+    pub(super) fn run_reads(&mut self) -> bool {
+        self.take_reads().into_iter().map(|read| self.handle(WatchInput::Read(read.run()))).count() > 0
     }
 
     pub(super) fn counts(&self) -> WatchCounts {
         let watchers = self.watchers.len();
-        WatchCounts { streams: self.streams.len(), watchers, slow_watchers: watchers - self.synced.len() }
-    }
-
-    /// The lowest revision that an unsynced watcher needs. Includes watchers whose client does not read.
-    pub(super) fn slowest(&self) -> Option<Revision> {
-        if self.watchers.len() == self.synced.len() {
-            return None;
-        }
-        let next = |watcher: &Watcher| match watcher.state {
-            SyncState::Unsynced { next } => Some(next),
-            SyncState::Synced(_) => None,
-        };
-        self.watchers.values().filter_map(next).min()
+        let slow_watchers = (watchers - self.synced.len()).saturating_sub(self.sync_queue.prefetch_waiters());
+        WatchCounts { streams: self.streams.len(), watchers, slow_watchers }
     }
 
     // ---- changes
@@ -232,79 +245,74 @@ impl WatchCore {
             return self.recent.reset(revision);
         }
         let changes: Vec<_> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
-        let by_group = self.synced.changes_by_group(&changes);
-        for change in changes {
-            self.recent.push(change);
-        }
-        for (group, mut changes) in by_group {
+        changes.iter().for_each(|change| self.recent.push(Rc::clone(change)));
+        self.prefetch(&changes);
+        for (group, mut changes) in self.synced.changes_by_group(&changes) {
             let mut at = 0;
             while let Some(number) = self.synced.watcher(group, at) {
                 // Stays at this index when a watcher becomes unsynced, because another one has moved there.
                 at += usize::from(self.notify(number, &mut changes));
             }
         }
-        self.charged = HashMap::new();
+        self.values.clear();
     }
 
     /// Sends new changes to a synced watcher, or makes it unsynced. Returns true if it is still synced.
     fn notify(&mut self, number: u64, changes: &mut GroupChanges) -> bool {
-        let watcher = &self.watchers[&number];
-        // Skips the watchers of closed streams, which leave in turns.
-        let Some(stream) = self.streams.get(&watcher.stream) else { return true };
-        let Some(first) = changes.first_from(watcher.start) else { return true };
-        if stream.full {
-            self.mark_unsynced(number, changes.revision(first));
-            return false;
-        }
-        // gRPC clients accept messages of up to 4 MiB by default.
-        let next = self.revision.next();
-        let (Some(rest), _) = self.send_events(number, changes, (first, next), BYTES_PER_TURN) else { return true };
-        self.mark_unsynced(number, rest);
-        false
+        let (rest, _) = self.send_events(number, changes, Revision(0)..self.revision.next(), RESPONSE_BYTES);
+        rest.map(|rest| self.mark_unsynced(number, rest)).is_none()
     }
 
-    /// Sends a watcher the wanted changes from index `first` to before the revision `next`, up to about `bytes_max`. Returns the
-    /// first revision that was left out, and the failure that did so.
+    /// Sends a watcher the wanted changes of these revisions until its outbox is full, or only one response if `bytes_max` is
+    /// below [`RESPONSE_BYTES`]. Returns the first revision that was left out, and the failure that did so.
     fn send_events(
         &mut self,
         number: u64,
         changes: &mut GroupChanges,
-        (first, next): (usize, Revision),
+        revisions: Range<Revision>,
         bytes_max: usize,
-    ) -> (Option<Revision>, Option<PrevKvFailure>) {
+    ) -> (Option<Revision>, Option<NoPrevious>) {
         let watcher = &self.watchers[&number];
-        let source = PrevKvSource { store: &self.store, compacted: self.compacted };
-        let events = changes.events(first, watcher.options, bytes_max, source);
-        if events.bytes.is_empty() {
-            return (events.rest, events.failure);
+        // Skips the watchers of closed streams, which leave in turns.
+        let Some(stream) = self.streams.get_mut(&watcher.stream) else { return (None, None) };
+        let mut from = revisions.start.max(watcher.start);
+        while let Some(first) = changes.first_from(from) {
+            let mut origin = EventOrigin { watcher: number, from: changes.revision(first), continues: false };
+            if stream.full {
+                return (Some(origin.from), None);
+            }
+            let EncodedEvents { bytes, rest, failure } = changes.events(first, watcher, bytes_max, &mut self.values);
+            if bytes.has_remaining() {
+                stream.skip_progress(watcher.id);
+                // Some clients resume after the header's revision when they reconnect, so nothing up to it may be missing.
+                let header = self.header_fields.header(rest.unwrap_or(revisions.end).0 - 1);
+                // No message can be longer than 2 GiB, whatever the client wants.
+                let is_split = watcher.options.fragments || i32::try_from(bytes.remaining()).is_err();
+                let fragment_bytes = is_split.then_some(self.options.fragment_bytes);
+                encode::with_events(header, watcher.id.0, bytes, fragment_bytes, &mut |response| {
+                    stream.push(response, Some(origin), &self.options);
+                    origin.continues = true;
+                });
+            }
+            match rest.filter(|_| failure.is_none() && bytes_max >= RESPONSE_BYTES) {
+                Some(rest) => from = rest,
+                None => return (rest, failure),
+            }
         }
-        let bytes = charge_once(&mut self.charged, &self.options.budget, events.bytes);
-        let stream = self.streams.get_mut(&watcher.stream).expect("a notified watcher has a stream");
-        stream.skip_progress(watcher.id);
-        // Some clients resume after the header's revision when they reconnect, so nothing up to it may be missing.
-        let header = self.header_fields.header(events.rest.unwrap_or(next).0 - 1);
-        // No message can be longer than 2 GiB, whatever the client wants.
-        let is_split = watcher.options.fragments || i32::try_from(bytes.len()).is_err();
-        let fragment_bytes = is_split.then_some(self.options.fragment_bytes);
-        let mut origin = EventOrigin { watcher: number, from: changes.revision(first), continues: false };
-        encode::with_events(header, watcher.id.0, bytes, fragment_bytes, &mut |response| {
-            stream.push(response, Some(origin), &self.options);
-            origin.continues = true;
-        });
-        (events.rest, events.failure)
+        (None, None)
     }
 
-    fn skip(&mut self, revision: Revision, compacted: Revision) {
+    /// Advances without the changes. The watchers of the touched keys read them from the store. `None` stands for all keys.
+    fn skip(&mut self, revision: Revision, compacted: Revision, touched: Option<&TouchedKeys>) {
         let next = self.revision.next();
-        self.revision = revision;
-        self.compacted = compacted;
+        (self.revision, self.compacted) = (revision, compacted);
         self.recent.reset(revision);
-        for number in self.synced.drain() {
-            let watcher = self.watchers.get_mut(&number).expect("a watcher in a group exists");
-            watcher.state = SyncState::Unsynced { next: next.max(watcher.start) };
-            if let Some(stream) = self.streams.get_mut(&watcher.stream) {
-                stream.unsynced.insert(number);
-                self.sync_queue.add(watcher.stream, stream);
+        let is_touched = |number: &u64| touched.is_none_or(|touched| self.watchers[number].watched.overlaps(touched));
+        let groups = self.synced.all().filter(|(_, watchers)| watchers.first().is_some_and(is_touched));
+        for number in groups.flat_map(|(_, watchers)| watchers).copied().collect::<Vec<_>>() {
+            let Watcher { start, stream, .. } = self.watchers[&number];
+            if next.max(start) <= revision && self.streams.contains_key(&stream) {
+                self.mark_unsynced(number, next.max(start));
             }
         }
     }
@@ -358,25 +366,15 @@ impl WatchCore {
 
     fn resume(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.full = false;
+        (stream.full, stream.stalled_sweeps) = (false, 0);
         self.sync_queue.add(id, stream);
-    }
-
-    /// Reclaims queued events from clients that have stopped reading. Their watchers catch up when the clients read again.
-    /// Returns true if more streams remain.
-    fn reclaim_some(&mut self) -> bool {
-        for _ in 0..RECLAIMED_PER_TURN {
-            let Some(id) = self.stalled.pop() else { return false };
-            let Some(stream) = self.streams.get(&id).filter(|stream| stream.full) else { continue };
-            for (watcher, from) in stream.outbox.reclaim() {
-                self.mark_unsynced(watcher, from);
-            }
-        }
-        !self.stalled.is_empty()
     }
 
     fn tick(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
+        if self.history.retry_ms.take_if(|retry_ms| *retry_ms <= now_ms).is_some() {
+            self.sync_queue.wake(ReadKind::History);
+        }
         if now_ms >= self.progress_due_ms {
             self.progress_due_ms = u64::MAX;
             for (id, stream) in &mut self.streams {
@@ -451,13 +449,18 @@ impl WatchCore {
             id,
             watched,
             options,
-            created: self.revision,
+            compacted: self.compacted,
             start,
             requested,
             state,
+            created_ms: self.now_ms,
+            prefetched: None,
+            waits: None,
             failed_reads: 0,
+            retry_ms: 0,
         };
         self.watchers.insert(number, watcher);
+        self.set_prefetched(number, true);
     }
 
     fn refuse(&mut self, stream: StreamId, cancel_reason: String) {
@@ -481,11 +484,11 @@ impl WatchCore {
         self.end_if_over(stream_id);
     }
 
-    /// Sends one progress notification for the whole stream if all its watchers are synced. Otherwise sends none, as in etcd.
+    /// Sends one progress notification for the whole stream once all its watchers are synced.
     fn handle_progress_request(&mut self, stream: StreamId) {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         if !stream.unsynced.is_empty() && !is_enabled(Failpoint::ProgressBeforeEvent) {
-            // Newly created watchers catch up first. All progress requests until then get one notification.
+            // All progress requests until then get one notification.
             stream.progress_requested = true;
         } else if stream.is_synced_at(self.revision) {
             stream.send_progress(WatchId::NONE, self.header_fields.header(self.revision.0), &self.options);
@@ -495,6 +498,7 @@ impl WatchCore {
     // ---- watchers
 
     fn forget(&mut self, number: u64) {
+        self.set_prefetched(number, false);
         let Some(watcher) = self.watchers.remove(&number) else { return };
         self.watched_bytes -= watcher.watched.bytes();
         if let SyncState::Synced(position) = watcher.state {
@@ -523,6 +527,7 @@ impl WatchCore {
         let stream = self.streams.get_mut(&id).expect("an unsynced watcher has a stream");
         stream.unsynced.insert(number);
         self.sync_queue.add(id, stream);
+        self.retain(next);
     }
 
     /// Records the new position of a watcher that has moved within its group.
@@ -531,15 +536,6 @@ impl WatchCore {
             self.watchers.get_mut(&moved).expect("a watcher in a group exists").state = SyncState::Synced(position);
         }
     }
-}
-
-/// Charges events to the budget once for all streams, for as long as any stream holds them.
-fn charge_once(charged: &mut HashMap<(usize, usize), Bytes>, budget: &Budget, events: Bytes) -> Bytes {
-    if events.len() <= COPIED_BYTES_MAX {
-        return events;
-    }
-    let position = (events.as_ptr().addr(), events.len());
-    charged.entry(position).or_insert_with(|| budget.track(events)).clone()
 }
 
 /// The numbers for the metrics.
@@ -554,97 +550,4 @@ fn is_synced_at(watcher: &Watcher, revision: Revision) -> bool {
     // A watcher that waits for a future revision gets no progress notification until then, as in etcd.
     let is_synced = matches!(watcher.state, SyncState::Synced(_)) || is_enabled(Failpoint::ProgressBeforeEvent);
     is_synced && watcher.requested <= revision
-}
-
-#[cfg(test)]
-mod tests {
-    use kuorum_store::mvcc::filter::CompactionFloor;
-    use kuorum_store::mvcc::revision::ChangeId;
-    use kuorum_store::mvcc::{LastApplied, MvccOptions, record};
-    use kuorum_store::storage::{Keyspace, Storage};
-
-    use super::unsynced::{READ_ATTEMPTS, RECORDS_PER_TURN, REVISIONS_PER_TURN};
-    use super::*;
-    use crate::cluster::{ClusterId, MemberId};
-    use crate::watch::model;
-
-    /// Makes a core over a store whose key `k` was put `puts` times.
-    fn core(puts: i64) -> (tempfile::TempDir, Storage, WatchCore) {
-        let dir = tempfile::tempdir().unwrap();
-        let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        let (store, mut writer, _) =
-            kuorum_store::mvcc::open(storage.clone(), floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
-        for _ in 0..puts {
-            let mut txn = writer.txn();
-            txn.put("k".into(), Bytes::new(), 0);
-            txn.finish();
-        }
-        writer.commit(LastApplied::default()).unwrap();
-        (dir, storage, WatchCore::new(store, Arc::new(HeaderFields::new(ClusterId(1), MemberId(2))), model::options()))
-    }
-
-    #[test]
-    fn headers_of_a_watcher_that_catches_up_cover_nothing_that_is_still_to_come() {
-        let puts = 3 * i64::try_from(REVISIONS_PER_TURN).unwrap();
-        let (_dir, _, mut core) = core(puts);
-        let outbox = Outbox::default();
-        core.handle(WatchInput::Open(1, outbox.clone()));
-        let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..WatchCreateRequest::default() };
-        core.handle(WatchInput::Create(1, request));
-        while core.sync_watchers() {}
-        let mut headers = Vec::new();
-        while let Some(response) = outbox.take().response {
-            headers.push(response.decode().header.unwrap().revision);
-        }
-        assert_eq!(
-            headers,
-            [1 + puts, 1 + puts / 3, 1 + 2 * (puts / 3), 1 + puts],
-            "the first says that it is created"
-        );
-    }
-
-    #[test]
-    fn a_watcher_whose_history_stays_unreadable_is_canceled_with_a_reason() {
-        let (_dir, storage, mut core) = core(5);
-        let mut batch = storage.batch();
-        batch.put(Keyspace::Rev, record::rev_key(ChangeId { main: Revision(3), sub: 0 }), [0xff]);
-        batch.commit().unwrap();
-        let outbox = Outbox::default();
-        core.handle(WatchInput::Open(1, outbox.clone()));
-        for start_revision in [2, 4] {
-            let request = WatchCreateRequest { key: "k".into(), start_revision, ..WatchCreateRequest::default() };
-            core.handle(WatchInput::Create(1, request));
-        }
-        for second in 0..2 * u64::from(READ_ATTEMPTS) {
-            core.tick(second * 1_000);
-            core.sync_watchers();
-        }
-        let responses: Vec<_> = std::iter::from_fn(|| Some(outbox.take().response?.decode())).skip(2).collect();
-        let [served, canceled] = &responses[..] else { panic!("{responses:?}") };
-        assert_eq!((served.watch_id, served.events.len()), (1, 3));
-        assert_eq!((canceled.watch_id, canceled.canceled, canceled.compact_revision), (0, true, 0));
-        assert!(canceled.cancel_reason.contains("from revision 2 can't be read"), "{canceled:?}");
-        assert_eq!(core.counts().slow_watchers, 0);
-    }
-
-    #[test]
-    fn a_watcher_far_behind_blocks_no_other() {
-        let puts = 3 * i64::try_from(RECORDS_PER_TURN).unwrap();
-        let (_dir, _, mut core) = core(puts);
-        core.handle(WatchInput::Open(1, Outbox::default()));
-        for start_revision in [1, puts - 10] {
-            let request = WatchCreateRequest { key: "other".into(), start_revision, ..WatchCreateRequest::default() };
-            core.handle(WatchInput::Create(1, request));
-        }
-        assert_eq!(core.slowest(), Some(Revision(1)));
-        assert!(core.sync_watchers());
-        assert!(core.sync_watchers());
-        assert_eq!(core.counts().slow_watchers, 1);
-        assert!(core.slowest() > Some(Revision(1)));
-        for _ in 0..4 {
-            core.sync_watchers();
-        }
-        assert_eq!((core.counts().slow_watchers, core.slowest()), (0, None));
-    }
 }

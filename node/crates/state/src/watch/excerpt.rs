@@ -2,52 +2,44 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
-use kuorum_base::error;
-use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::watch::encode;
-use crate::watch::recent::CachedChange;
-use crate::watch::watcher::WatcherOptions;
+use crate::watch::encode::{EventWriter, SharedValues};
+use crate::watch::event_bytes::EventBytes;
+use crate::watch::recent::{CachedChange, NoPrevious};
+use crate::watch::watcher::{Watcher, WatcherOptions};
 
 /// How many of the last encodings are searched for one that fits. Watchers of the same keys mostly have the same
 /// options.
-const ENCODED_MAX: usize = 8;
-
-/// Bytes of events with `prev_kv` in one message. Deleting all keys puts every old value into one, which must stay below 4 GiB.
-const PREVIOUS_BYTES_MAX: usize = 1 << 30;
+const ENCODED_MAX: usize = 32;
 
 /// Changes in the order of their revisions.
 #[derive(Default)]
 pub(super) struct GroupChanges {
     changes: Vec<Rc<CachedChange>>,
-    encoded: Vec<((usize, WatcherOptions), EncodedEvents)>,
-    /// Bytes of all encodings so far.
+    encoded: Vec<(Excerpt, EncodedEvents)>,
+    /// Bytes that all encodings have copied so far.
     pub(super) encoded_bytes: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Excerpt {
+    /// The index of the first change.
+    first: usize,
+    options: WatcherOptions,
+    /// Changes up to this revision have no `prev_kv`.
+    compacted: Option<Revision>,
 }
 
 /// Changes in the form that one watcher wants.
 #[derive(Clone)]
 pub(super) struct EncodedEvents {
     /// The events as fields of a response. Empty when the watcher wants none of them.
-    pub(super) bytes: Bytes,
+    pub(super) bytes: EventBytes,
     /// The first revision that was left out.
     pub(super) rest: Option<Revision>,
     /// Why that revision can't be sent. `None` if only the bound left it out.
-    pub(super) failure: Option<PrevKvFailure>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum PrevKvFailure {
-    Unreadable,
-    TooLarge,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct PrevKvSource<'a> {
-    pub(super) store: &'a Store,
-    pub(super) compacted: Revision,
+    pub(super) failure: Option<NoPrevious>,
 }
 
 impl GroupChanges {
@@ -70,52 +62,46 @@ impl GroupChanges {
     pub(super) fn events(
         &mut self,
         first: usize,
-        options: WatcherOptions,
+        watcher: &Watcher,
         bytes_max: usize,
-        source: PrevKvSource<'_>,
+        values: &mut SharedValues,
     ) -> EncodedEvents {
-        let options = WatcherOptions { fragments: false, ..options };
-        let mut latest = self.encoded.iter().rev().take(ENCODED_MAX);
-        if let Some((_, events)) = latest.find(|(key, _)| *key == (first, options)) {
+        let compacted = Some(watcher.compacted).filter(|compacted| *compacted >= self.revision(first));
+        let excerpt = Excerpt { first, options: WatcherOptions { fragments: false, ..watcher.options }, compacted };
+        if let Some((_, events)) = self.encoded.iter().rev().take(ENCODED_MAX).find(|(known, _)| *known == excerpt) {
             return events.clone();
         }
-        let events = self.encode(first, options, bytes_max, source);
-        self.encoded_bytes += events.bytes.len();
-        self.encoded.push(((first, options), events.clone()));
+        let mut writer = EventWriter::default();
+        let (rest, failure) = self.encode(excerpt, bytes_max, &mut writer);
+        self.encoded_bytes += writer.copied_bytes();
+        let events = EncodedEvents { bytes: writer.finish(values), rest, failure };
+        self.encoded.push((excerpt, events.clone()));
         events
     }
 
+    /// Returns the first revision that was left out, and the failure that did so.
     fn encode(
         &self,
-        first: usize,
-        options: WatcherOptions,
+        excerpt: Excerpt,
         bytes_max: usize,
-        source: PrevKvSource<'_>,
-    ) -> EncodedEvents {
-        let mut events: Vec<&Bytes> = Vec::new();
-        let (mut bytes, mut last, mut whole) = (0, Revision(0), 0);
-        for change in self.changes[first..].iter().filter(|change| options.accepts(change)) {
-            let rest = Some(change.revision());
-            if change.revision() != last {
-                if bytes > 0 && bytes >= bytes_max {
-                    return EncodedEvents { bytes: encode::join(&events), rest, failure: None };
-                }
-                (last, whole) = (change.revision(), events.len());
+        writer: &mut EventWriter,
+    ) -> (Option<Revision>, Option<NoPrevious>) {
+        let Excerpt { first, options, compacted } = excerpt;
+        for changes in self.changes[first..].chunk_by(|one, next| one.revision() == next.revision()) {
+            let wanted = || changes.iter().filter(|change| options.accepts(change));
+            let Some(revision) = wanted().next().map(|change| change.revision()) else { continue };
+            if writer.bytes() >= bytes_max.max(1) {
+                return (Some(revision), None);
             }
-            let event = match options.prev_kv {
-                false => Ok(change.plain()),
-                true if bytes >= PREVIOUS_BYTES_MAX => Err(PrevKvFailure::TooLarge),
-                true => change.with_previous(source).map_err(|cause| {
-                    error!("the previous value for watchers can't be read", error = cause.to_string());
-                    PrevKvFailure::Unreadable
-                }),
-            };
-            let Ok(event) = event else {
-                return EncodedEvents { bytes: encode::join(&events[..whole]), rest, failure: event.err() };
-            };
-            bytes += event.len();
-            events.push(event);
+            let has_previous = options.prev_kv && Some(revision) > compacted;
+            if has_previous && let Some(failure) = wanted().find_map(|change| change.lacks_previous()) {
+                return (Some(revision), Some(failure));
+            }
+            for change in wanted() {
+                let previous = change.previous.borrow();
+                writer.push(change.kind, &change.kv, previous.iter().flatten().find(|_| has_previous));
+            }
         }
-        EncodedEvents { bytes: encode::join(&events), rest: None, failure: None }
+        (None, None)
     }
 }

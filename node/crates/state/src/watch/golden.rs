@@ -249,11 +249,11 @@ impl ScriptRunner {
     fn commit(&mut self, pass_on: bool) {
         let applied = self.applied;
         let parts = self.parts();
-        let mvcc::CommittedBatch { revision, compacted, changes } = parts.applier.commit(applied).unwrap();
-        parts.watch.handle(match pass_on {
-            true => WatchInput::Published { revision, compacted, changes },
-            false => WatchInput::Skipped { revision, compacted },
-        });
+        let mut committed = parts.applier.commit(applied).unwrap();
+        if !pass_on {
+            committed.changes.clear();
+        }
+        parts.watch.handle(WatchInput::Committed(committed));
     }
 
     fn read(&mut self, query: &RangeQuery) -> ScriptResult {
@@ -407,9 +407,10 @@ impl ScriptRunner {
                 parts.watch.handle(WatchInput::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
                 parts.watch.send_progress();
             }
-            "catch-up" => while parts.watch.sync_watchers() {},
+            "catch-up" => while parts.watch.sync_watchers() | parts.watch.run_reads() {},
             "catch-up-once" => {
-                return Ok(if parts.watch.sync_watchers() { "more is to do" } else { "rests" }.to_owned());
+                let has_more = parts.watch.sync_watchers() | parts.watch.run_reads();
+                return Ok(if has_more { "more is to do" } else { "rests" }.to_owned());
             }
             "close" => {
                 parts.watch.handle(WatchInput::Close(stream));
@@ -417,7 +418,7 @@ impl ScriptRunner {
             }
             "drained" => parts.watch.handle(WatchInput::Drained(stream)),
             "look-for-memory" => {
-                parts.watch.free_memory();
+                parts.watch.sweep();
                 while parts.watch.run_turn() {}
             }
             "events" => return Ok(drain(outbox)),

@@ -104,6 +104,12 @@ impl WatcherGroups {
         self.intervals.find_containing(key, found);
     }
 
+    pub(super) fn watches(&self, key: &[u8]) -> bool {
+        let mut is_watched = false;
+        self.matching(key, &mut |_| is_watched = true);
+        is_watched
+    }
+
     /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are reproducible.
     pub(super) fn changes_by_group(&self, changes: &[Rc<CachedChange>]) -> BTreeMap<u32, GroupChanges> {
         let mut by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
@@ -121,11 +127,6 @@ impl WatcherGroups {
     /// All groups with their watchers.
     pub(super) fn all(&self) -> impl Iterator<Item = (u32, &[u64])> {
         (0..).zip(self.members.iter().map(Vec::as_slice))
-    }
-
-    /// Removes every watcher.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = u64> + use<> {
-        std::mem::take(self).members.into_iter().flatten()
     }
 
     /// Frees the memory of removed watchers.

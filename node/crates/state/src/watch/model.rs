@@ -8,8 +8,9 @@ use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create_request::FilterType};
 use kuorum_proto::mvccpb::{self, event::EventType};
 use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::query::{Change, PreviousVersion};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, CommittedBatch, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -18,6 +19,7 @@ use tempfile::TempDir;
 use super::WatchOptions;
 use super::core::{WatchCore, WatchInput};
 use super::outbox::Outbox;
+use super::reads::StoreRead;
 use crate::cluster::{ClusterId, HeaderFields, MemberId};
 
 const SEEDS: u64 = 30;
@@ -32,6 +34,13 @@ pub(super) fn options() -> WatchOptions {
         recent_bytes_max: 1 << 20,
         stream_bytes_max: 1 << 20,
         budget: Budget::new(1 << 20),
+    }
+}
+
+/// Makes a change look as if its previous value had not been cached.
+pub(super) fn forget_previous(change: &mut Change) {
+    if let PreviousVersion::Known(_) = change.previous {
+        change.previous = PreviousVersion::Unread { record_bytes: 1, id: None };
     }
 }
 
@@ -53,6 +62,8 @@ struct ModelWatcher {
     /// How many of the model's changes were checked already.
     seen: usize,
     fragments_open: bool,
+    /// The compacted revision when the watcher was requested.
+    compacted: i64,
 }
 
 impl ModelWatcher {
@@ -104,12 +115,12 @@ impl WatchHarness {
     /// Commits the writes. Passes the changes to the core, or tells it only that there were some.
     fn commit(&mut self, pass_on: bool) {
         self.applied.index = self.applied.index.next();
-        let CommittedBatch { revision, compacted, changes } = self.writer.commit(self.applied).unwrap();
-        self.core.handle(if pass_on {
-            WatchInput::Published { revision, compacted, changes }
-        } else {
-            WatchInput::Skipped { revision, compacted }
-        });
+        let mut committed = self.writer.commit(self.applied).unwrap();
+        committed.changes.iter_mut().filter(|change| change.id.main.0 % 3 == 0).for_each(forget_previous);
+        if !pass_on {
+            committed.omit_changes();
+        }
+        self.core.handle(WatchInput::Committed(committed));
     }
 
     fn compact(&mut self, to: Revision) {
@@ -119,6 +130,10 @@ impl WatchHarness {
 
     /// Removes the compacted versions on disk. A real store does that some time after the compaction.
     fn compact_physically(&mut self) {
+        while self.core.run_turn() {}
+        self.core.sweep();
+        self.core.run_turn();
+        self.store.release_views(0);
         self.store.compact_physically(self.store.compacted(), &mut || {}).unwrap();
     }
 
@@ -149,6 +164,8 @@ struct WatchModel {
     requested: BTreeMap<u64, Vec<ModelWatcher>>,
     watching: BTreeMap<(u64, i64), ModelWatcher>,
     events: usize,
+    /// Reads that end later, in any order.
+    reads: Vec<StoreRead>,
 }
 
 impl WatchModel {
@@ -172,6 +189,7 @@ impl WatchModel {
             requested: BTreeMap::new(),
             watching: BTreeMap::new(),
             events: 0,
+            reads: Vec::new(),
         }
     }
 
@@ -229,8 +247,13 @@ impl WatchModel {
         request.prev_kv = self.random.random_bool(0.4);
         request.progress_notify = self.random.random_bool(0.4);
         request.fragment = self.random.random_bool(0.3);
-        let watching =
-            ModelWatcher { request: request.clone(), start: request.start_revision, seen: 0, fragments_open: false };
+        let watching = ModelWatcher {
+            request: request.clone(),
+            start: request.start_revision,
+            seen: 0,
+            fragments_open: false,
+            compacted: self.compacted,
+        };
         self.requested.entry(stream).or_default().push(watching);
         self.harness.core.handle(WatchInput::Create(stream, request));
     }
@@ -240,13 +263,27 @@ impl WatchModel {
             let to = self.random.random_range(self.compacted.max(0) + 1..=self.revision);
             self.compacted = to;
             self.harness.compact(Revision(to));
-            if self.random.random_bool(0.2) {
+            if self.random.random_bool(0.5) {
                 self.harness.compact_physically();
             }
         }
     }
 
+    /// Ends one of the unfinished reads. Returns false if there is none.
+    fn finish_read(&mut self) -> bool {
+        self.reads.extend(self.harness.core.take_reads());
+        if self.reads.is_empty() {
+            return false;
+        }
+        let read = self.reads.swap_remove(self.random.random_range(0..self.reads.len()));
+        self.harness.core.handle(WatchInput::Read(read.run()));
+        true
+    }
+
     fn step(&mut self) {
+        if self.random.random_bool(0.4) {
+            self.finish_read();
+        }
         match self.random.random_range(0..100) {
             0..40 => self.write(),
             40..50 => self.create(),
@@ -266,7 +303,7 @@ impl WatchModel {
                 self.harness.core.handle(WatchInput::Tick { now_ms });
             }
             65..78 => drop(self.harness.core.run_turn()),
-            78..80 => self.harness.core.free_memory(),
+            78..80 => drop(self.harness.core.sweep()),
             _ => {
                 let stream = self.random.random_range(0..STREAMS);
                 for _ in 0..self.random.random_range(1..20) {
@@ -296,9 +333,7 @@ impl WatchModel {
                 return;
             };
             if response.compact_revision != 0 {
-                let needed =
-                    watching.start.max(watching.seen.checked_sub(1).map_or(0, |last| self.history[last].revision + 1));
-                assert!(needed < response.compact_revision, "seed {seed}: {watching:?} needs nothing before {needed}");
+                assert!(watching.start < watching.compacted, "seed {seed}: a later compaction cancels {watching:?}");
             }
             return;
         }
@@ -340,7 +375,7 @@ impl WatchModel {
                 assert_eq!(Some(before), change.before, "seed {seed}: {change:?}");
             }
             None => {
-                let compacted = change.revision - 1 < self.compacted;
+                let compacted = change.revision - 1 < watching.compacted;
                 let none = !watching.request.prev_kv || change.before.is_none() || compacted;
                 assert!(none, "seed {seed}: the version before {change:?} is missing");
             }
@@ -351,16 +386,19 @@ impl WatchModel {
 
     /// Lets every client read everything. Then every watcher that was not cancelled must have seen all its changes.
     fn finish(mut self) -> usize {
+        let mut was_idle = false;
         for round in 0.. {
             assert!(round < 100_000, "seed {}: no end of catching up", self.seed);
-            let mut idle = !self.harness.core.run_turn();
+            let mut idle = true;
             for stream in 0..STREAMS {
                 while let Some(response) = self.harness.read(stream) {
                     idle = false;
                     self.check(stream, &response);
                 }
             }
-            if idle {
+            idle &= !self.harness.core.run_turn() & !self.finish_read();
+            // The last turn may have queued responses.
+            if std::mem::replace(&mut was_idle, idle) && idle {
                 break;
             }
         }

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use bytes::Buf as _;
 use kuorum_base::budget::{BudgetUse, Reservation};
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::Mutex;
@@ -21,6 +22,8 @@ const RESERVE_STEP_BYTES: usize = 16 << 10;
 /// Bytes of one stream's requests that may wait for the watch thread. Past this the next request stays unread. Some
 /// thousand requests fit, and they take the thread a millisecond.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// An outbox grows to what its client has read lately, up to this many times its usual bound.
+const GROWTH_MAX: usize = 32;
 /// Capacity that an empty queue keeps.
 const SPARE_CAPACITY_MAX: usize = 16;
 
@@ -38,8 +41,8 @@ struct OutboxState {
     reservation: Option<Reservation>,
     /// Set while the watch thread holds events back. They may go on once no more than this many bytes wait.
     resume_bytes: Option<usize>,
-    /// True when the client has read something since the watch thread last checked.
-    was_read: bool,
+    /// The bytes that the client has read since the last sweep, and between the last two.
+    read_bytes: [usize; 2],
     request_bytes: usize,
     reader: Option<Waker>,
     /// Wakes the stream's request side, which waits until another request may be made.
@@ -68,7 +71,7 @@ pub(super) struct EventOrigin {
 impl QueuedResponse {
     /// The approximate memory that a response holds. Counts shared events in full.
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.response.rest().len()
+        size_of::<Self>() + self.response.rest().remaining()
     }
 }
 
@@ -97,16 +100,25 @@ impl Outbox {
         has_capacity
     }
 
-    /// Reclaims the events at the end of the queue if the client has read nothing since the last call. Stops at the
-    /// last control response. Returns for each response the watcher and the revision from which it must get its
-    /// events again.
-    pub(super) fn reclaim(&self) -> Vec<(u64, Revision)> {
+    /// The bytes that may be added before the outbox is full.
+    pub(super) fn room(&self, options: &WatchOptions) -> usize {
+        let state = self.0.lock();
+        state.bytes_max(options).saturating_sub(state.bytes)
+    }
+
+    /// Returns true if the client has read nothing since the last call, and the outbox is full.
+    pub(super) fn sweep(&self, options: &WatchOptions) -> bool {
         let mut state = self.0.lock();
-        if std::mem::take(&mut state.was_read) {
-            return Vec::new();
-        }
-        let mut keep_len =
-            state.responses.iter().rposition(|queued| queued.events.is_none()).map_or(0, |last| last + 1);
+        state.read_bytes = [0, state.read_bytes[0]];
+        state.read_bytes[1] == 0 && (state.resume_bytes.is_some() || !state.has_capacity(options))
+    }
+
+    /// Reclaims the events at the end of the queue. Stops at the last control response, and at events up to the revision `kept`.
+    /// Returns for each response the watcher and the revision from which it must get its events again.
+    pub(super) fn reclaim(&self, kept: Revision) -> Vec<(u64, Revision)> {
+        let mut state = self.0.lock();
+        let stays = |queued: &QueuedResponse| queued.events.is_none_or(|events| events.from <= kept);
+        let mut keep_len = state.responses.iter().rposition(stays).map_or(0, |last| last + 1);
         // The client may have read the beginning of a fragmented response already, so its other fragments stay.
         let continues = |queued: &QueuedResponse| queued.events.is_some_and(|events| events.continues);
         while state.responses.get(keep_len).is_some_and(continues) {
@@ -135,12 +147,12 @@ impl Outbox {
         }
     }
 
-    /// Waits until few requests wait and at most `unread_max` bytes are unread, or [`GUARANTEED_BYTES`] while events are held back.
-    /// Returns at once if the outbox is closed.
-    pub(super) async fn wait_ready(&self, unread_max: usize) {
+    /// Waits until few requests wait, and while events are held back, until at most [`GUARANTEED_BYTES`] are unread. Returns at once
+    /// if the outbox is closed.
+    pub(super) async fn wait_ready(&self) {
         poll_fn(|context| {
             let mut state = self.0.lock();
-            let unread_max = if state.resume_bytes.is_some() { unread_max.min(GUARANTEED_BYTES) } else { unread_max };
+            let unread_max = if state.resume_bytes.is_some() { GUARANTEED_BYTES } else { usize::MAX };
             if (state.request_bytes < REQUEST_BYTES_MAX && state.bytes <= unread_max) || state.closed {
                 return Poll::Ready(());
             }
@@ -205,11 +217,18 @@ impl Outbox {
 }
 
 impl OutboxState {
+    fn bytes_max(&self, options: &WatchOptions) -> usize {
+        let WatchOptions { stream_bytes_max: usual, budget, .. } = options;
+        let may_grow = budget.reserved_bytes() < budget.limit(BudgetUse::Events) / 2;
+        let read = if may_grow { self.read_bytes.iter().sum() } else { 0 };
+        usize::clamp(read, *usual, usual.saturating_mul(GROWTH_MAX))
+    }
+
     fn has_capacity(&mut self, options: &WatchOptions) -> bool {
-        let bytes_max = options.stream_bytes_max;
-        if self.bytes <= bytes_max.min(GUARANTEED_BYTES) {
+        if self.bytes <= options.stream_bytes_max.min(GUARANTEED_BYTES) {
             return true;
         }
+        let bytes_max = self.bytes_max(options);
         let held = self.reservation.as_ref().map_or(0, Reservation::bytes);
         let missing = self.bytes.saturating_sub(GUARANTEED_BYTES + held).next_multiple_of(RESERVE_STEP_BYTES);
         let is_held = match &mut self.reservation {
@@ -233,7 +252,7 @@ impl OutboxState {
         let queued = self.responses.pop_front();
         if let Some(queued) = &queued {
             self.bytes -= queued.bytes();
-            self.was_read = true;
+            self.read_bytes[0] += queued.bytes();
             self.wake_requester();
             if self.responses.is_empty() && self.responses.capacity() > SPARE_CAPACITY_MAX {
                 self.responses = VecDeque::new();
@@ -303,28 +322,39 @@ mod tests {
         for events in [Some((1, 2, false)), None, Some((1, 3, false)), Some((2, 3, false)), Some((2, 3, true))] {
             outbox.push(queued(1, events), &options);
         }
-        assert_eq!(outbox.reclaim(), [(1, Revision(3)), (2, Revision(3)), (2, Revision(3))]);
-        assert_eq!(outbox.reclaim(), []);
+        assert_eq!(outbox.reclaim(Revision(0)), [(1, Revision(3)), (2, Revision(3)), (2, Revision(3))]);
+        assert_eq!(outbox.reclaim(Revision(0)), []);
         assert_eq!(std::iter::from_fn(|| outbox.take().response).count(), 2);
     }
 
     #[test]
-    fn a_reading_client_keeps_its_events_and_fragments_stay_whole() {
+    fn compacted_events_and_begun_fragments_are_not_reclaimed() {
         let options = model::options();
         let outbox = Outbox::default();
         for events in [Some((1, 2, false)), Some((1, 2, true)), Some((1, 3, false))] {
             outbox.push(queued(1, events), &options);
         }
         assert!(outbox.take().response.is_some());
-        assert_eq!(outbox.reclaim(), [], "it was read just now");
-        assert_eq!(outbox.reclaim(), [(1, Revision(3))]);
+        assert_eq!(outbox.reclaim(Revision(3)), [], "the store may no longer have it");
+        assert_eq!(outbox.reclaim(Revision(0)), [(1, Revision(3))]);
         assert!(outbox.take().response.is_some() && outbox.take().response.is_none());
+    }
+
+    #[test]
+    fn an_outbox_grows_while_its_client_reads_and_shrinks_when_it_stops() {
+        let (options, outbox) = (WatchOptions { stream_bytes_max: 1_000, ..model::options() }, Outbox::default());
+        assert!(!outbox.push(queued(50_000, None), &options));
+        assert!(outbox.take().resumes);
+        assert_eq!(outbox.room(&options), GROWTH_MAX * 1_000);
+        assert!(outbox.push(queued(5_000, None), &options));
+        assert_eq!([outbox.sweep(&options), outbox.sweep(&options)], [false, true]);
+        assert!(outbox.take().resumes);
     }
 
     #[test]
     fn few_requests_of_a_stream_wait_at_a_time() {
         let outbox = Outbox::default();
-        let ready = || outbox.wait_ready(usize::MAX).now_or_never().is_some();
+        let ready = || outbox.wait_ready().now_or_never().is_some();
         outbox.add_request(REQUEST_BYTES_MAX);
         assert!(!ready());
         outbox.remove_request(REQUEST_BYTES_MAX);

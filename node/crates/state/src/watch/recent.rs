@@ -1,18 +1,13 @@
-//! The recent changes in revision order, each encoded once. Synced watchers get their events from here. Watchers that
-//! are a little behind catch up from here without a read of the store.
+//! The recent changes in revision order. Watchers that are a little behind catch up from here without a read of the store.
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::query::{Change, ChangeKind, PreviousVersion};
-use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{ReadError, Store};
-
-use crate::watch::encode;
-use crate::watch::excerpt::PrevKvSource;
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
 
 /// The fixed cost of a change in bytes, on top of its keys and values.
 const OVERHEAD_BYTES: usize = size_of::<CachedChange>() + 128;
@@ -20,74 +15,51 @@ const OVERHEAD_BYTES: usize = size_of::<CachedChange>() + 128;
 /// The most changes that are kept, however small they are. Those are cheap to read from the store.
 const CHANGES_MAX: usize = 16_384;
 
-/// A change and its encodings. Each encoding is made on its first use.
+/// Why a change can't be sent with its `prev_kv`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum NoPrevious {
+    /// Nobody is reading it. The version's id saves a seek.
+    Unread(Option<ChangeId>),
+    Prefetching,
+    Unreadable,
+    TooLarge,
+}
+
 pub(super) struct CachedChange {
-    change: Change,
-    plain: OnceCell<Bytes>,
-    with_previous: OnceCell<Bytes>,
+    pub(super) id: ChangeId,
+    pub(super) kind: ChangeKind,
+    pub(super) kv: KeyValue,
+    /// The version that the change replaced, if there was one.
+    pub(super) previous: RefCell<Result<Option<KeyValue>, NoPrevious>>,
+    /// The size of that version, whether or not it is in memory yet.
+    pub(super) previous_bytes: usize,
 }
 
 impl CachedChange {
-    pub(super) fn new(change: Change) -> Self {
-        Self { change, plain: OnceCell::new(), with_previous: OnceCell::new() }
+    pub(super) fn new(Change { id, kind, kv, previous }: Change) -> Self {
+        let (previous_bytes, previous) = match previous {
+            PreviousVersion::Absent => (0, Ok(None)),
+            PreviousVersion::Known(kv) => (kv.key.len() + kv.value.len(), Ok(Some(kv))),
+            PreviousVersion::Unread { record_bytes, id } => (record_bytes as usize, Err(NoPrevious::Unread(id))),
+        };
+        Self { id, kind, kv, previous: RefCell::new(previous), previous_bytes }
     }
 
     pub(super) fn revision(&self) -> Revision {
-        self.change.id.main
+        self.id.main
     }
 
     pub(super) fn key(&self) -> &Bytes {
-        &self.change.kv.key
+        &self.kv.key
     }
 
-    pub(super) fn kind(&self) -> ChangeKind {
-        self.change.kind
-    }
-
-    pub(super) fn plain(&self) -> &Bytes {
-        self.plain.get_or_init(|| encode::event(self.change.kind, &self.change.kv, None))
-    }
-
-    /// Encodes the change with `prev_kv`. Omits it if there was no previous version or that is compacted.
-    pub(super) fn with_previous(&self, source: PrevKvSource<'_>) -> Result<&Bytes, ReadError> {
-        if self.revision().0 - 1 < source.compacted.0 {
-            return Ok(self.plain());
-        }
-        if let Some(encoded) = self.with_previous.get() {
-            return Ok(encoded);
-        }
-        let encoded = match self.previous(source.store)? {
-            None => self.plain().clone(),
-            previous => encode::event(self.change.kind, &self.change.kv, previous.as_ref()),
-        };
-        Ok(self.with_previous.get_or_init(|| encoded))
-    }
-
-    fn previous(&self, store: &Store) -> Result<Option<KeyValue>, ReadError> {
-        match &self.change.previous {
-            PreviousVersion::Absent => Ok(None),
-            PreviousVersion::Known(kv) => Ok(Some(kv.clone())),
-            PreviousVersion::Unread { id, .. } => {
-                match store.get_at(self.key(), Revision(self.revision().0 - 1), *id) {
-                    // The field stays empty after a compaction, as in etcd.
-                    Err(ReadError::Refused(_)) => Ok(None),
-                    found => found,
-                }
-            }
-        }
+    pub(super) fn lacks_previous(&self) -> Option<NoPrevious> {
+        self.previous.borrow().as_ref().err().copied()
     }
 
     /// The approximate memory that the change holds.
     fn bytes(&self) -> usize {
-        let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len();
-        let previous = match &self.change.previous {
-            PreviousVersion::Known(kv) => bytes(kv),
-            PreviousVersion::Absent => 0,
-            // A watcher may ask for it, and then it is held too.
-            PreviousVersion::Unread { record_bytes, .. } => *record_bytes as usize,
-        };
-        // Counts the change and one encoding of it.
-        2 * (bytes(&self.change.kv) + previous) + OVERHEAD_BYTES
+        self.kv.key.len() + self.kv.value.len() + self.previous_bytes + OVERHEAD_BYTES
     }
 }
 
@@ -126,6 +98,10 @@ impl RecentChanges {
     /// Returns true when all changes since `from` are here.
     pub(super) fn reaches(&self, from: Revision) -> bool {
         from > self.complete_after
+    }
+
+    pub(super) fn get(&self, id: ChangeId) -> Option<&CachedChange> {
+        Some(&self.changes[self.changes.binary_search_by_key(&id, |change| change.id).ok()?])
     }
 
     /// The changes since `from` that are here.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use kuorum_proto::kuorum::v1::CallerName;
 use kuorum_store::mvcc::revision::Revision;
 
 use crate::watch::WatchOptions;
@@ -24,6 +25,8 @@ pub(super) struct ProgressNotifications {
 
 pub(super) struct WatchStream {
     pub(super) outbox: Outbox,
+    /// The client and its port. `None` for a stream of the member itself.
+    pub(super) owner: Option<(CallerName, u16)>,
     /// The watchers by id. `None` when a compaction cancelled the watcher. Its id stays taken until the client
     /// cancels it.
     watchers: BTreeMap<WatchId, Option<u64>>,
@@ -43,6 +46,8 @@ pub(super) struct WatchStream {
     pub(super) progress: ProgressNotifications,
     /// True when the outbox is full. The stream's watchers stay unsynced until the client has read.
     pub(super) full: bool,
+    /// The sweeps in a row at which the outbox was full and the client had read nothing.
+    pub(super) stalled_sweeps: u32,
 }
 
 impl ProgressNotifications {
@@ -72,6 +77,7 @@ impl WatchStream {
     pub(super) fn new(outbox: Outbox, next_progress_ms: u64) -> Self {
         Self {
             outbox,
+            owner: None,
             watchers: BTreeMap::new(),
             without_watcher: 0,
             next_id: 0,
@@ -83,6 +89,7 @@ impl WatchStream {
             is_half_closed: false,
             progress: ProgressNotifications { next_ms: next_progress_ms, wanted: BTreeMap::new(), round_from: None },
             full: false,
+            stalled_sweeps: 0,
         }
     }
 

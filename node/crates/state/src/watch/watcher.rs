@@ -1,7 +1,10 @@
 //! One watcher, with its request and its progress.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, watch_create_request};
+use kuorum_store::mvcc::TouchedKeys;
 use kuorum_store::mvcc::query::ChangeKind;
 use kuorum_store::mvcc::revision::Revision;
 
@@ -45,6 +48,14 @@ impl WatchedKeys {
         (key < range_end).then_some(Self::Range(key, IntervalEnd::Before(range_end)))
     }
 
+    pub(super) fn overlaps(&self, touched: &TouchedKeys) -> bool {
+        match self {
+            Self::One(key) => touched.overlaps(key, Bound::Included(key)),
+            Self::Range(key, IntervalEnd::Before(end)) => touched.overlaps(key, Bound::Excluded(end)),
+            Self::Range(key, IntervalEnd::Unbounded) => touched.overlaps(key, Bound::Unbounded),
+        }
+    }
+
     /// The memory that a watcher takes, with the keys that the request named.
     pub(super) fn bytes(&self) -> usize {
         let keys_bytes = match self {
@@ -76,7 +87,7 @@ impl WatcherOptions {
     }
 
     pub(super) fn accepts(self, change: &CachedChange) -> bool {
-        match change.kind() {
+        match change.kind {
             ChangeKind::Put => !self.no_puts,
             ChangeKind::Delete => !self.no_deletes,
         }
@@ -97,13 +108,35 @@ pub(super) struct Watcher {
     pub(super) id: WatchId,
     pub(super) watched: WatchedKeys,
     pub(super) options: WatcherOptions,
-    /// The store's revision when the watcher was created.
-    pub(super) created: Revision,
+    /// The compacted revision when the watcher was created. Later compactions take nothing from it while its client reads.
+    pub(super) compacted: Revision,
+    pub(super) created_ms: u64,
     /// The first revision that the watcher gets.
     pub(super) start: Revision,
     /// The start revision in the client's request. 0 for none.
     pub(super) requested: Revision,
     pub(super) state: SyncState,
-    /// How many reads of its history have failed in a row.
+    /// Its position among the watchers for which previous values are prefetched.
+    pub(super) prefetched: Option<GroupPosition>,
+    /// Set when it has to wait for a read, with the number of such reads that had ended by then.
+    pub(super) waits: Option<(ReadKind, u32)>,
+    /// How many reads of its history have failed in a row, and when the next one may begin.
     pub(super) failed_reads: u8,
+    pub(super) retry_ms: u64,
+}
+
+impl Watcher {
+    /// The next revision that an unsynced watcher needs.
+    pub(super) fn behind(&self) -> Option<Revision> {
+        match self.state {
+            SyncState::Unsynced { next } => Some(next),
+            SyncState::Synced(_) => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ReadKind {
+    Prefetch,
+    History,
 }

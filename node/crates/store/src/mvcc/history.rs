@@ -1,14 +1,15 @@
 //! Reads the changes in a span of revisions, for watchers that catch up.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
+use std::sync::Arc;
 
 use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::query::{BadRevision, Change, ChangeKind, PreviousVersion};
+use crate::mvcc::query::{Change, ChangeKind, PreviousVersion};
 use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::store::{Store, load_version};
+use crate::mvcc::store::{Store, load_version, version_at};
 use crate::storage::{Keyspace, StorageError, StorageView};
 
 /// The limits of one history read. It returns whole revisions, and at least one.
@@ -16,7 +17,7 @@ use crate::storage::{Keyspace, StorageError, StorageView};
 pub struct HistoryLimit {
     /// Revisions with a matching change.
     pub revisions_max: usize,
-    /// Bytes of matching keys and values.
+    /// Bytes of matching keys and values, and of the previous versions that are wanted.
     pub bytes_max: usize,
     /// Changes scanned, matching or not.
     pub records_max: usize,
@@ -29,11 +30,36 @@ pub struct History {
     pub next: Revision,
 }
 
+/// The part of a key's changes that a reader wants.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Wanted {
+    Nothing,
+    Change,
+    /// The reader is going to ask for [`HistoryView::previous`].
+    WithPrevious,
+}
+
+/// The history from one revision on. Later compactions do not change it.
+pub struct HistoryView {
+    view: Arc<StorageView>,
+    from: Revision,
+    /// The revisions that are complete in the view.
+    revisions: RangeInclusive<Revision>,
+}
+
 impl Store {
-    /// The changes with `from <= revision <= through` whose keys `keep` accepts. Stops at the current revision.
+    /// Opens the history from a revision on. It may be compacted, see [`Store::retain_history`].
     ///
     /// # Errors
-    /// `Compacted` when `from` is below the compacted revision, before the read or by its end.
+    /// `Compacted` when it is no longer there.
+    pub fn history_from(&self, from: Revision) -> Result<HistoryView, ReadError> {
+        // A compaction keeps the changes of its own revision, but not the versions that they replaced.
+        let found = self.view_at(Revision(from.0 - 1)).or_else(|| self.view_at(from));
+        found.map(|(view, revisions)| HistoryView { view, from, revisions }).ok_or_else(|| self.compacted_error())
+    }
+
+    /// The changes that a new watcher would get, of the keys that `keep` accepts.
+    #[cfg(any(test, feature = "testing"))]
     pub fn history(
         &self,
         from: Revision,
@@ -41,14 +67,38 @@ impl Store {
         limit: HistoryLimit,
         keep: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<History, ReadError> {
-        // The view may hold records of a batch that is not published yet.
-        let through = through.min(self.revision());
-        let history = read(&self.0.storage.view(), from, through, limit, keep);
-        let compacted = self.compacted();
-        if from < compacted {
-            return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
+        if from < self.compacted() {
+            return Err(self.compacted_error());
         }
-        Ok(history?)
+        let mut wanted = |key: &[u8]| if keep(key) { Wanted::Change } else { Wanted::Nothing };
+        Ok(self.history_from(from)?.changes(through, limit, &mut wanted)?)
+    }
+}
+
+impl HistoryView {
+    /// The wanted changes, up to `through` or to the view's last revision.
+    pub fn changes(
+        &self,
+        through: Revision,
+        limit: HistoryLimit,
+        wanted: &mut dyn FnMut(&[u8]) -> Wanted,
+    ) -> Result<History, StorageError> {
+        read(&self.view, self.from, through.min(*self.revisions.end()), limit, wanted)
+    }
+
+    /// The version of a key before a revision. `id` names it, if that is known. `None` if the view lacks it, or there was none.
+    pub fn previous(
+        &self,
+        key: &[u8],
+        before: Revision,
+        id: Option<ChangeId>,
+    ) -> Result<Option<KeyValue>, StorageError> {
+        let at = Revision(before.0 - 1);
+        if self.revisions.contains(&at) {
+            version_at(&self.view, key, at, id.filter(|id| id.main <= at))
+        } else {
+            Ok(None)
+        }
     }
 }
 
@@ -57,7 +107,7 @@ fn read(
     from: Revision,
     through: Revision,
     limit: HistoryLimit,
-    keep: &mut dyn FnMut(&[u8]) -> bool,
+    wanted: &mut dyn FnMut(&[u8]) -> Wanted,
 ) -> Result<History, StorageError> {
     let lowest = record::rev_key(ChangeId { main: from, sub: 0 });
     let highest = record::rev_key(ChangeId::end_of(through));
@@ -72,18 +122,19 @@ fn read(
         }
         last = id.main;
         records += 1;
-        if !keep(&stored.key) {
-            continue;
-        }
+        let previous_bytes = match wanted(&stored.key) {
+            Wanted::Nothing => continue,
+            Wanted::Change => 0,
+            Wanted::WithPrevious => stored.superseded_bytes as usize,
+        };
         if changes.last().is_none_or(|last| last.id.main != id.main) {
             if revisions == limit.revisions_max || (revisions > 0 && bytes >= limit.bytes_max) {
                 return Ok(History { changes, next: id.main });
             }
             revisions += 1;
         }
-        // A missing record was compacted during the read. The whole read is then refused.
-        let Some(change) = load(view, id, stored)? else { continue };
-        bytes += change.kv.key.len() + change.kv.value.len();
+        let change = load(view, id, stored)?.ok_or(StorageError::CorruptRecord { what: "a change has no version" })?;
+        bytes += change.kv.key.len() + change.kv.value.len() + previous_bytes;
         changes.push(change);
     }
     Ok(History { changes, next: from.max(through.next()) })

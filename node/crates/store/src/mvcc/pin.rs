@@ -2,14 +2,16 @@
 //!
 //! Each part is a separate read, so a pin holds no view and usually costs nothing. A physical compaction never waits for a pin.
 //! Before it removes anything that pins need, it opens one view for all of them, and their reads go on in that *held view*.
+//! Watchers that are behind keep their history in the same way, see [`Store::retain_history`].
 //!
 //! A held view keeps its write buffers, and every table and value file that is replaced meanwhile. So held views are bounded in
 //! time and in number, and give way when the disk is low on space. Their readers then fail with a [`PinLoss`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
@@ -29,9 +31,13 @@ const HELD_MINUTES_MAX: u64 = 10;
 /// How many views are held. Each keeps up to two write buffers in memory.
 const HELD_VIEWS_MAX: usize = 16;
 
-// A lock, because readers pin on any thread while the disk and clock threads hold and release views. It is held for map
-// operations, and to open a view.
-pub(super) struct RevisionPins(Mutex<PinState>);
+pub(super) struct RevisionPins {
+    // A lock, because readers pin on any thread while the disk and clock threads hold and release views. It is held for map
+    // operations, and to open a view.
+    state: Mutex<PinState>,
+    /// The oldest revision whose changes a watcher still needs.
+    watched: AtomicI64,
+}
 
 struct PinState {
     readers: BTreeMap<Revision, Readers>,
@@ -78,15 +84,23 @@ impl fmt::Display for PinLoss {
 
 impl RevisionPins {
     pub(super) fn new(removed: Revision) -> Self {
-        Self(Mutex::new(PinState { readers: BTreeMap::new(), removed, views: VecDeque::new() }))
+        let state = Mutex::new(PinState { readers: BTreeMap::new(), removed, views: VecDeque::new() });
+        Self { state, watched: AtomicI64::new(i64::MAX) }
+    }
+
+    /// The readers that need the view from before a compaction of these revisions. All watchers count as one.
+    fn reader_count(&self, state: &PinState, revisions: &Range<Revision>) -> usize {
+        let is_watched = self.watched.load(Ordering::Acquire) <= revisions.end.0;
+        state.readers.range(revisions.clone()).map(|(_, readers)| readers.count).sum::<usize>()
+            + usize::from(is_watched)
     }
 
     /// Releases the views that nobody reads, and those for which `loss_of` gives a reason.
     fn release(&self, mut loss_of: impl FnMut(&mut HeldView) -> Option<PinLoss>) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let mut released = Vec::new();
         for mut held in std::mem::take(&mut state.views) {
-            let count: usize = state.readers.range(held.revisions.clone()).map(|(_, readers)| readers.count).sum();
+            let count = self.reader_count(&state, &held.revisions);
             let loss = loss_of(&mut held);
             if count > 0 && loss.is_none() {
                 state.views.push_back(held);
@@ -116,7 +130,7 @@ impl Store {
     /// Keeps a revision readable. 0 means the current one.
     pub fn pin(&self, revision: i64) -> Result<RevisionPin, ReadError> {
         // Takes the lock first, so that no later compaction can remove anything before the pin is there.
-        let mut state = self.0.pins.0.lock();
+        let mut state = self.0.pins.state.lock();
         // Loaded before the current revision, which then is never below it.
         let compacted = self.compacted();
         let current = self.revision();
@@ -131,19 +145,36 @@ impl Store {
         Ok(RevisionPin { store: self.clone(), at, current })
     }
 
+    /// Keeps the changes since `from` readable, with the versions that they replaced. Each call replaces the one before.
+    pub fn retain_history(&self, from: Revision) {
+        self.0.pins.watched.store(from.0, Ordering::Release);
+    }
+
+    /// A view in which this revision is complete, and all revisions that are. `None` if a compaction has removed it.
+    pub(super) fn view_at(&self, at: Revision) -> Option<(Arc<StorageView>, RangeInclusive<Revision>)> {
+        // The view may hold records of a batch that is not published yet.
+        let current = self.revision();
+        let state = self.0.pins.state.lock();
+        if at >= state.removed {
+            return Some((Arc::new(self.0.storage.view()), state.removed..=current));
+        }
+        let held = state.views.iter().find(|held| held.revisions.contains(&at))?;
+        Some((Arc::clone(&held.view), held.revisions.start..=held.revisions.end))
+    }
+
     /// Holds a view for the pins below `to`. A compaction calls this before it removes anything.
     pub(super) fn hold_pinned_below(&self, to: Revision) {
-        let mut state = self.0.pins.0.lock();
+        let mut state = self.0.pins.state.lock();
         let revisions = state.removed..to;
         state.removed = state.removed.max(to);
-        if revisions.is_empty() || state.readers.range(revisions.clone()).next().is_none() {
+        if revisions.is_empty() || self.0.pins.reader_count(&state, &revisions) == 0 {
             return;
         }
         state.views.push_back(HeldView { revisions, view: Arc::new(self.0.storage.view()), since_ms: None });
         drop(state);
         let low_disk = self.low_disk();
         self.0.pins.release(|_| low_disk);
-        let views = self.0.pins.0.lock().views.len();
+        let views = self.0.pins.state.lock().views.len();
         if views > HELD_VIEWS_MAX {
             let mut oldest = Some(PinLoss::TooMany);
             self.0.pins.release(|_| oldest.take());
@@ -153,7 +184,7 @@ impl Store {
     /// Releases the held views that nobody reads or that are too old, and all if the disk is low on space. Call it several
     /// times a second.
     pub fn release_views(&self, now_ms: u64) {
-        if self.0.pins.0.lock().views.is_empty() {
+        if self.0.pins.state.lock().views.is_empty() {
             return;
         }
         let low_disk = self.low_disk();
@@ -241,12 +272,12 @@ impl RevisionPin {
     }
 
     fn is_overtaken(&self) -> bool {
-        self.at < self.store.0.pins.0.lock().removed
+        self.at < self.store.0.pins.state.lock().removed
     }
 
     /// A view in which the pinned revision is complete.
     fn view(&self) -> Result<Arc<StorageView>, ReadError> {
-        let state = self.store.0.pins.0.lock();
+        let state = self.store.0.pins.state.lock();
         if self.at >= state.removed {
             // Opened under the lock, so before any compaction overtakes the pin.
             return Ok(Arc::new(self.store.0.storage.view()));
@@ -261,7 +292,7 @@ impl RevisionPin {
 
 impl Drop for RevisionPin {
     fn drop(&mut self) {
-        let mut state = self.store.0.pins.0.lock();
+        let mut state = self.store.0.pins.state.lock();
         let readers = state.readers.get_mut(&self.at).expect("a pin is counted until it is dropped");
         readers.count -= 1;
         if readers.count == 0 {
@@ -331,7 +362,7 @@ mod tests {
         assert_eq!((&page[..], summary.more, usize::try_from(summary.count)), (&then[..3], true, Ok(then.len())));
         drop(pin);
         store.release_views(0);
-        let state = store.0.pins.0.lock();
+        let state = store.0.pins.state.lock();
         assert!(state.readers.is_empty() && state.views.is_empty());
     }
 

@@ -10,6 +10,8 @@ use crate::storage::{Keyspace, TableSize};
 
 /// The fixed size assumed for the `sys` keyspace before compression: a few hundred bytes, in one block.
 const SYS_RECORDS_BYTES: u64 = 4_096;
+/// About what a version record takes beyond its key and its value.
+const RECORD_OVERHEAD_BYTES: u64 = 24;
 /// Up to this size, live records count however well they compress. So a small quota holds as much as in etcd.
 const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
 /// The keys from which the cost of a delete is estimated.
@@ -42,6 +44,14 @@ impl Store {
     pub fn reclaimable_bytes(&self) -> u64 {
         let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
         allocated_bytes - in_use_bytes
+    }
+
+    /// Estimates the part of [`StoreSizes::in_use_bytes`] that a compaction would free, by its share before compression.
+    pub fn history_bytes(&self) -> u64 {
+        let (live, all) = (self.usage_below(b""), self.in_use_bytes());
+        let history = all.saturating_sub(live.bytes + live.keys * RECORD_OVERHEAD_BYTES + SYS_RECORDS_BYTES);
+        u64::try_from(u128::from(self.in_use_disk_bytes()) * u128::from(history) / u128::from(all))
+            .expect("a share is at most 1")
     }
 
     /// The bytes of live records, before compression. They are the same on all members.

@@ -362,7 +362,7 @@ mod tests {
         txn.put("other".into(), Bytes::new(), 0);
         let revision = txn.finish();
         writer.commit(LastApplied::default()).unwrap();
-        assert_eq!(store.get_at(b"k", revision, None).unwrap(), None);
+        assert_eq!(store.get_at(b"k", revision).unwrap(), None);
     }
 
     #[test]

@@ -254,13 +254,16 @@ impl Store {
         }
         let values = query.wants_values();
         let count = if at == ChangeId::end_of(current) {
-            let count = published.index.count(keys);
+            // One search of the index both counts and finds a single key.
+            let single = matches!(keys, KeyRange::One(_)).then(|| KeyStates::collect(&published.index, keys, 1));
+            let count = single.as_ref().map_or_else(|| published.index.count(keys), |single| single.states.len());
             let wanted = if query.count_only { 0 } else { params.limit.unwrap_or(count).min(count) };
             if wanted > budget.keys {
                 return Err(ReadError::OverBudget);
             }
             if wanted <= INDEX_KEYS_MAX {
-                let states = KeyStates::collect(&published.index, keys, wanted);
+                let states =
+                    single.filter(|_| wanted > 0).unwrap_or_else(|| KeyStates::collect(&published.index, keys, wanted));
                 drop(published);
                 if !self.load(&states, values, budget, sink)? {
                     return Ok(None);
@@ -327,13 +330,13 @@ impl Store {
         Ok(true)
     }
 
-    /// The version of a key at a revision. `None` when the key did not exist then. `id` names that version, if it is known.
-    pub fn get_at(&self, key: &[u8], at: Revision, id: Option<ChangeId>) -> Result<Option<KeyValue>, ReadError> {
+    /// The version of a key at a revision. `None` when the key did not exist then.
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
         let compacted = self.compacted();
         if at < compacted {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
-        let found = version_at(&self.0.storage.view(), key, at, id.filter(|id| id.main <= at));
+        let found = version_at(&self.0.storage.view(), key, at, None);
         if at < self.compacted() { Err(self.compacted_error()) } else { Ok(found?) }
     }
 
@@ -594,7 +597,7 @@ pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlF
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
-fn version_at(
+pub(super) fn version_at(
     view: &StorageView,
     key: &[u8],
     at: Revision,

@@ -36,6 +36,12 @@ impl ValueCache {
         (cached == id).then_some(value)
     }
 
+    /// Like [`ValueCache::get`], but does not make the key hot.
+    pub(super) fn peek(&self, key: &[u8], id: ChangeId) -> Option<Bytes> {
+        let (cached, value) = self.0.peek(key)?;
+        (cached == id).then_some(value)
+    }
+
     /// Caches a value. Key and value must not be slices of a much larger buffer, or they keep it alive.
     pub(super) fn insert(&self, key: Bytes, id: ChangeId, value: Bytes) {
         self.0.insert(key, (id, value));

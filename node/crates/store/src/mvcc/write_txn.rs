@@ -187,7 +187,7 @@ impl<'a> WriteTxn<'a> {
     /// Stores a key. Returns its previous state.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
-        let previous = before.as_ref().map_or(PreviousVersion::Absent, unread);
+        let previous = before.as_ref().map_or(PreviousVersion::Absent, |before| self.replaced(&key, before));
         self.store(key, value, lease, before, previous);
         before
     }
@@ -196,6 +196,16 @@ impl<'a> WriteTxn<'a> {
     pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
         let before = self.state(&key);
         self.store(key, value, lease, before, PreviousVersion::Known(previous));
+    }
+
+    /// The version that a change replaces, for watchers. They get the one from before this request.
+    fn replaced(&self, key: &Bytes, before: &KeyState) -> PreviousVersion {
+        let value = match self.writer.overlay.get(key) {
+            _ if before.modified.main > self.base => None,
+            Some(put) => put.map(|put| self.writer.value(put.change).clone()),
+            None => self.writer.store.0.values.peek(key, before.modified),
+        };
+        value.map_or_else(|| unread(before), |value| PreviousVersion::Known(key_value(key.clone(), before, value)))
     }
 
     fn store(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyState>, previous: PreviousVersion) {
@@ -263,7 +273,7 @@ impl<'a> WriteTxn<'a> {
         self.write(key, id, &Bytes::new(), None, Some(*before));
         self.count_usage(key, Some(before), None);
         let kv = KeyValue { key: key.clone(), mod_revision: id.main.0, ..KeyValue::default() };
-        let previous = unread(before);
+        let previous = self.replaced(key, before);
         self.writer.push_change(Change { id, kind: ChangeKind::Delete, kv, previous });
         self.writer.store.0.values.remove(key);
     }

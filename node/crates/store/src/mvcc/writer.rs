@@ -12,7 +12,6 @@ use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::position::{Index, Term};
 
-use crate::mvcc::LastApplied;
 use crate::mvcc::batch_view::BatchView;
 use crate::mvcc::limits::{BatchUsage, PrefixLimits, UsageCache};
 use crate::mvcc::overlay::Overlay;
@@ -20,6 +19,7 @@ use crate::mvcc::query::{BadRevision, Change, ChangeKind};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
+use crate::mvcc::{LastApplied, TouchedKeys};
 use crate::storage::{Keyspace, StorageError, WriteBatch};
 
 /// Names of records in the `sys` keyspace.
@@ -36,7 +36,7 @@ const BATCH_BYTES_MAX: u64 = 8 << 20;
 const BUFFERED_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
 /// The memory overhead of a buffered record.
 const RECORD_BYTES: u64 = 128;
-/// A batch that deletes keys past this many changes returns no changes at all. Watchers then read them from the store.
+/// A batch that deletes keys past this many changes returns only a summary of its keys. Their watchers read the store.
 const CHANGES_MAX: usize = if cfg!(any(test, feature = "testing")) { 24 } else { 1 << 16 };
 
 /// The only writer of the store.
@@ -54,8 +54,8 @@ pub struct StoreWriter {
     failure: Option<StorageError>,
     pub(super) overlay: Overlay,
     changes: Vec<Change>,
-    /// Whether `changes` is incomplete.
-    is_truncated: bool,
+    /// The keys of the deletes that `changes` lacks.
+    omitted: Option<TouchedKeys>,
     /// The `sys` records of this batch: the last write of each name.
     sys: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The number of changes in this batch, including those left out of `changes`.
@@ -78,6 +78,16 @@ pub struct CommittedBatch {
     pub compacted: Revision,
     /// The changes in order. Empty when there are too many, although the revision has advanced.
     pub changes: Vec<Change>,
+    /// The changed keys, if the changes are too many.
+    pub omitted: Option<TouchedKeys>,
+}
+
+impl CommittedBatch {
+    /// Replaces the changes with a summary of their keys.
+    pub fn omit_changes(&mut self) {
+        let omitted = self.omitted.get_or_insert_default();
+        std::mem::take(&mut self.changes).iter().for_each(|change| omitted.add(&change.kv.key));
+    }
 }
 
 /// The state record, which every batch rewrites.
@@ -127,7 +137,7 @@ impl StoreWriter {
             failure: None,
             overlay: Overlay::default(),
             changes: Vec::new(),
-            is_truncated: false,
+            omitted: None,
             sys: HashMap::new(),
             written_changes: 0,
             deletions: 0,
@@ -233,7 +243,7 @@ impl StoreWriter {
     /// Collects a change for watchers. Returns its index, which finds its value until the commit.
     pub(super) fn push_change(&mut self, change: Change) -> usize {
         if change.kind == ChangeKind::Delete && self.changes.len() >= CHANGES_MAX {
-            self.is_truncated = true;
+            self.omitted.get_or_insert_default().add(&change.kv.key);
         } else {
             self.changes.push(change);
         }
@@ -253,15 +263,17 @@ impl StoreWriter {
         self.write_and_publish(applied)?;
         self.is_partly_committed = false;
         self.store.0.checkpoint.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
-        let mut changes = std::mem::take(&mut self.changes);
+        let changes = std::mem::take(&mut self.changes);
         let revision = self.revision;
         if let Some(last) = changes.last().map(|change| change.id.main) {
             assert!(last <= revision, "a change of revision {last} is committed with revision {revision}");
         }
-        if std::mem::take(&mut self.is_truncated) {
-            changes.clear();
+        let mut committed =
+            CommittedBatch { revision, compacted: self.compacted, changes, omitted: self.omitted.take() };
+        if committed.omitted.is_some() {
+            committed.omit_changes();
         }
-        Ok(CommittedBatch { revision, compacted: self.compacted, changes })
+        Ok(committed)
     }
 
     /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as full,

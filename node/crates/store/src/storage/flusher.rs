@@ -92,6 +92,7 @@ impl FjallEngine {
     }
 
     fn finish(&self, flush: &mut Flush) -> Result<(), StorageError> {
+        let _unfinished = kuorum_base::files::FLUSHES.begin();
         flush.unsynced.sync()?;
         let (_flushing, active) = (self.flushing.lock(), Arc::clone(&self.sources().active));
         for keyspace in ORDER.into_iter().skip(flush.ingested) {

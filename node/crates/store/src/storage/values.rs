@@ -13,6 +13,7 @@
 mod appender;
 mod collection;
 mod damage;
+mod encoding;
 mod file;
 mod synced;
 

@@ -34,7 +34,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use super::incoming::CountedSocket;
 use super::request::JSON_SIZE_FACTOR;
 use crate::rpc::client::ClientState;
-use crate::rpc::io_workers::ApiContext;
+use crate::rpc::context::ApiContext;
 use crate::rpc::reply;
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).

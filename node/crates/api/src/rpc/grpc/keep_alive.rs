@@ -43,7 +43,7 @@ pub(super) async fn serve(call: Call, messages: Messages) -> Response<ReplyBody>
     let steps = KeepAliveSteps {
         node: Arc::clone(&call.api.node),
         caller: Arc::clone(&call.caller),
-        account: StreamAccount::of(&call),
+        account: StreamAccount::of(&call.client),
         messages,
         end: None,
         waiting: VecDeque::new(),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::stream::{self, StreamExt as _};
 use hyper::Response;
 use kuorum_base::metrics;
@@ -22,7 +22,8 @@ use super::{Messages, close, within};
 use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
-use crate::rpc::reply::{self, BodyChunk, MessageBatch, ReplyBody, StreamAccount, UnaryResponse as _};
+use crate::rpc::event_batch::EventBatch;
+use crate::rpc::reply::{self, BodyChunk, ReplyBody, StreamAccount, UnaryResponse as _};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::health::HealthWatch;
@@ -31,9 +32,6 @@ use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
 use crate::service::{self, Node};
-
-/// Bytes of watch responses that are batched into one frame. The default HTTP/2 frame size is 16 KiB.
-const FRAME_BYTES: usize = 15 << 10;
 
 /// The result of one step of a stream: one or more messages, already counted, or the end of the call.
 pub(super) type Step = Result<Option<BodyChunk>, RpcError>;
@@ -226,7 +224,7 @@ where
     });
     match opened.await {
         Ok(source) => {
-            let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call) };
+            let steps = SourceSteps { source, abort: call.aborted(), account: StreamAccount::of(&call.client) };
             respond(steps, recorder)
         }
         Err(error) => refuse(recorder, &error),
@@ -259,15 +257,16 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };
     let (requests, responses) = node.watch.open();
+    requests.set_owner(service::activity::name(&node, &call.caller), caller.peer.port());
     let abort = call.aborted();
-    let account = StreamAccount::of(&call);
-    respond(WatchSteps { node, caller, account, requests, responses, messages, half_closed: false, abort }, recorder)
+    let client = call.client;
+    respond(WatchSteps { node, caller, client, requests, responses, messages, half_closed: false, abort }, recorder)
 }
 
 struct WatchSteps {
     node: Arc<Node>,
     caller: Arc<Caller>,
-    account: StreamAccount,
+    client: Arc<ClientState>,
     requests: WatchRequests,
     responses: WatchResponses,
     messages: Messages,
@@ -297,17 +296,18 @@ impl WatchSteps {
         }
     }
 
-    /// Batches a response with the queued ones that fit into one HTTP/2 frame.
-    fn batch(&mut self, first: &watch::EncodedWatchResponse, recorder: &CallRecorder) -> BodyChunk {
-        let mut messages = MessageBatch::default();
-        messages.add(first.head(), first.rest());
-        while messages.bytes < FRAME_BYTES
-            && let Some(response) = self.responses.next_now()
-        {
-            messages.add(response.head(), response.rest());
+    /// Batches a response with the queued ones.
+    fn batch(&mut self, first: watch::EncodedWatchResponse, recorder: &CallRecorder) -> BodyChunk {
+        let (mut batch, mut count, mut next) = (EventBatch::new(), 0, Some(first));
+        while let Some(response) = next {
+            let (head, events) = (response.head(), response.rest());
+            batch.add([&reply::header(head.len() + events.remaining()), head], events);
+            count += 1;
+            next = if batch.is_full() { None } else { self.responses.next_now() };
         }
-        recorder.sent(messages.count, messages.bytes);
-        self.account.track_batch(messages)
+        recorder.sent(count, batch.remaining() - count * reply::HEADER_BYTES);
+        batch.queue_for(&self.client);
+        BodyChunk::Events(batch)
     }
 }
 
@@ -327,7 +327,7 @@ impl ResponseSteps for WatchSteps {
                 }
                 response = self.responses.next() => {
                     return match response {
-                        Some(first) => Ok(Some(self.batch(&first, recorder))),
+                        Some(first) => Ok(Some(self.batch(first, recorder))),
                         None if self.responses.has_ended() => Ok(None),
                         None => Err(Refusal::Stopped.into()),
                     };

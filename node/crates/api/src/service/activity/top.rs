@@ -1,11 +1,16 @@
-//! Ranks prefixes and callers by their share of the sample, and adds up the rankings of several members.
+//! Ranks prefixes, callers and methods by their share of the sample, and adds up the rankings of several members.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_proto::kuorum::v1::{CallCounts, CallerName, TopCaller, TopPrefix, TopRequest, TopResponse};
+use kuorum_base::method::Method;
+use kuorum_proto::kuorum::v1::{
+    CallCounts, CallerName, ErrorCount, LaggingWatcher, LeaseHolder, TopCaller, TopMethod, TopPrefix, TopRequest,
+    TopResponse,
+};
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
 use kuorum_store::mvcc::tree::level_end;
@@ -31,6 +36,8 @@ pub(in crate::service) struct Viewer {
 pub(in crate::service) struct SampleWindow {
     reservoirs: Vec<Arc<Reservoir>>,
     span_ms: u64,
+    pub(in crate::service) holders: Vec<LeaseHolder>,
+    pub(in crate::service) watchers: Vec<LaggingWatcher>,
 }
 
 impl Activity {
@@ -38,73 +45,167 @@ impl Activity {
         let window_ms = Some(u64::from(request.window_s) * 1_000).filter(|ms| (1..WINDOW_MS_MAX).contains(ms));
         let reservoirs = self.reservoirs(now_ms.saturating_sub(window_ms.unwrap_or(WINDOW_MS_MAX)));
         let span_ms = reservoirs.last().map_or(0, |oldest| now_ms.saturating_sub(oldest.began_ms));
-        SampleWindow { reservoirs, span_ms }
+        SampleWindow { reservoirs, span_ms, holders: Vec::new(), watchers: Vec::new() }
     }
 }
 
+/// The rows before they are ranked.
+#[derive(Default)]
+struct Sums {
+    total: CallCounts,
+    prefixes: HashMap<(Bytes, bool), CallCounts>,
+    callers: HashMap<CallerName, CallCounts>,
+    /// The calls of each method, and its errors by code.
+    methods: BTreeMap<String, (u64, BTreeMap<String, u64>)>,
+    holders: HashMap<CallerName, LeaseHolder>,
+    watchers: Vec<LaggingWatcher>,
+}
+
 impl SampleWindow {
-    pub(in crate::service) fn rank(&self, request: &TopRequest, viewer: Option<&Viewer>) -> TopResponse {
-        let (mut prefixes, mut callers, mut total) = (HashMap::new(), HashMap::new(), CallCounts::default());
+    pub(in crate::service) fn rank(self, request: &TopRequest, viewer: Option<&Viewer>) -> TopResponse {
+        let mut sums = Sums::default();
+        for reservoir in &self.reservoirs {
+            let weight = reservoir.calls * PARTS / (reservoir.samples.len() as u64).max(1);
+            reservoir.samples.iter().for_each(|sample| sums.add_sample(sample, weight, request, viewer));
+        }
+        sums.round();
+        if viewer.is_none() && request.prefix.is_empty() {
+            sums.methods.values_mut().for_each(|(_, errors)| errors.clear());
+            for ((method, code), count) in self.reservoirs.iter().flat_map(|reservoir| &reservoir.errors) {
+                sums.add_method(method_name(*method), 0, [((*code).to_owned(), *count)]);
+            }
+        }
+        let is_own = |caller: &Option<CallerName>| {
+            viewer.is_none_or(|it| caller.as_ref().is_some_and(|caller| caller.user == it.user))
+        };
+        for holder in self.holders.into_iter().filter(|holder| is_own(&holder.caller) && request.prefix.is_empty()) {
+            // Others may have attached keys that the viewer may not read.
+            sums.add_holder(LeaseHolder { keys: if viewer.is_none() { holder.keys } else { 0 }, ..holder });
+        }
+        let is_below = |it: &LaggingWatcher| {
+            it.key.starts_with(&request.prefix) || (it.is_range && request.prefix.starts_with(&it.key))
+        };
+        sums.watchers =
+            self.watchers.into_iter().filter(|watcher| is_own(&watcher.caller) && is_below(watcher)).collect();
+        sums.ranked(self.span_ms, MEMBER_ROWS_MAX)
+    }
+}
+
+/// Adds up the rankings of the named members.
+pub(in crate::service) fn merge(request: &TopRequest, members: Vec<(String, TopResponse)>) -> TopResponse {
+    let (mut sums, span_ms) = (Sums::default(), members.iter().map(|(_, top)| top.span_ms).max().unwrap_or(0));
+    let leases = members.iter().map(|(_, top)| top.leases).max().unwrap_or(0);
+    for (member, top) in members {
+        add(&mut sums.total, top.total.unwrap_or_default());
+        for TopPrefix { name, is_prefix, counts } in top.prefixes {
+            add(sums.prefixes.entry((name, is_prefix)).or_default(), counts.unwrap_or_default());
+        }
+        for TopCaller { caller, counts } in top.callers {
+            add(sums.callers.entry(caller.unwrap_or_default()).or_default(), counts.unwrap_or_default());
+        }
+        for TopMethod { method, calls, errors } in top.methods {
+            sums.add_method(method, calls, errors.into_iter().map(|error| (error.code, error.count)));
+        }
+        top.lease_holders.into_iter().for_each(|holder| sums.add_holder(holder));
+        sums.watchers
+            .extend(top.watchers.into_iter().map(|watcher| LaggingWatcher { member: member.clone(), ..watcher }));
+    }
+    let limit = if request.limit == 0 { ROWS_DEFAULT } else { ROWS_MAX.min(request.limit as usize) };
+    TopResponse { leases, ..sums.ranked(span_ms, limit) }
+}
+
+impl Sums {
+    fn add_sample(&mut self, sample: &Sample, weight: u64, request: &TopRequest, viewer: Option<&Viewer>) {
         let is_shown = |key: &&KeyUse| {
             let range = KeyRange::from_wire(&key.key, &key.range_end);
             key.key.starts_with(&request.prefix) && viewer.is_none_or(|viewer| viewer.readable.covers(range))
         };
-        for reservoir in &self.reservoirs {
-            let weight = reservoir.calls * PARTS / (reservoir.samples.len() as u64).max(1);
-            for sample in &reservoir.samples {
-                let counts = counts_of(sample, weight);
-                let keys: Vec<&KeyUse> = sample.keys.iter().filter(is_shown).collect();
-                let is_own = viewer.is_none_or(|viewer| viewer.user == sample.caller.user);
-                if keys.is_empty() && !(is_own && request.prefix.is_empty()) {
-                    continue;
-                }
-                add(&mut total, counts);
-                if is_own {
-                    add(callers.entry(sample.caller.clone()).or_default(), counts);
-                }
-                for row in keys.into_iter().flat_map(|key| rows_of(key, request)).collect::<BTreeSet<_>>() {
-                    add(prefixes.entry(row).or_default(), counts);
-                }
+        let is_own = viewer.is_none_or(|viewer| viewer.user == sample.caller.user);
+        let keys: Vec<&KeyUse> =
+            sample.keys.iter().filter(|key| is_shown(key) || (is_own && request.prefix.is_empty())).collect();
+        if keys.is_empty() && !(is_own && request.prefix.is_empty()) {
+            return;
+        }
+        // A weight would tell the viewer of the other keys of somebody else's call.
+        let counts_of = |keys: &[&KeyUse]| {
+            counts_of(sample, keys, weight, |key| if is_own { key.weighted_bytes } else { key.bytes })
+        };
+        let (counts, mut rows) = (counts_of(&keys), BTreeMap::<_, Vec<_>>::new());
+        add(&mut self.total, counts);
+        for key in keys.into_iter().filter(is_shown) {
+            rows_of(key, request).into_iter().for_each(|row| rows.entry(row).or_default().push(key));
+        }
+        rows.into_iter().for_each(|(row, keys)| add(self.prefixes.entry(row).or_default(), counts_of(&keys)));
+        if !is_own {
+            return;
+        }
+        add(self.callers.entry(sample.caller.clone()).or_default(), counts);
+        let error = sample.outcome.get().and_then(|outcome| outcome.err());
+        self.add_method(method_name(sample.method), weight, error.map(|code| (code.to_owned(), weight)));
+        let [grants, renewals] =
+            [Method::LeaseGrant, Method::LeaseKeepAlive].map(|it| weight * u64::from(it == sample.method));
+        if grants + renewals > 0 && error.is_none() {
+            self.add_holder(LeaseHolder { caller: Some(sample.caller.clone()), grants, renewals, leases: 0, keys: 0 });
+        }
+    }
+
+    fn add_method(&mut self, method: String, calls: u64, errors: impl IntoIterator<Item = (String, u64)>) {
+        let (sum, by_code) = self.methods.entry(method).or_default();
+        *sum += calls;
+        errors.into_iter().for_each(|(code, count)| *by_code.entry(code).or_default() += count);
+    }
+
+    fn add_holder(&mut self, more: LeaseHolder) {
+        let sum = self.holders.entry(more.caller.clone().unwrap_or_default()).or_default();
+        (sum.caller, sum.leases, sum.keys) = (more.caller, sum.leases + more.leases, sum.keys + more.keys);
+        (sum.grants, sum.renewals) = (sum.grants + more.grants, sum.renewals + more.renewals);
+    }
+
+    /// Turns [`PARTS`] into whole calls.
+    fn round(&mut self) {
+        let rows = self.prefixes.values_mut().chain(self.callers.values_mut()).chain([&mut self.total]);
+        let rows = rows.flat_map(|CallCounts { calls, reads, writes, written_bytes, errors }| {
+            [calls, reads, writes, written_bytes, errors]
+        });
+        let methods = self.methods.values_mut().flat_map(|(calls, errors)| errors.values_mut().chain([calls]));
+        let holders = self.holders.values_mut().flat_map(|holder| [&mut holder.grants, &mut holder.renewals]);
+        rows.chain(methods).chain(holders).for_each(|parts| *parts = (*parts + PARTS / 2) / PARTS);
+    }
+
+    fn ranked(self, span_ms: u64, limit: usize) -> TopResponse {
+        let name = |caller: &CallerName| (caller.user.clone(), caller.certificate.clone(), caller.address.clone());
+        let prefixes = busiest(self.prefixes, limit, Ord::cmp);
+        let callers = busiest(self.callers, limit, |a, b| name(a).cmp(&name(b)));
+        let methods = self.methods.into_iter().map(|(method, (calls, errors))| {
+            let calls = calls.max(errors.values().sum());
+            TopMethod {
+                method,
+                calls,
+                errors: errors.into_iter().map(|(code, count)| ErrorCount { code, count }).collect(),
             }
+        });
+        let held = |it: &LeaseHolder| (it.leases, it.grants + it.renewals, Reverse(it.caller.as_ref().map(name)));
+        TopResponse {
+            prefixes: prefixes.map(|((name, is_prefix), counts)| TopPrefix { name, is_prefix, counts }).collect(),
+            callers: callers.map(|(caller, counts)| TopCaller { caller: Some(caller), counts }).collect(),
+            methods: greatest(methods.collect(), limit, |it| (!it.errors.is_empty(), it.calls)),
+            lease_holders: greatest(self.holders.into_values().collect(), limit, held),
+            watchers: greatest(self.watchers, limit, |watcher| watcher.lag_ms),
+            total: Some(self.total),
+            span_ms,
+            ..TopResponse::default()
         }
-        prefixes.values_mut().chain(callers.values_mut()).chain([&mut total]).for_each(to_whole_calls);
-        let top = TopResponse { total: Some(total), span_ms: self.span_ms, ..TopResponse::default() };
-        with_rows(top, prefixes, callers, MEMBER_ROWS_MAX)
     }
 }
 
-/// Adds up the members' rankings.
-pub(in crate::service) fn merge(request: &TopRequest, members: Vec<TopResponse>) -> TopResponse {
-    let (mut prefixes, mut callers, mut total) = (HashMap::new(), HashMap::new(), CallCounts::default());
-    let span_ms = members.iter().map(|top| top.span_ms).max().unwrap_or(0);
-    for top in members {
-        add(&mut total, top.total.unwrap_or_default());
-        for TopPrefix { name, is_prefix, counts } in top.prefixes {
-            add(prefixes.entry((name, is_prefix)).or_default(), counts.unwrap_or_default());
-        }
-        for TopCaller { caller, counts } in top.callers {
-            add(callers.entry(caller.unwrap_or_default()).or_default(), counts.unwrap_or_default());
-        }
-    }
-    let limit = if request.limit == 0 { ROWS_DEFAULT } else { ROWS_MAX.min(request.limit as usize) };
-    with_rows(TopResponse { total: Some(total), span_ms, ..TopResponse::default() }, prefixes, callers, limit)
+fn greatest<T, K: Ord>(mut rows: Vec<T>, limit: usize, key: impl Fn(&T) -> K) -> Vec<T> {
+    rows.sort_by_cached_key(|row| Reverse(key(row)));
+    rows.truncate(limit);
+    rows
 }
 
-fn with_rows(
-    top: TopResponse,
-    prefixes: HashMap<(Bytes, bool), CallCounts>,
-    callers: HashMap<CallerName, CallCounts>,
-    limit: usize,
-) -> TopResponse {
-    let prefixes = busiest(prefixes, limit, Ord::cmp);
-    let callers = busiest(callers, limit, |a, b| {
-        (&a.user, &a.certificate, &a.address).cmp(&(&b.user, &b.certificate, &b.address))
-    });
-    TopResponse {
-        prefixes: prefixes.map(|((name, is_prefix), counts)| TopPrefix { name, is_prefix, counts }).collect(),
-        callers: callers.map(|(caller, counts)| TopCaller { caller: Some(caller), counts }).collect(),
-        ..top
-    }
+fn method_name(method: Method) -> String {
+    format!("{}/{}", method.service().rsplit('.').next().unwrap_or_default(), method.name())
 }
 
 fn busiest<K: Eq + Hash>(
@@ -128,12 +229,17 @@ fn rows_of(used: &KeyUse, request: &TopRequest) -> Vec<(Bytes, bool)> {
     if rows.is_empty() { vec![(name, is_range)] } else { rows }
 }
 
-fn counts_of(sample: &Sample, weight: u64) -> CallCounts {
+/// Counts a call for some of its keys. A write in the branch that a transaction did not take counts as a read.
+fn counts_of(sample: &Sample, keys: &[&KeyUse], weight: u64, bytes_of: impl Fn(&KeyUse) -> u64) -> CallCounts {
     let calls = CallCounts { calls: weight, ..CallCounts::default() };
-    match sample.keys.first().map(|key| key.write) {
-        None => calls,
-        Some(None) => CallCounts { reads: weight, ..calls },
-        Some(Some(_)) => CallCounts { writes: weight, written_bytes: weight * sample.request_bytes as u64, ..calls },
+    let Ok(has_succeeded) = sample.outcome.get().copied().unwrap_or(Ok(true)) else {
+        return CallCounts { errors: weight, ..calls };
+    };
+    let written = keys.iter().filter(|key| key.write.is_some() && key.is_on_failure != has_succeeded);
+    match written.map(|key| bytes_of(key)).reduce(u64::saturating_add) {
+        Some(bytes) => CallCounts { writes: weight, written_bytes: weight * bytes, ..calls },
+        None if keys.is_empty() => calls,
+        None => CallCounts { reads: weight, ..calls },
     }
 }
 
@@ -142,10 +248,7 @@ fn add(sum: &mut CallCounts, more: CallCounts) {
     sum.reads += more.reads;
     sum.writes += more.writes;
     sum.written_bytes += more.written_bytes;
-}
-
-fn to_whole_calls(CallCounts { calls, reads, writes, written_bytes }: &mut CallCounts) {
-    [calls, reads, writes, written_bytes].into_iter().for_each(|parts| *parts = (*parts + PARTS / 2) / PARTS);
+    sum.errors += more.errors;
 }
 
 #[cfg(test)]
@@ -156,8 +259,8 @@ mod tests {
     fn put(activity: &Activity, user: &str, key: String) {
         if let Some(slot) = activity.next_slot() {
             let caller = CallerName { user: user.to_owned(), ..CallerName::default() };
-            let keys = shortened(&[KeyUse { key: key.into(), range_end: Bytes::new(), write: Some("put") }]);
-            activity.keep(slot, Sample { caller, keys, request_bytes: 10 });
+            let keys = shortened(&[KeyUse { key: key.into(), write: Some("put"), ..KeyUse::default() }]);
+            activity.keep(slot, Arc::new(Sample { caller, method: Method::Put, keys, outcome: Ok(true).into() }));
         }
     }
 
@@ -178,7 +281,7 @@ mod tests {
         }
         let window = activity.window(&request, 100_000);
         assert!(window.reservoirs.iter().all(|reservoir| reservoir.samples.len() <= SAMPLES_MAX));
-        let top = merge(&request, vec![window.rank(&request, None)]);
+        let top = merge(&request, vec![(String::new(), window.rank(&request, None))]);
         let rows = rows(&top);
         assert_eq!((rows[0].0.as_str(), rows[2].0.as_str(), top.total.unwrap().calls), ("/hot/", "ann", 400_000));
         assert!((80_000..120_000).contains(&rows[0].1), "{rows:?}");

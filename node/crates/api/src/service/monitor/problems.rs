@@ -1,6 +1,6 @@
 //! Judges a cluster's status. `kuorum status` and the console both show these problems, so they can't disagree.
 //!
-//! Thresholds are those of the alert rules in `docs/grafana`, where there is one.
+//! Advice that needs a quorum is given only with one. Advice that destroys data says so.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,111 +11,239 @@ use kuorum_proto::kuorum::v1::{
     BackupReport, CertificateStatus, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginHealth,
     PluginMode, Problem,
 };
+use kuorum_state::alarm::LOW_DISKS;
+
+use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
+
+/// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those above a note.
+pub(super) const CODES: &[(&str, Severity)] = &[
+    ("no-quorum", Critical),
+    ("no-leader", Critical),
+    ("stalled", Critical),
+    ("alarm-nospace", Critical),
+    ("alarm-corrupt", Critical),
+    ("alarm", Critical),
+    ("data-corrupt", Critical),
+    ("disk-full", Critical),
+    ("certificate-expired", Critical),
+    ("plugin", Critical),
+    ("member-unreachable", Warning),
+    ("runs-etcd", Warning),
+    ("disk-hung", Warning),
+    ("member-stalled", Warning),
+    ("slow-disk", Warning),
+    ("lag", Warning),
+    ("quota", Warning),
+    ("quota-warning", Warning),
+    ("watch-lag", Warning),
+    ("certificate-ending", Warning),
+    ("backup-failed", Warning),
+    ("backup-lost", Warning),
+    ("backup-old", Warning),
+    ("no-backups", Note),
+    ("no-backup-yet", Note),
+    ("backup-gap", Note),
+    ("backup-held", Note),
+    ("upgrade", Note),
+    ("old-build", Note),
+];
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
-const QUOTA_PERCENT_MAX: u64 = 80;
+/// A disk hangs if an fsync of the WAL takes this long, or a flush of the store, which writes up to a hundred megabytes.
+const WAL_WAIT_MS_MAX: u64 = 2_000;
+const FLUSH_WAIT_MS_MAX: u64 = 30_000;
+/// An API server waits this long for its watch.
+const WATCH_LAG_MS_MAX: u64 = 3_000;
 /// One slow fsync decides the p99 of an idle member, so this is a note. From the second value on, elections are at risk.
 const FSYNC_NOTE_US: u32 = 100_000;
 const FSYNC_WARNING_US: u32 = 500_000;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
-const FREE_SPACE: &str = "delete keys, run `etcdctl compact --physical REVISION` with the current revision and \
-    `etcdctl defrag --cluster`, or raise the quota with `kuorum quota set`; `kuorum top` shows what is large";
-
-/// The problems, the worst first.
-pub(super) fn find(status: &ClusterStatusResponse) -> Vec<Problem> {
-    let mut all = Vec::from_iter(of_quorum(&status.members));
-    all.extend(status.alarms.iter().map(|alarm| of_alarm(status, alarm)));
+/// The problems, the worst first. `endpoint` is the operator's URL of the serving member, or empty.
+pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str) -> Vec<Problem> {
+    let mut all = Vec::from_iter(of_quorum(&Remedies { status, endpoint, commits: false }));
+    let remedies = &Remedies { status, endpoint, commits: all.is_empty() };
+    all.extend(status.alarms.iter().map(|alarm| of_alarm(remedies, alarm)));
     all.extend(status.quota_warning.iter().map(|reason| {
-        problem(Warning, "quota-warning", format!("the quota plugin warns: {reason}"), "see `kuorum quota show`")
+        problem(Warning, "quota-warning", format!("the quota plugin warns: {reason}"), for_quota_plugin(remedies))
     }));
     for member in &status.members {
         let problems = match &member.report {
-            Some(report) => of_report(status, member, report),
-            None => vec![of_silent(member)],
+            Some(report) => of_report(remedies, member, report),
+            None => vec![of_silent(remedies, member)],
         };
         all.extend(problems.into_iter().map(|problem| Problem { member: member.name.clone(), ..problem }));
     }
-    all.extend(of_backup_age(status));
-    all.extend(of_builds(&status.members));
-    all.sort_by_key(|problem| Reverse(problem.severity));
+    all.extend(of_backup_age(remedies));
+    all.extend(of_builds(remedies));
+    all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
     all
 }
 
 fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
+    debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
     let (code, member) = (code.to_owned(), String::new());
     Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into() }
 }
 
-fn of_quorum(members: &[MemberStatus]) -> Option<Problem> {
-    let voters = || members.iter().filter(|member| !member.is_learner);
-    let (all, reachable) = (voters().count(), voters().filter(|member| member.is_reachable).count());
-    if reachable <= all / 2 {
-        let text = format!("this member reaches {reachable} of {all} voters, which is no quorum: its requests fail");
-        let advice = "start the other members or restore the network; if they are lost for good, follow \"Disaster \
-            recovery\" in the manual";
+fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
+    status.members.iter().filter(|member| !member.is_learner)
+}
+
+fn serves_reads(status: &ClusterStatusResponse) -> bool {
+    status.members.iter().flat_map(|member| &member.report).any(|report| report.serves_reads)
+}
+
+/// A linearizable read proves a quorum, even if the serving member itself does not reach one.
+pub(super) fn has_quorum(status: &ClusterStatusResponse) -> bool {
+    serves_reads(status) || voters(status).filter(|member| member.is_reachable).count() > voters(status).count() / 2
+}
+
+/// The reason why no write commits, if there is one.
+fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
+    let status = remedies.status;
+    let named = |is_so: &dyn Fn(&MemberStatus) -> bool| {
+        Vec::from_iter(voters(status).filter(|it| is_so(it)).map(|it| it.name.as_str()))
+    };
+    let (all, silent) = (voters(status).count(), named(&|member| !member.is_reachable));
+    if !has_quorum(status) {
+        let (reached, silent) = (all - silent.len(), silent.join(", "));
+        let text = format!("this member reaches {reached} of {all} voters, which is no quorum: its requests fail");
+        let advice = format!(
+            "start {silent}, or restore the network; this member can't tell whether it is only cut off itself, so change no \
+            member before {} has asked them all",
+            remedies.at(voters(status), "kuorum status")
+        );
         return Some(problem(Critical, "no-quorum", text, advice));
     }
-    let advice = "an election takes seconds; if this lasts, check the network, and each disk with `kuorum check disk`";
-    if !members.iter().any(|member| member.is_leader) {
+    // A member whose WAL takes no entry still answers heartbeats, so reads go on while no write commits.
+    let hung = named(&|member| member.report.as_ref().is_some_and(|report| report.wal_wait_ms >= WAL_WAIT_MS_MAX));
+    let full =
+        named(&|member| member.report.as_ref().is_some_and(|it| it.is_wal_blocked && it.wal_wait_ms < WAL_WAIT_MS_MAX));
+    if hung.len() + full.len() > 0 && all - silent.len() - hung.len() - full.len() <= all / 2 {
+        let causes = [("the disk hangs on", hung), ("the disk is full on", full), ("no answer comes from", silent)];
+        let causes = causes
+            .iter()
+            .filter(|(_, names)| !names.is_empty())
+            .map(|(cause, names)| format!("{cause} {}", names.join(", ")));
+        let text = format!("no write commits: {}", causes.collect::<Vec<_>>().join(", and "));
+        return Some(problem(
+            Critical,
+            "stalled",
+            text,
+            "get those disks to work again, and writes resume by themselves",
+        ));
+    }
+    let advice =
+        "an election takes seconds; if this lasts, check the network between the members, and their disks and CPUs";
+    if !status.members.iter().any(|member| member.is_leader) && !serves_reads(status) {
         return Some(problem(Critical, "no-leader", "the cluster has no leader: requests fail", advice));
     }
     // Followers name a dead leader until their election timeout.
-    let mut reports = members.iter().filter_map(|member| member.report.as_ref()).peekable();
-    (reports.peek().is_some() && reports.all(|report| !report.serves_reads))
+    (status.members.iter().any(|member| member.report.is_some()) && !serves_reads(status))
         .then(|| problem(Critical, "stalled", "no member serves a linearizable read within a second", advice))
 }
 
-fn of_alarm(status: &ClusterStatusResponse, alarm: &ClusterAlarm) -> Problem {
-    let (code, effect, advice) = match alarm.alarm.as_str() {
-        "NOSPACE" if alarm.member_id == 0 => {
-            ("alarm-nospace", "a quota plugin has stopped puts", format!("see `kuorum quota show`, and {FREE_SPACE}"))
-        }
-        "NOSPACE" if alarm.member_id == kuorum_state::alarm::LOW_DISKS => {
-            let advice = "free space on the disks that are nearly full, or follow \"Recover from a full disk\" in the manual; \
-                the alarm then clears itself";
-            ("alarm-nospace", "puts are refused, since disks are nearly full", advice.to_owned())
-        }
-        "NOSPACE" => ("alarm-nospace", "puts are refused", format!("{FREE_SPACE}; then run `etcdctl alarm disarm`")),
-        "CORRUPT" => {
-            let advice = "stop the member, run `kuorum member rebuild` with its flags, and start it; if the alarm names no \
-                member, follow \"Disaster recovery\" in the manual";
-            ("alarm-corrupt", "the members' data differ, and writes are refused", advice.to_owned())
-        }
-        _ => ("alarm", "health checks fail", "run `etcdctl alarm disarm`".to_owned()),
-    };
-    let member = status.members.iter().find(|member| member.id == alarm.member_id).map(|member| member.name.clone());
-    let text = format!("the alarm {} is raised: {effect}", alarm.alarm);
-    Problem { member: member.unwrap_or_default(), ..problem(Critical, code, text, advice) }
+fn for_quota_plugin(remedies: &Remedies<'_>) -> String {
+    let shown = format!("{} has the plugin's reason", remedies.command("kuorum quota show"));
+    let is_mostly_history = |report: &&MemberReport| report.history_bytes > Some(report.in_use_bytes / 2);
+    remedies.with_quorum(match remedies.fullest().filter(is_mostly_history) {
+        Some(report) => format!("{shown}; most of the store is history, so {}", remedies.compact(report)),
+        None => format!(
+            "{shown}; delete keys that {} shows, or change the plugin's thresholds",
+            remedies.command("kuorum top")
+        ),
+    })
 }
 
-fn of_silent(member: &MemberStatus) -> Problem {
+fn of_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
+    let member = remedies.status.members.iter().find(|member| member.id == alarm.member_id);
+    // etcdctl disarms all alarms at once, and a corrupt member would then serve its data.
+    let disarm = match remedies.status.alarms.iter().any(|alarm| alarm.alarm == "CORRUPT") {
+        true => "disarm it only after the alarm CORRUPT is cleared".to_owned(),
+        false => format!("run {}", remedies.command("etcdctl alarm disarm")),
+    };
+    let (code, effect, advice) = match alarm.alarm.as_str() {
+        "NOSPACE" if alarm.member_id == 0 => {
+            ("alarm-nospace", "a quota plugin has stopped puts".to_owned(), for_quota_plugin(remedies))
+        }
+        "NOSPACE" if alarm.member_id == LOW_DISKS => {
+            let lacking = remedies.status.members.iter().filter_map(|member| {
+                let bytes = member.report.as_ref()?.disk_lacking_bytes;
+                (bytes > 0).then(|| format!(" {} lacks {} MiB;", member.name, bytes.div_ceil(1 << 20)))
+            });
+            let advice = format!(
+                "free disk space, or follow \"Recover from a full disk\" in the manual;{} the alarm then clears itself",
+                String::from_iter(lacking)
+            );
+            ("alarm-nospace", "puts are refused, since disks are nearly full".to_owned(), advice)
+        }
+        "NOSPACE" => {
+            let history = remedies.fullest().map_or(String::new(), |report| format!("; {}", remedies.history(report)));
+            let advice = match remedies.free_quota() {
+                Some(free) => format!("{free}; then {disarm}"),
+                None => format!("the store is below its quota, so {disarm}"),
+            };
+            ("alarm-nospace", format!("puts are refused{history}"), remedies.with_quorum(advice))
+        }
+        "CORRUPT" => {
+            let manual = "start the members that are down, and follow \"Clear a CORRUPT alarm\" in the manual";
+            let advice = member.and_then(|member| remedies.rebuild(member)).unwrap_or_else(|| manual.to_owned());
+            ("alarm-corrupt", "the members' data differ, and writes are refused".to_owned(), advice)
+        }
+        _ => ("alarm", "health checks fail".to_owned(), remedies.with_quorum(disarm)),
+    };
+    let text = format!("the alarm {} is raised: {effect}", alarm.alarm);
+    Problem {
+        member: member.map(|member| member.name.clone()).unwrap_or_default(),
+        ..problem(Critical, code, text, advice)
+    }
+}
+
+fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus) -> Problem {
     if member.has_reports {
         let advice = "it may be overloaded; check its CPU, its memory and its log";
-        return problem(Warning, "member-stalled", "has not sent its report in time", advice);
+        return problem(Warning, "member-stalled", "has not sent its report in time, so its state is unknown", advice);
     }
     if member.is_reachable {
         let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
-        return problem(Note, "old-build", text, "upgrade it; `kuorum upgrade status` shows the next step");
+        return problem(
+            Note,
+            "old-build",
+            text,
+            format!("upgrade it; {} shows the next step", remedies.command("kuorum upgrade status")),
+        );
     }
-    let advice = "start it, or check the network to its peer URL; if it is lost, run `kuorum member replace`";
+    let urls = member.peer_urls.join(",");
+    if member.runs_etcd {
+        let text = format!("still runs etcd at {urls}: it gets no writes, and its clients' watches hang");
+        return problem(Warning, "runs-etcd", text, "stop etcd there, and start Kuorum with the same flags");
+    }
+    let mut advice = format!("start it, or check the network to {urls}");
+    if member.seen_ms > 0 {
+        advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
+    }
+    if remedies.commits {
+        advice += &format!("; only if it is lost for good, remove it with {}", remedies.replace(member));
+    }
     problem(Warning, "member-unreachable", "does not answer", advice)
 }
 
-fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
-    let mut all = Vec::new();
-    let check_disk = "run `kuorum check disk` on its data directory";
+fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
+    let (status, mut all) = (remedies.status, of_disk(member, report));
+    let (check_disk, is_stuck) =
+        (Remedies::check_disk(member), report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked);
     // If no member serves, that is one problem of the cluster.
-    if !report.serves_reads && status.members.iter().flat_map(|other| &other.report).any(|other| other.serves_reads) {
+    if !report.serves_reads && serves_reads(status) {
         let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
-        all.push(problem(
-            Warning,
-            "member-stalled",
-            text,
-            format!("check its network to the leader, and {check_disk}"),
-        ));
+        let advice = if is_stuck {
+            "mend its disk".to_owned()
+        } else {
+            format!("check its network to the leader, and {check_disk}")
+        };
+        all.push(problem(Warning, "member-stalled", text, advice));
     }
     if member.lag > LAG_MAX {
         let advice = format!("it may be catching up after a start; if this lasts, check its network, and {check_disk}");
@@ -123,35 +251,81 @@ fn of_report(status: &ClusterStatusResponse, member: &MemberStatus, report: &Mem
     }
     if !report.corruption.is_empty() {
         let advice = match status.members.len() {
-            1 => {
-                "nobody else has the data: overwrite or delete the keys of damaged values and run `etcdctl compact`; \
-                for a corrupt table, stop it and run `kuorum snapshot salvage`, or restore a backup"
-            }
+            1 => "nobody else has the data, so follow \"Recover from a lost value\" in the manual, or restore a backup",
             _ => {
-                "start the members that are down; it then repairs its values, or exits for `kuorum member rebuild`; if no \
-                member has a good copy, follow \"Disaster recovery\" in the manual"
+                "start the members that are down; it then repairs its values, or exits for a rebuild; if no member has a good \
+                copy, follow \"Recover from a lost value\" in the manual"
             }
         };
         all.push(problem(Critical, "data-corrupt", format!("has corrupt data: {}", report.corruption), advice));
     }
-    if report.is_disk_full {
-        let text = format!("refuses writes: its disk has {} MiB left", report.disk_free_bytes >> 20);
-        all.push(problem(Critical, "disk-full", text, "free space on that disk, or enlarge it"));
+    // The alarm for the quota has the same figures and the same remedy.
+    let is_raised = status.alarms.iter().any(|it| it.alarm == "NOSPACE" && ![0, LOW_DISKS].contains(&it.member_id));
+    if let (percent @ QUOTA_PERCENT_MAX.., false) = (quota_percent(report, report.db_bytes), is_raised) {
+        let text = format!("has used {percent}% of its quota: {}", remedies.history(report));
+        all.push(problem(Warning, "quota", text, remedies.with_quorum(remedies.free_quota().unwrap_or_default())));
     }
-    let percent = report.db_bytes.saturating_mul(100).checked_div(report.quota_bytes).unwrap_or(0);
-    if percent >= QUOTA_PERCENT_MAX {
-        all.push(problem(Warning, "quota", format!("has used {percent}% of its quota"), FREE_SPACE));
-    }
-    if report.fsync_p99_us >= FSYNC_NOTE_US {
+    all.extend(of_watchers(remedies, member, report));
+    all.extend(report.certificates.iter().filter_map(|certificate| of_certificate(certificate, status.now_ms)));
+    all.extend(of_plugins(remedies, report));
+    all.extend(report.backups.iter().flat_map(|backups| of_backups(remedies, member, backups)));
+    all
+}
+
+fn of_disk(member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
+    let mut all = Vec::new();
+    let waits = [
+        ("an fsync of the WAL", report.wal_wait_ms, WAL_WAIT_MS_MAX),
+        ("a flush of the store", report.flush_wait_ms, FLUSH_WAIT_MS_MAX),
+    ];
+    if let Some((what, wait_ms, _)) = waits.into_iter().find(|(_, wait_ms, max)| wait_ms >= max) {
+        let text = format!("has a disk that hangs: {what} has been running for {} s", wait_ms / 1_000);
+        all.push(problem(
+            Warning,
+            "disk-hung",
+            text,
+            "check that volume and the kernel's log; a restart would wait for the disk too",
+        ));
+    } else if report.fsync_p99_us >= FSYNC_NOTE_US {
         let severity = if report.fsync_p99_us >= FSYNC_WARNING_US { Warning } else { Note };
         let text =
             format!("has a slow disk: the p99 of fsyncs was {} ms in the last minute", report.fsync_p99_us / 1_000);
-        all.push(problem(severity, "slow-disk", text, format!("{check_disk}, and give the WAL a disk of its own")));
+        all.push(problem(
+            severity,
+            "slow-disk",
+            text,
+            format!("{}, and give the WAL a disk of its own", Remedies::check_disk(member)),
+        ));
     }
-    all.extend(report.certificates.iter().filter_map(|certificate| of_certificate(certificate, status.now_ms)));
-    all.extend(of_plugins(status, report));
-    all.extend(report.backups.iter().flat_map(of_backups));
+    if report.is_disk_full {
+        let text = format!("refuses writes: its disk has {} left", mebibytes(report.disk_free_bytes));
+        let lacking = Some(report.disk_lacking_bytes.div_ceil(1 << 20)).filter(|mib| *mib > 0);
+        let space = lacking.map_or("space".to_owned(), |mib| format!("at least {mib} MiB"));
+        all.push(problem(Critical, "disk-full", text, format!("free {space} on that disk, or enlarge it")));
+    }
     all
+}
+
+fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
+    if report.watch_lag_ms >= WATCH_LAG_MS_MAX {
+        let text = format!("takes {} s to prepare the events for its watchers", report.watch_lag_ms / 1_000);
+        return Some(problem(
+            Warning,
+            "watch-lag",
+            text,
+            format!("check its CPU, and {}", Remedies::check_disk(member)),
+        ));
+    }
+    let watcher = report.slowest_watcher.as_ref().filter(|watcher| watcher.lag_ms >= WATCH_LAG_MS_MAX)?;
+    let (address, cause) =
+        (&watcher.caller.as_ref()?.address, if watcher.is_stalled { "does not read" } else { "is catching up" });
+    let (seconds, revisions, port) = (watcher.lag_ms / 1_000, watcher.revisions, watcher.port);
+    let text = format!(
+        "has a watcher that is {seconds} s and {revisions} revisions behind: its client at {address}, port {port}, {cause}"
+    );
+    let advice =
+        format!("if this lasts, restart that client; {} lists the watchers that lag", remedies.command("kuorum top"));
+    Some(problem(Warning, "watch-lag", text, advice))
 }
 
 fn of_certificate(certificate: &CertificateStatus, now_ms: u64) -> Option<Problem> {
@@ -167,14 +341,14 @@ fn of_certificate(certificate: &CertificateStatus, now_ms: u64) -> Option<Proble
         _ => return None,
     };
     let advice = match file.as_str() {
-        "" => "delete the generated certificate in `fixtures` of its data directory, and restart it".to_owned(),
+        "" => "delete the generated certificate below fixtures/ in its data directory, and restart it".to_owned(),
         file => format!("replace {file}; the member reloads it without a restart"),
     };
     Some(problem(severity, code, format!("its {role} ({subject}) {when}"), advice))
 }
 
-fn of_plugins<'a>(status: &'a ClusterStatusResponse, report: &'a MemberReport) -> impl Iterator<Item = Problem> {
-    status.policies.iter().filter_map(|policy| {
+fn of_plugins<'a>(remedies: &'a Remedies<'_>, report: &'a MemberReport) -> impl Iterator<Item = Problem> {
+    remedies.status.policies.iter().filter_map(|policy| {
         let (name, revision) = (&policy.name, policy.revision);
         let standing = report.standings.iter().find(|it| it.name == *name && it.revision == revision)?;
         let state = match standing.health() {
@@ -190,50 +364,80 @@ fn of_plugins<'a>(status: &'a ClusterStatusResponse, report: &'a MemberReport) -
             PluginMode::Enforce => (Warning, ""),
             PluginMode::Shadow | PluginMode::Off => (Note, ""),
         };
-        let advice = format!("see `kuorum plugin inspect {name}`, then fix it, roll it back or turn it off");
+        let [inspect, rollback, off] = ["inspect", "rollback", "off"]
+            .map(|verb| remedies.command(&format!("kuorum plugin {verb} {}", shell_word(name))));
+        let advice = match (standing.health(), policy.mode()) {
+            (PluginHealth::Preparing, _) => format!("wait; {inspect} shows the members that are ready"),
+            (_, PluginMode::Enforce) if remedies.commits && policy.has_previous => {
+                format!("see why with {inspect}, and go back with {rollback}")
+            }
+            (_, PluginMode::Enforce) if remedies.commits => {
+                format!("see why with {inspect}, and load a fix; or give up what it enforces with {off}")
+            }
+            _ => format!("see why with {inspect}, and load a fix"),
+        };
         Some(problem(severity, "plugin", format!("revision {revision} of the plugin {name} {state}{effect}"), advice))
     })
 }
 
-fn of_backups(BackupReport { trouble, loss, gaps, held, .. }: &BackupReport) -> Vec<Problem> {
-    let mut all = Vec::new();
+fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
+    let (BackupReport { trouble, loss, gaps, held, .. }, mut all) = (report, Vec::new());
+    let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
     if !trouble.is_empty() {
-        let advice = "check the backup target, then run `kuorum backup now`";
+        let advice = remedies.with_quorum(format!("check the backup target, then run {}", backup("now")));
         all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
     }
     if !loss.is_empty() {
-        let advice = "check that the target is mounted; `kuorum backup list` shows what can still be restored";
+        let mut advice =
+            format!("check that the target is mounted; {} shows what can still be restored", backup("list"));
+        if remedies.commits {
+            advice += &format!("; only if they are gone for good, run {}", backup("now --accept-loss"));
+        }
         all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
     }
     if *gaps > 0 {
         let text = "lists backups with a gap: some past revisions can't be restored";
-        all.push(problem(Note, "backup-gap", text, "`kuorum backup list` shows which"));
+        all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup("list"))));
     }
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
-        all.push(problem(Note, "backup-held", text, "to delete them, run `kuorum backup now --accept-retention`"));
+        all.push(problem(
+            Note,
+            "backup-held",
+            text,
+            remedies.with_quorum(format!("to delete them, run {}", backup("now --accept-retention"))),
+        ));
     }
     all
 }
 
-fn of_backup_age(status: &ClusterStatusResponse) -> Option<Problem> {
+fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
+    let status = remedies.status;
     let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
     if reports().all(|report| report.backups.is_none()) {
         let advice = "start the members with --backup-dir, or activate a plugin such as backup-s3";
         let is_known = reports().count() == status.members.len();
         return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
     }
+    let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
+    let now = remedies.at(takers, "kuorum backup now");
     let Some(last) = &status.last_backup else {
-        return Some(problem(Note, "no-backup-yet", "there is no backup yet", "run `kuorum backup now`"));
+        return Some(problem(
+            Note,
+            "no-backup-yet",
+            "there is no backup yet",
+            remedies.with_quorum(format!("run {now}")),
+        ));
     };
     let has_changed = reports().any(|report| report.revision > last.revision);
     (has_changed && status.now_ms.saturating_sub(last.taken_ms) > BACKUP_AGE_MS_MAX).then(|| {
         let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
-        problem(Warning, "backup-old", text, "run `kuorum backup now`, and check the schedule")
+        problem(Warning, "backup-old", text, remedies.with_quorum(format!("run {now}, and check the schedule")))
     })
 }
 
-fn of_builds(members: &[MemberStatus]) -> Option<Problem> {
+fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
+    let members = &remedies.status.members;
     let known = || members.iter().filter(|member| !member.version.is_empty());
     let builds: BTreeSet<_> = known().map(|member| (&member.version, &member.commit)).collect();
     let text = match builds.len() {
@@ -243,7 +447,7 @@ fn of_builds(members: &[MemberStatus]) -> Option<Problem> {
         }
         _ => return None,
     };
-    Some(problem(Note, "upgrade", text, "`kuorum upgrade status` shows the next step"))
+    Some(problem(Note, "upgrade", text, format!("{} shows the next step", remedies.command("kuorum upgrade status"))))
 }
 
 #[cfg(test)]
@@ -277,7 +481,7 @@ mod tests {
         let last_backup = Some(Backup::default());
         let mut status = ClusterStatusResponse { members, now_ms, last_backup, ..Default::default() };
         change(&mut status);
-        let problems = find(&status);
+        let problems = find(&status, "");
         assert!(problems.iter().all(|problem| !problem.advice.is_empty()));
         let line = |it: &Problem| format!("{:?} {} {}", it.severity(), it.code, it.member).trim().to_owned();
         problems.iter().map(line).collect::<Vec<_>>().join(", ")
@@ -295,8 +499,6 @@ mod tests {
     fn each_fault_is_one_problem_with_advice() {
         assert_eq!(check(|_| {}), "");
         assert_eq!(check(|status| stop(status, 1)), "Warning member-unreachable n2");
-        assert_eq!(check(|status| stop(status, 0)), "Critical no-leader, Warning member-unreachable n1");
-        assert!(check(|status| [1, 2].into_iter().for_each(|it| stop(status, it))).starts_with("Critical no-quorum"));
         assert_eq!(check(|status| status.members[1].report = None), "Note old-build n2");
         assert_eq!(check(|status| status.members[1].lag = 5_001), "Warning lag n2");
         assert_eq!(check(|status| status.members[1].commit = "a".into()), "Note upgrade");
@@ -320,6 +522,35 @@ mod tests {
             })
         };
         assert_eq!([quarantined(&[]), quarantined(&[String::new()])], ["Warning plugin n2", "Critical plugin n2"]);
+    }
+
+    #[test]
+    fn the_cluster_is_critical_exactly_when_no_write_commits() {
+        let first = |stopped: &[usize], hung: &[usize], serves_reads| {
+            let problems = check(|status| {
+                status
+                    .members
+                    .iter_mut()
+                    .for_each(|member| member.report.as_mut().unwrap().serves_reads = serves_reads);
+                hung.iter().for_each(|number| status.members[*number].report.as_mut().unwrap().wal_wait_ms = 9_000);
+                stopped.iter().for_each(|number| stop(status, *number));
+                let problems = find(status, "");
+                assert!(problems[0].severity() < Critical || problems.iter().all(|it| !it.advice.contains("replace")));
+            });
+            problems.split(',').next().unwrap().to_owned()
+        };
+        assert_eq!(first(&[0], &[], false), "Critical no-leader");
+        assert_eq!(first(&[1, 2], &[], false), "Critical no-quorum");
+        assert_eq!(first(&[1, 2], &[], true), "Warning member-unreachable n2");
+        assert_eq!(first(&[], &[1], true), "Warning disk-hung n2");
+        assert_eq!([first(&[], &[1, 2], true), first(&[1], &[2], true)], ["Critical stalled"; 2]);
+    }
+
+    #[test]
+    fn a_name_stays_one_word_of_one_command() {
+        let name = "a b'; `c` $d";
+        let echoed = std::process::Command::new("sh").args(["-c", &format!("printf %s {}", shell_word(name))]).output();
+        assert!(echoed.unwrap().stdout == name.as_bytes() && !shell_word(name).contains('`'));
     }
 
     #[test]

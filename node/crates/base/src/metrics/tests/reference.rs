@@ -20,11 +20,12 @@ Plugins can also define counters, gauges and histograms of their own, which are 
 ";
 
 /// The sections of the page. A metric belongs to the first one that has a prefix of its name.
-const SECTIONS: [(&str, &[&str]); 10] = [
+const SECTIONS: [(&str, &[&str]); 11] = [
+    ("Health", &["kuorum_problem", "kuorum_certificate_"]),
     ("Server and Raft", &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"]),
     ("Store, watches and leases", &["etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_lease_", "kuorum_etcd_"]),
     ("Disk and WAL", &["etcd_disk_", "kuorum_disk_"]),
-    ("Clients and gRPC", &["grpc_", "etcd_network_client_", "kuorum_client_"]),
+    ("Clients and gRPC", &["grpc_", "etcd_network_client_", "kuorum_client_", "kuorum_watch_"]),
     ("Peers", &["etcd_network_"]),
     ("Build and feature level", &["kuorum_build_", "kuorum_feature_"]),
     ("Backups", &["kuorum_backup_"]),
@@ -38,7 +39,13 @@ fn full_scrape() -> String {
     let metrics = Metrics::new(true);
     metrics.set_identity(&ServerIdentity { server_version: "a", cluster_version: "a", server_id: "a", quota_bytes: 0 });
     let _handles = (
-        (metrics.client_requests("a", "a"), metrics.client_buffer(), metrics.audit_lines_lost(), metrics.backups()),
+        (
+            metrics.client_requests("a", "a"),
+            metrics.client_buffer(),
+            metrics.watch_lag(),
+            metrics.audit_lines_lost(),
+            metrics.backups(),
+        ),
         (
             metrics.peer("a", "b"),
             metrics.transfers(TransferDirection::Outgoing, "b"),
@@ -47,6 +54,9 @@ fn full_scrape() -> String {
         (metrics.policies(), metrics.plugin("a"), metrics.plans("a"), metrics.repairs()),
     );
     metrics.count_learner_refused("a");
+    metrics.set_problem("a", 0);
+    metrics.set_disk(0.0, 0.0);
+    metrics.set_certificate_expiry("a", 0.0);
     metrics.set_build("a", "a");
     metrics.set_feature_levels(0, 0);
     metrics.set_etcd_size_estimate(0.0);

@@ -944,6 +944,8 @@ fn proposals_are_refused_while_apply_is_far_behind() {
     let mut harness = DriverHarness::leading();
     let mut results: Vec<_> = (0..=BACKLOG_ENTRIES_MAX).map(|_| harness.propose()).collect();
     harness.write();
+    assert_eq!(refusal(&harness.propose()), None, "a burst is no overload");
+    harness.tick(BACKLOG_MS_MAX / harness.driver.options.tick_ms + 1);
     let answer = harness.propose();
     assert_eq!((refusal(&answer), harness.proposals_failed), (Some(Refusal::TooManyRequests), 0));
     harness.apply();

@@ -1,41 +1,34 @@
 //! Syncs unsynced watchers: they get the changes that they missed, some in each turn of the watch thread.
 //!
 //! The changes come from the cache of recent ones, or from the store if the cache does not reach back far enough. Streams are
-//! served round robin, and so are the watchers of a stream. So no client waits for one that has many watchers far behind.
+//! served round robin, and so are the watchers of a stream. So no client waits for one that has many watchers far behind. A stream
+//! whose watchers all wait for a read gets no turns until such a read ends.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 
 use kuorum_base::budget::BudgetUse;
-use kuorum_base::error;
 use kuorum_proto::etcdserverpb::WatchResponse;
-use kuorum_store::mvcc::query;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
 use super::WatchCore;
-use crate::watch::excerpt::{GroupChanges, PrevKvFailure};
+use crate::watch::excerpt::GroupChanges;
 use crate::watch::groups::WatcherGroups;
 use crate::watch::outbox::GUARANTEED_BYTES;
-use crate::watch::recent::CachedChange;
+use crate::watch::recent::{CachedChange, NoPrevious};
 use crate::watch::stream::WatchStream;
-use crate::watch::watcher::SyncState;
+use crate::watch::watcher::{ReadKind, SyncState, Watcher};
 
 /// How many unsynced watchers one turn advances. Tests use small bounds here and below, so that they reach them.
 const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 4 } else { 4_096 };
 /// How many revisions one read of the history covers (etcd: watchBatchMaxRevs).
 pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 16 } else { 1_000 };
-/// How many changes one read of the history scans. That takes about 5 ms, and everyone else waits.
-pub(super) const RECORDS_PER_TURN: usize = 10_000;
-/// Bytes of one read of the history, and of one response. The bound splits a thousand large values.
-pub(super) const BYTES_PER_TURN: usize = 1 << 20;
+/// A response ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by default.
+pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes encoded in one turn for watchers with different options. That takes a few milliseconds. Once they are used
 /// up, the other watchers get [`GUARANTEED_BYTES`] each.
 const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
-/// The backoff after a failed read of the store. Each try costs a read and a log line, and every write would otherwise cause one.
-const READ_BACKOFF_MS: u64 = 1_000;
-/// Failed reads in a row after which a watcher is canceled. A peer that has a copy of a damaged value may return meanwhile.
-pub(super) const READ_ATTEMPTS: u8 = 10;
 
 /// Changes in order, and the revision after the last one covered.
 type ChangeSpan = (Vec<Rc<CachedChange>>, Revision);
@@ -49,8 +42,19 @@ pub(super) struct SyncQueue {
     next: u64,
     /// How many turns there were so far.
     turns: usize,
-    /// No watcher is advanced before this time.
-    resume_ms: u64,
+    /// `next` when the last history read began. The streams that found no free thread come after it.
+    after_read: u64,
+    /// By [`ReadKind`].
+    waits: [Waits; 2],
+}
+
+/// The streams and watchers that wait for one kind of read.
+#[derive(Default)]
+struct Waits {
+    streams: BTreeSet<u64>,
+    watchers: usize,
+    /// How often they were woken.
+    wakes: u32,
 }
 
 impl SyncQueue {
@@ -63,6 +67,31 @@ impl SyncQueue {
 
     pub(super) fn remove(&mut self, id: u64) {
         self.due.remove(&id);
+        for waits in &mut self.waits {
+            waits.streams.remove(&id);
+        }
+    }
+
+    pub(super) fn wake(&mut self, kind: ReadKind) {
+        let waits = &mut self.waits[kind as usize];
+        self.due.extend(std::mem::take(&mut waits.streams));
+        (waits.watchers, waits.wakes) = (0, waits.wakes.wrapping_add(1));
+        if kind == ReadKind::History {
+            self.next = self.after_read;
+        }
+    }
+
+    pub(super) fn mark_read(&mut self) {
+        self.after_read = self.next;
+    }
+
+    /// The number of watchers that are unsynced only until a prefetch ends.
+    pub(super) fn prefetch_waiters(&self) -> usize {
+        self.waits[ReadKind::Prefetch as usize].watchers
+    }
+
+    fn awaited(&self, watcher: &Watcher) -> Option<ReadKind> {
+        watcher.waits.filter(|(kind, wakes)| self.waits[*kind as usize].wakes == *wakes).map(|(kind, _)| kind)
     }
 
     fn next_streams(&mut self) -> Vec<u64> {
@@ -72,102 +101,88 @@ impl SyncQueue {
         self.turns = self.turns.wrapping_add(1);
         streams
     }
+}
 
-    /// The first revision of this turn's changes. Every second turn starts at the watcher that is farthest behind,
-    /// which serves the most watchers. The turns between start at another watcher, so that it need not wait for the
-    /// farthest one. `None` when no watcher is unsynced.
-    fn start(&self, watchers: &[(Revision, u64)]) -> Option<Revision> {
-        if self.turns.is_multiple_of(2) {
-            let another = watchers.get(self.turns / 2 % watchers.len().max(1));
-            return another.map(|(next, _)| *next);
-        }
-        watchers.iter().map(|(next, _)| *next).min()
+/// The first revision of a turn's changes. Every second turn starts at the watcher that is farthest behind, which serves the most
+/// watchers. The turns between start at another watcher, so that it need not wait for the farthest one.
+pub(super) fn first_revision(watchers: &[(Revision, u64)], turn: usize) -> Option<Revision> {
+    if turn.is_multiple_of(2) {
+        return watchers.get(turn / 2 % watchers.len().max(1)).map(|(next, _)| *next);
     }
+    watchers.iter().map(|(next, _)| *next).min()
 }
 
 impl WatchCore {
-    /// Advances some unsynced watchers. Returns true if there is more to do at once, and false during the backoff.
+    /// Advances some unsynced watchers. Returns true if there is more to do at once.
     pub(in crate::watch) fn sync_watchers(&mut self) -> bool {
-        if self.now_ms < self.sync_queue.resume_ms {
-            return false;
-        }
         let streams = self.sync_queue.next_streams();
         let share = (WATCHERS_PER_TURN / streams.len().max(1)).max(1);
-        let mut watchers = Vec::new();
-        for id in &streams {
-            let stream = self.streams.get_mut(id).expect("a closed stream has no turns");
-            if !stream.full {
-                watchers.extend(stream.next_unsynced(share));
-            }
-        }
-        let caught_up = self.sync_batch(watchers);
-        streams.into_iter().for_each(|id| self.end_turn(id));
-        match caught_up {
-            Ok(()) => !self.sync_queue.due.is_empty(),
-            Err(error) => {
-                error!("the history for watchers can't be read", error = error.to_string());
-                self.sync_queue.resume_ms = self.now_ms + READ_BACKOFF_MS;
-                false
-            }
-        }
+        let choose = |id| {
+            let stream = self.streams.get_mut(&id).expect("a closed stream has no turns");
+            (id, stream.next_unsynced(if stream.full { 0 } else { share }))
+        };
+        let turns: Vec<_> = streams.into_iter().map(choose).collect();
+        self.sync_batch(turns.iter().flat_map(|(_, watchers)| watchers).copied());
+        turns.iter().for_each(|(id, watchers)| self.end_turn(*id, watchers));
+        !self.sync_queue.due.is_empty()
     }
 
-    fn end_turn(&mut self, id: u64) {
+    fn end_turn(&mut self, id: u64, watchers: &[u64]) {
         let stream = self.streams.get_mut(&id).expect("no stream closes within a turn");
         let is_synced = stream.unsynced.is_empty();
-        if is_synced || stream.full {
+        let awaited = watchers.iter().map(|number| self.sync_queue.awaited(self.watchers.get(number)?));
+        let awaited: Option<Vec<_>> = awaited.collect();
+        if is_synced || stream.full || awaited.is_some() {
             self.sync_queue.remove(id);
         }
-        if std::mem::take(&mut stream.progress_requested) && is_synced {
+        for kind in awaited.into_iter().flatten() {
+            self.sync_queue.waits[kind as usize].streams.insert(id);
+        }
+        if is_synced && std::mem::take(&mut stream.progress_requested) {
             self.handle_progress_request(id);
         }
         self.end_if_over(id);
     }
 
-    fn sync_batch(&mut self, watchers: Vec<u64>) -> Result<(), ReadError> {
+    fn sync_batch(&mut self, watchers: impl Iterator<Item = u64>) {
         let (mut near, mut far) = (Vec::new(), Vec::new());
         for number in watchers {
+            self.set_prefetched(number, true);
             let watcher = &self.watchers[&number];
-            let SyncState::Unsynced { next } = watcher.state else { continue };
-            // As in etcd, a compaction does not cancel a watcher that only reads slowly, if its changes are still in memory.
-            let was_synced = next > watcher.created && self.recent.reaches(next);
-            if next < self.compacted && !was_synced {
+            let Some(next) = watcher.behind().filter(|_| self.sync_queue.awaited(watcher).is_none()) else { continue };
+            if next < watcher.compacted {
                 self.cancel_unsynced(number, self.compacted, String::new());
-            } else if self.recent.reaches(next) {
-                near.push((next, number));
-            } else {
-                far.push((next, number));
+                continue;
             }
+            self.retain(next);
+            if self.recent.reaches(next) { &mut near } else { &mut far }.push((next, number));
         }
-        if let Some(from) = self.sync_queue.start(&near) {
+        if let Some(from) = first_revision(&near, self.sync_queue.turns) {
             let (changes, next) = self.recent_since(from);
-            self.advance_groups(&self.group(from, &near), &changes, next);
-        }
-        if let Some(from) = self.sync_queue.start(&far) {
-            let groups = self.group(from, &far);
-            let history = self.history_since(from, &groups);
-            if let Some((changes, next)) = history.inspect_err(|_| self.count_failed_read(from, &far))? {
-                self.advance_groups(&groups, &changes, next);
+            for (next, number, failure) in self.advance_groups(&self.group(from, near.iter()), &changes, from..next) {
+                match failure == NoPrevious::Prefetching {
+                    true => self.wait(number, ReadKind::Prefetch),
+                    false => far.push((next, number)),
+                }
             }
         }
-        Ok(())
+        self.read_history(far);
     }
 
-    /// Counts a failed read against the watchers that wait at `from`. Cancels those that have no attempt left.
-    fn count_failed_read(&mut self, from: Revision, watchers: &[(Revision, u64)]) {
-        for (_, number) in watchers.iter().filter(|(next, _)| *next == from) {
-            let watcher = self.watchers.get_mut(number).expect("it was looked up in this turn");
-            watcher.failed_reads += 1;
-            if watcher.failed_reads >= READ_ATTEMPTS {
-                let reason =
-                    format!("kuorum: the history from revision {} can't be read; see the member's log", from.0);
-                self.cancel_unsynced(*number, Revision(0), reason);
-            }
-        }
+    /// Leaves a watcher alone until the next read of this kind ends.
+    pub(super) fn wait(&mut self, number: u64, kind: ReadKind) {
+        let waits = &mut self.sync_queue.waits[kind as usize];
+        waits.watchers += 1;
+        self.watchers.get_mut(&number).expect("it was looked up in this turn").waits = Some((kind, waits.wakes));
+    }
+
+    /// The next revision that a watcher needs. `None` if it is synced, or if it or its stream has ended.
+    pub(super) fn behind(&self, number: u64) -> Option<Revision> {
+        self.watchers.get(&number).filter(|watcher| self.streams.contains_key(&watcher.stream))?.behind()
     }
 
     /// Cancels a watcher whose next changes are compacted away or unreadable.
-    fn cancel_unsynced(&mut self, number: u64, compacted: Revision, cancel_reason: String) {
+    pub(super) fn cancel_unsynced(&mut self, number: u64, compacted: Revision, cancel_reason: String) {
         let watcher = &self.watchers[&number];
         let stream = self.streams.get_mut(&watcher.stream).expect("only watchers of open streams get turns");
         let canceled = WatchResponse {
@@ -180,67 +195,67 @@ impl WatchCore {
         };
         stream.send_control(&canceled, &self.options);
         stream.keep_id(watcher.id);
+        // The stream may end with this watcher.
+        self.sync_queue.due.insert(watcher.stream);
         self.forget(number);
     }
 
     /// Groups the watchers by their keys. Skips watchers that need changes from before `from`.
-    fn group(&self, from: Revision, watchers: &[(Revision, u64)]) -> WatcherGroups {
+    pub(super) fn group<'a>(
+        &self,
+        from: Revision,
+        watchers: impl Iterator<Item = &'a (Revision, u64)>,
+    ) -> WatcherGroups {
         let mut groups = WatcherGroups::default();
-        for (_, number) in watchers.iter().filter(|(next, _)| *next >= from) {
+        for (_, number) in watchers.filter(|(next, _)| *next >= from) {
             groups.insert(*number, &self.watchers[number].watched);
         }
         groups
     }
 
-    /// Sends the watchers their parts of the changes below `next`.
-    fn advance_groups(&mut self, groups: &WatcherGroups, changes: &[Rc<CachedChange>], next: Revision) {
-        let budget = &self.options.budget;
-        let has_budget = budget.reserved_bytes() < budget.limit(BudgetUse::Events);
-        let mut left = if has_budget { ENCODED_BYTES_PER_TURN } else { 0 };
-        let mut by_group = groups.changes_by_group(changes);
+    /// Sends the watchers their parts of the changes of these revisions. Returns those that stop at a `prev_kv`, and where.
+    pub(super) fn advance_groups(
+        &mut self,
+        groups: &WatcherGroups,
+        changes: &[Rc<CachedChange>],
+        revisions: Range<Revision>,
+    ) -> Vec<(Revision, u64, NoPrevious)> {
+        let mut left = if self.options.budget.is_full(BudgetUse::Events) { 0 } else { ENCODED_BYTES_PER_TURN };
+        let (mut by_group, mut stopped) = (groups.changes_by_group(changes), Vec::new());
         for (group, watchers) in groups.all() {
-            let mut group_changes = by_group.remove(&group).unwrap_or_default();
+            let mut changes = by_group.remove(&group).unwrap_or_default();
             for number in watchers {
-                let bytes_max =
-                    left.saturating_sub(group_changes.encoded_bytes).clamp(GUARANTEED_BYTES, BYTES_PER_TURN);
-                self.advance_watcher(*number, &mut group_changes, bytes_max, next);
+                let Some(wanted) = self.behind(*number).filter(|wanted| revisions.contains(wanted)) else { continue };
+                let bytes_max = left.saturating_sub(changes.encoded_bytes).clamp(GUARANTEED_BYTES, RESPONSE_BYTES);
+                stopped.extend(self.advance_watcher(*number, &mut changes, wanted..revisions.end, bytes_max));
             }
-            left = left.saturating_sub(group_changes.encoded_bytes);
+            left = left.saturating_sub(changes.encoded_bytes);
         }
-        self.charged = HashMap::new();
+        self.values.clear();
+        stopped
     }
 
-    fn advance_watcher(&mut self, number: u64, group_changes: &mut GroupChanges, bytes_max: usize, next: Revision) {
-        let watcher = &self.watchers[&number];
-        let SyncState::Unsynced { next: wanted } = watcher.state else { return };
-        if self.streams[&watcher.stream].full {
-            return;
-        }
-        let rest = group_changes.first_from(wanted);
-        let sent = rest.map(|first| self.send_events(number, group_changes, (first, next), bytes_max));
-        let (rest, failure) = sent.unwrap_or_default();
-        let next = rest.unwrap_or(next).max(wanted);
-        let watcher = self.watchers.get_mut(&number).expect("looked up above");
-        if failure.is_none() || next > wanted {
-            watcher.failed_reads = 0;
+    fn advance_watcher(
+        &mut self,
+        number: u64,
+        changes: &mut GroupChanges,
+        revisions: Range<Revision>,
+        bytes_max: usize,
+    ) -> Option<(Revision, u64, NoPrevious)> {
+        let (rest, failure) = self.send_events(number, changes, revisions.clone(), bytes_max);
+        let next = rest.unwrap_or(revisions.end);
+        let watcher = self.watchers.get_mut(&number).expect("it is behind");
+        if next > revisions.start {
+            (watcher.failed_reads, watcher.waits) = (0, None);
+            self.sync_queue.due.insert(watcher.stream);
         }
         if next <= self.revision {
             watcher.state = SyncState::Unsynced { next };
-            match failure {
-                Some(PrevKvFailure::Unreadable) => {
-                    self.sync_queue.resume_ms = self.now_ms + READ_BACKOFF_MS;
-                    self.count_failed_read(next, &[(next, number)]);
-                }
-                Some(PrevKvFailure::TooLarge) => {
-                    let reason = format!("kuorum: the previous values of revision {} are too large to send", next.0);
-                    self.cancel_unsynced(number, Revision(0), reason);
-                }
-                None => {}
-            }
-            return;
+            return Some((next, number, failure?));
         }
         watcher.state = SyncState::Synced(self.synced.insert(number, &watcher.watched));
-        self.streams.get_mut(&watcher.stream).expect("looked up above").unsynced.remove(&number);
+        self.streams.get_mut(&watcher.stream).expect("it is behind").unsynced.remove(&number);
+        None
     }
 
     /// Recent changes from `from` on, and the revision after the last one covered.
@@ -259,32 +274,5 @@ impl WatchCore {
             changes.push(Rc::clone(change));
         }
         (changes, self.revision.next())
-    }
-
-    /// Stored changes from `from` on that any of the watchers wants, and the revision after the last one covered.
-    /// `None` when a compaction overtook the read. The next try then knows of it.
-    fn history_since(&mut self, from: Revision, groups: &WatcherGroups) -> Result<Option<ChangeSpan>, ReadError> {
-        let limit = HistoryLimit {
-            revisions_max: REVISIONS_PER_TURN,
-            bytes_max: BYTES_PER_TURN,
-            records_max: RECORDS_PER_TURN,
-        };
-        let mut keep = |key: &[u8]| {
-            let mut is_watched = false;
-            groups.matching(key, &mut |_| is_watched = true);
-            is_watched
-        };
-        match self.store.history(from, self.revision, limit, &mut keep) {
-            Ok(history) => {
-                let changes = history.changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
-                Ok(Some((changes, history.next)))
-            }
-            Err(ReadError::Refused(query::BadRevision::Compacted { compacted })) => {
-                // The core does not know of this compaction yet. The next try cancels the watchers.
-                self.compacted = self.compacted.max(compacted);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
     }
 }

@@ -9,12 +9,11 @@ use std::sync::atomic::Ordering;
 
 use kuorum_base::warn;
 
+use super::encoding::encode_all;
 use super::file::{CHUNK_BYTES, RESTORED_NAME};
 use super::{FILE_BYTES, Layout, Pointer, ValueDir, ValueFile, sync_dir, synced};
 use crate::storage::error::{StorageError, io_error};
 
-/// A value is stored compressed if that saves at least its size divided by this.
-const SAVING_DIVISOR: usize = 8;
 /// The most slices of one write (IOV_MAX).
 const SLICES_MAX: usize = 1_024;
 
@@ -71,11 +70,11 @@ impl Appender {
                 None => self.create(add_file)?,
             };
         let (mut pointers, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for value in values {
-            let encoded = encode(value);
+        let values: Vec<_> = values.collect();
+        for (value, (encoded, crc)) in values.iter().zip(encode_all(&values)) {
             let [stored_bytes, value_bytes] = [encoded.len(), value.len()]
                 .map(|bytes| u32::try_from(bytes).expect("a request is smaller than 4 GiB"));
-            pointers.push(Pointer { address: self.end + bytes, stored_bytes, value_bytes, crc: crc32c::crc32c(value) });
+            pointers.push(Pointer { address: self.end + bytes, stored_bytes, value_bytes, crc });
             bytes += u64::from(stored_bytes);
             stored.push(encoded);
         }
@@ -162,12 +161,6 @@ impl UnsyncedFiles {
             written.sync_data().ok();
         }
     }
-}
-
-/// The bytes to store. They depend on the value alone, so the same values take the same space in any order.
-fn encode(value: &[u8]) -> Cow<'_, [u8]> {
-    let compressed = lz4_flex::block::compress(value);
-    if compressed.len() <= value.len() - value.len() / SAVING_DIVISOR { compressed.into() } else { value.into() }
 }
 
 /// Writes the values one after the other, without copying them together first.

@@ -1,0 +1,161 @@
+//! What happened when. Each member keeps its own list, which needs neither a quorum nor a disk that works.
+//!
+//! A member finds the events by comparing its state ten times a second. So the WAL replay of a start repeats none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender};
+use kuorum_base::clock::unix_ms;
+use kuorum_base::metrics;
+use kuorum_proto::etcdserverpb::AlarmType;
+use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
+use kuorum_state::cluster::MemberId;
+use parking_lot::Mutex;
+
+use super::{cluster_alarm, label};
+use crate::service::Node;
+
+/// The events that are kept of each kind. So frequent compactions push out no election.
+const EVENTS_PER_KIND_MAX: usize = 32;
+const TEXT_CHARS_MAX: usize = 300;
+const POLL: Duration = Duration::from_millis(100);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct EventLog {
+    // A lock, since I/O workers record events, and another thread saves them.
+    events: Arc<Mutex<Vec<ClusterEvent>>>,
+    changed: Sender<()>,
+}
+
+impl EventLog {
+    /// Continues a saved list. The receiver is told of changes.
+    pub fn new(saved: Vec<ClusterEvent>) -> (Self, Receiver<()>) {
+        let (changed, changes) = crossbeam_channel::bounded(1);
+        (Self { events: Arc::new(Mutex::new(saved)), changed }, changes)
+    }
+
+    pub fn record(&self, kind: &str, text: String) {
+        let mut events = self.events.lock();
+        events.push(ClusterEvent {
+            at_ms: unix_ms(),
+            kind: kind.to_owned(),
+            text: text.chars().take(TEXT_CHARS_MAX).collect(),
+        });
+        let surplus = events.iter().filter(|event| event.kind == kind).count().saturating_sub(EVENTS_PER_KIND_MAX);
+        events.extract_if(.., |event| event.kind == kind).take(surplus).for_each(drop);
+        // A full channel already says that there are changes.
+        self.changed.try_send(()).ok();
+    }
+
+    /// The oldest first.
+    pub fn list(&self) -> Vec<ClusterEvent> {
+        self.events.lock().clone()
+    }
+}
+
+/// Joins the members' lists, the newest first. An event that several have seen appears once.
+pub(super) fn merge(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
+    let numbered = lists.enumerate().flat_map(|(member, list)| list.into_iter().map(move |event| (member, event)));
+    let (mut all, mut witnesses) = (Vec::from_iter(numbered), BTreeMap::<String, BTreeSet<usize>>::new());
+    all.sort_by_key(|(_, event)| event.at_ms);
+    all.retain(|(member, event)| {
+        let seen_by = witnesses.entry(event.text.clone()).or_default();
+        if seen_by.contains(member) {
+            seen_by.clear();
+        }
+        seen_by.insert(*member) && seen_by.len() == 1
+    });
+    all.into_iter().rev().map(|(_, event)| event).collect()
+}
+
+/// By kind and subject: the event of a fact that is new or has changed, and that of its end.
+type Facts = BTreeMap<(&'static str, String), (String, Option<String>)>;
+
+pub(super) async fn observe(node: &Node, opened: impl Future<Output = ()>) {
+    opened.await;
+    let (mut known, mut seen) = (facts(node), None);
+    known.retain(|(kind, _), _| !matches!(*kind, "election" | "repair"));
+    loop {
+        let state = Some((node.consensus.status(), repaired_values()));
+        if std::mem::replace(&mut seen, state) != state {
+            let mut before = std::mem::replace(&mut known, facts(node));
+            for (key, (text, _)) in &known {
+                if before.remove(key).is_none_or(|(old, _)| old != *text) {
+                    node.monitor.events.record(key.0, text.clone());
+                }
+            }
+            let ended = before.into_iter().filter_map(|((kind, _), (_, end))| Some((kind, end?)));
+            ended.for_each(|(kind, text)| node.monitor.events.record(kind, text));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn repaired_values() -> u64 {
+    metrics::get().recent.repaired_values.load(Ordering::Relaxed)
+}
+
+fn facts(node: &Node) -> Facts {
+    let (mut facts, raft) = (Facts::new(), node.consensus.status());
+    let mut add =
+        |kind, subject: &dyn ToString, text, end| drop(facts.insert((kind, subject.to_string()), (text, end)));
+    let name = |id: MemberId| node.members.get(id).as_ref().map(label);
+    if let Some(leader) = raft.leader.and_then(name) {
+        add("election", &"", format!("{leader} leads in term {}", raft.term), None);
+    }
+    for alarm in node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm) {
+        let subject = name(MemberId(alarm.member_id)).map_or(String::new(), |name| format!(" for {name}"));
+        let [raised, cleared] =
+            ["raised", "cleared"].map(|verb| format!("the alarm {} was {verb}{subject}", alarm.alarm));
+        add("alarm", &format!("{} {}", alarm.alarm, alarm.member_id), raised, Some(cleared));
+    }
+    for member in node.members.list() {
+        let (role, urls) = (if member.is_learner { "learner" } else { "voter" }, member.peer_urls.join(","));
+        let removed = format!("the member {} at {urls} was removed", member.id);
+        add("member", &member.id, format!("the member {} is now a {role} at {urls}", member.id), Some(removed));
+    }
+    add("member", &"", format!("the feature level was raised to {}", node.members.level().0), None);
+    add("compaction", &"", format!("the history was compacted to revision {}", node.store.get().compacted().0), None);
+    if let (count @ 1.., Some(own)) = (repaired_values(), name(node.header_fields.member_id)) {
+        add("repair", &"", format!("{own} has repaired damaged values: {count} since its start"), None);
+    }
+    if let Some(bytes) = node.plugins.quota().size_bytes() {
+        add("policy", &"", format!("the quota was set to {bytes} bytes"), Some("the quota was reset".to_owned()));
+    }
+    node.plugins.visit(&mut |Plugin { name, changes, .. }| {
+        add("policy", name, format!("the plugin {name} was added"), Some(format!("the plugin {name} was removed")));
+        for PluginChange { change, revision, user, remote, at_ms } in changes {
+            let (which, who) =
+                ((*revision > 0).then(|| format!(" revision {revision}")), if user.is_empty() { remote } else { user });
+            let text = format!("the plugin {name}: {change}{}, by {who}", which.unwrap_or_default());
+            add("policy", &format!("{name} {at_ms} {change}"), text, None);
+        }
+    });
+    facts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frequent_kind_pushes_out_only_its_own() {
+        let (log, _) = EventLog::new(Vec::new());
+        log.record("election", "first".into());
+        (0..1_000).for_each(|number| log.record("compaction", number.to_string()));
+        let texts: Vec<_> = log.list().into_iter().map(|event| event.text).collect();
+        assert_eq!((texts.len(), &*texts[0], &*texts[EVENTS_PER_KIND_MAX]), (EVENTS_PER_KIND_MAX + 1, "first", "999"));
+    }
+
+    #[test]
+    fn an_event_appears_once_for_each_time_that_it_happened() {
+        let list =
+            |times: &[u64]| times.iter().map(|at_ms| ClusterEvent { at_ms: *at_ms, ..Default::default() }).collect();
+        let merged = merge([list(&[11, 50]), list(&[10, 52]), list(&[51])].into_iter());
+        assert_eq!(merged.iter().map(|event| event.at_ms).collect::<Vec<_>>(), [50, 10]);
+    }
+}

@@ -1,0 +1,104 @@
+//! What a member remembers between two judgements of the cluster: the last one, and what it last heard of each member.
+
+use std::collections::{BTreeSet, HashMap};
+
+use kuorum_base::clock::unix_ms;
+use kuorum_base::metrics;
+use kuorum_proto::kuorum::v1::{
+    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
+};
+use kuorum_state::cluster::MemberId;
+use parking_lot::Mutex;
+
+use super::events::EventLog;
+use super::problems::{self, CODES};
+
+pub struct Monitor {
+    pub events: EventLog,
+    /// See the fields of `MemberReport`.
+    pub(super) auto_compaction: String,
+    pub(super) rebuild_flags: Vec<String>,
+    // A lock, since any I/O worker may judge.
+    memory: Mutex<Memory>,
+}
+
+#[derive(Default)]
+struct Memory {
+    /// The health, and the worst problem if that is a warning or worse.
+    health: Option<(Severity, Option<Problem>)>,
+    /// The code and the member of each exported problem that is a warning or worse.
+    problems: BTreeSet<(String, String)>,
+    members: HashMap<u64, LastSeen>,
+}
+
+#[derive(Default)]
+struct LastSeen {
+    seen_ms: u64,
+    /// The load, and when it was reported.
+    load: (Vec<LoadPoint>, u64),
+    runs_etcd: bool,
+}
+
+impl Monitor {
+    pub fn new(events: EventLog, auto_compaction: String, rebuild_flags: Vec<String>) -> Self {
+        Self { events, auto_compaction, rebuild_flags, memory: Mutex::default() }
+    }
+
+    /// Notes whether etcd answers at a member's peer URL. Returns what was noted before.
+    pub fn set_runs_etcd(&self, member: MemberId, runs_etcd: bool) -> bool {
+        std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().runs_etcd, runs_etcd)
+    }
+
+    /// `None` before the first judgement.
+    pub(super) fn health(&self) -> Option<(Severity, Option<Problem>)> {
+        self.memory.lock().health.clone()
+    }
+
+    /// Remembers the members that have answered, and adds to the others what is remembered.
+    pub(super) fn recall(&self, members: &mut [MemberStatus], request: &ClusterStatusRequest) {
+        let (known, now_ms) = (&mut self.memory.lock().members, unix_ms());
+        known.retain(|id, _| members.iter().any(|member| member.id == *id));
+        for member in members {
+            let last = known.entry(member.id).or_default();
+            last.seen_ms = if member.is_reachable { now_ms } else { last.seen_ms };
+            (member.seen_ms, member.runs_etcd) = (last.seen_ms, last.runs_etcd && !member.is_reachable);
+            let aged =
+                |point: &LoadPoint| LoadPoint { age_ms: point.age_ms + now_ms.saturating_sub(last.load.1), ..*point };
+            match &member.report {
+                _ if !request.with_load => {}
+                Some(report) => last.load = (report.load.clone(), now_ms),
+                None => member.last_load = last.load.0.iter().map(aged).collect(),
+            }
+        }
+    }
+
+    /// Turns a judgement into metrics and events. A member speaks for itself and for the cluster. It speaks for a member that can't,
+    /// unless it may be the one that is cut off.
+    pub(super) fn publish(&self, status: &ClusterStatusResponse) {
+        let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);
+        let is_silent = |name| status.members.iter().any(|member| member.name == name && member.report.is_none());
+        let exported = status.problems.iter().filter(|it| {
+            it.member.is_empty() || it.member == own || (is_silent(it.member.as_str()) && problems::has_quorum(status))
+        });
+        let (exported, mut memory) = (Vec::from_iter(exported), self.memory.lock());
+        export(&exported);
+        let is_bad = |problem: &&Problem| problem.severity() >= Severity::Warning;
+        // Alarms have events of their own.
+        let bad = exported.into_iter().filter(is_bad).filter(|problem| !problem.code.starts_with("alarm"));
+        let now: BTreeSet<_> = bad.map(|problem| (problem.code.clone(), problem.member.clone())).collect();
+        for problem @ (code, member) in now.symmetric_difference(&memory.problems) {
+            let change = if now.contains(problem) { "began" } else { "ended" };
+            self.events
+                .record("problem", format!("{code} {change} on {}", if member.is_empty() { own } else { member }));
+        }
+        (memory.problems, memory.health) =
+            (now, Some((status.health(), status.problems.first().filter(is_bad).cloned())));
+    }
+}
+
+pub(super) fn export(problems: &[&Problem]) {
+    for (code, _) in CODES {
+        let severities = problems.iter().filter(|problem| problem.code == *code).map(|problem| problem.severity);
+        metrics::get().set_problem(code, severities.max().unwrap_or(0));
+    }
+}

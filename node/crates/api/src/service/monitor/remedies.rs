@@ -1,0 +1,161 @@
+//! The commands in advice, with this cluster's endpoints, IDs and revision. Whatever stands in backticks runs as it is.
+
+use std::borrow::Cow;
+
+use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
+
+/// The share of the quota from which a store counts as nearly full.
+pub(super) const QUOTA_PERCENT_MAX: u64 = 80;
+/// A volume needs this many times the quota.
+const DISK_PER_QUOTA: u64 = 3;
+
+pub(super) struct Remedies<'a> {
+    pub(super) status: &'a ClusterStatusResponse,
+    /// The URL at which the operator reaches the serving member. May be empty.
+    pub(super) endpoint: &'a str,
+    /// Whether writes commit, which most commands need.
+    pub(super) commits: bool,
+}
+
+/// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled out.
+pub fn shell_word(word: &str) -> Cow<'_, str> {
+    match !word.is_empty() && word.chars().all(|it| it.is_ascii_alphanumeric() || "_-+=:,./@%".contains(it)) {
+        true => word.into(),
+        false => format!("'{}'", word.replace('\'', r"'\''").replace('`', r#"'"$(printf '\140')"'"#)).into(),
+    }
+}
+
+pub(super) fn mebibytes(bytes: u64) -> String {
+    format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
+}
+
+impl Remedies<'_> {
+    /// A command for these members.
+    pub(super) fn at<'m>(&self, members: impl IntoIterator<Item = &'m MemberStatus>, command: &str) -> String {
+        let url = |member: &MemberStatus| match member.id == self.status.member_id && !self.endpoint.is_empty() {
+            true => Some(self.endpoint.to_owned()),
+            false => member.client_urls.first().cloned(),
+        };
+        format!(
+            "`{command} --endpoints={}`",
+            shell_word(&members.into_iter().filter_map(url).collect::<Vec<_>>().join(","))
+        )
+    }
+
+    /// A command for the cluster, through a voter that serves.
+    pub(super) fn command(&self, command: &str) -> String {
+        let serves = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
+        self.at(self.voters().max_by_key(|member| (serves(member), member.id == self.status.member_id)), command)
+    }
+
+    /// Replaces advice that needs a quorum while there is none.
+    pub(super) fn with_quorum(&self, advice: String) -> String {
+        if self.commits {
+            advice
+        } else {
+            "first get the cluster to commit writes again; the remedy needs that".to_owned()
+        }
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.status.members.iter().filter(|member| member.is_reachable && !member.is_learner)
+    }
+
+    pub(super) fn check_disk(member: &MemberStatus) -> String {
+        let flag = |name| member.report.as_ref()?.rebuild_flags.iter().find_map(|flag| flag.strip_prefix(name));
+        match flag("--wal-dir=").or_else(|| flag("--data-dir=")) {
+            Some(dir) => format!("run `kuorum check disk {}` on its machine", shell_word(dir)),
+            None => "check its disk".to_owned(),
+        }
+    }
+
+    /// `None` unless the others can commit the change without this member.
+    pub(super) fn rebuild(&self, member: &MemberStatus) -> Option<String> {
+        let all = self.status.members.iter().filter(|member| !member.is_learner).count();
+        let flags = &member.report.as_ref()?.rebuild_flags;
+        if !self.commits || flags.is_empty() || self.voters().filter(|other| other.id != member.id).count() <= all / 2 {
+            return None;
+        }
+        let peers =
+            self.status.members.iter().flat_map(|it| it.peer_urls.iter().map(|url| format!("{}={url}", it.name)));
+        let cluster = format!("--initial-cluster={}", peers.collect::<Vec<_>>().join(","));
+        let words: Vec<_> = flags.iter().chain([&cluster]).map(|flag| shell_word(flag)).collect();
+        Some(format!(
+            "stop it, run `kuorum member rebuild {}` on its machine, which deletes its data, and start it",
+            words.join(" ")
+        ))
+    }
+
+    pub(super) fn replace(&self, member: &MemberStatus) -> String {
+        let with = format!("--with={}={}", member.name, member.peer_urls.first().map_or("", String::as_str));
+        self.command(&match member.is_learner {
+            true => format!("etcdctl member remove {:x}", member.id),
+            false => format!("kuorum member replace {:x} {}", member.id, shell_word(&with)),
+        })
+    }
+
+    /// The report of the member that has used the most of its quota.
+    pub(super) fn fullest(&self) -> Option<&MemberReport> {
+        let reports = self.status.members.iter().flat_map(|member| &member.report);
+        reports.max_by_key(|report| (quota_percent(report, report.db_bytes), report.db_bytes))
+    }
+
+    /// Says how much of a store is history, and what compacts it.
+    pub(super) fn history(&self, report: &MemberReport) -> String {
+        let Some(history) = report.history_bytes else { return "its build does not report its history".to_owned() };
+        let mut policies = self.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce);
+        let plugin = policies.find(|policy| policy.kinds.iter().any(|kind| kind == "compaction"));
+        let compactor = match (plugin, report.auto_compaction.as_str(), report.compacted_revision) {
+            (Some(plugin), ..) => format!("the plugin {} compacts it", plugin.name),
+            (None, "", 0) => "nothing has ever compacted it: set --auto-compaction-retention".to_owned(),
+            (None, "", revision) => {
+                format!("auto compaction is off; a client last compacted it to revision {revision}")
+            }
+            (None, retention, _) => format!("auto compaction keeps {retention}"),
+        };
+        let (live, garbage) =
+            (report.in_use_bytes.saturating_sub(history), report.db_bytes.saturating_sub(report.in_use_bytes));
+        let [all, live, garbage, history] = [report.db_bytes, live, garbage, history].map(mebibytes);
+        format!("of {all}, {live} are live keys, {garbage} are garbage and {history} are history; {compactor}")
+    }
+
+    /// Compacts all history, and defragments. Leaves out a compaction that would fail.
+    pub(super) fn compact(&self, report: &MemberReport) -> String {
+        let compact = self.command(&format!("etcdctl compact {} --physical --command-timeout=10m", report.revision));
+        match report.compacted_revision < report.revision {
+            true => format!("run {compact}, which drops all older revisions, and {}", self.defragment()),
+            false => format!("run {}", self.defragment()),
+        }
+    }
+
+    fn defragment(&self) -> String {
+        self.at(self.voters(), "etcdctl defrag --command-timeout=10m")
+    }
+
+    /// The mildest way to get the fullest store well below its quota. `None` if it is there.
+    pub(super) fn free_quota(&self) -> Option<String> {
+        let report = self.fullest()?;
+        let fits = |bytes| quota_percent(report, bytes) < QUOTA_PERCENT_MAX;
+        let quota = 2 * report.quota_bytes.max(report.db_bytes);
+        let has_disk =
+            |other: &MemberReport| other.disk_free_bytes.saturating_add(other.db_bytes) / DISK_PER_QUOTA >= quota;
+        let top = self.command("kuorum top");
+        Some(match report.in_use_bytes {
+            _ if fits(report.db_bytes) => return None,
+            in_use if fits(in_use) => format!("run {}", self.defragment()),
+            in_use if fits(in_use.saturating_sub(report.history_bytes.unwrap_or(in_use))) => self.compact(report),
+            _ if self.status.members.iter().flat_map(|member| &member.report).all(has_disk) => {
+                let raise = self.command(&format!("kuorum quota set {}MiB", quota.div_ceil(1 << 20)));
+                format!("see with {top} which keys are large, and delete some, or raise the quota with {raise}")
+            }
+            _ => format!(
+                "the disks are too small for a larger quota, so delete keys that {top} shows, and ask for the status again"
+            ),
+        })
+    }
+}
+
+/// 0 without a quota.
+pub(super) fn quota_percent(report: &MemberReport, bytes: u64) -> u64 {
+    bytes.saturating_mul(100).checked_div(report.quota_bytes).unwrap_or(0)
+}

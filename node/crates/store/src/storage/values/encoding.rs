@@ -1,0 +1,61 @@
+//! Compresses and checksums the values of a batch. On a machine with cores to spare, threads share a large batch.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+use std::thread;
+
+/// A value is stored compressed if that saves at least its size divided by this.
+const SAVING_DIVISOR: usize = 8;
+/// The least bytes for one thread. They take several times as long as its start.
+const THREAD_BYTES_MIN: usize = 256 << 10;
+/// The other half of the cores is left to the I/O workers.
+static THREADS_MAX: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, 8)));
+
+/// The bytes to store, and the checksum of the value.
+type Encoded<'a> = (Cow<'a, [u8]>, u32);
+
+pub(super) fn encode_all<'a>(values: &[&'a [u8]]) -> Vec<Encoded<'a>> {
+    let bytes: usize = values.iter().map(|value| value.len()).sum();
+    encode_on(values, (bytes / THREAD_BYTES_MIN).clamp(1, *THREADS_MAX))
+}
+
+fn encode_on<'a>(values: &[&'a [u8]], threads: usize) -> Vec<Encoded<'a>> {
+    let encode_part = |part: &[&'a [u8]]| part.iter().copied().map(encode).collect::<Vec<_>>();
+    let mut parts = values.chunks(values.len().div_ceil(threads).max(1));
+    thread::scope(|scope| {
+        let own = parts.next().unwrap_or_default();
+        let spawn = |part| {
+            (part, thread::Builder::new().name("compress".into()).spawn_scoped(scope, move || encode_part(part)))
+        };
+        let others: Vec<_> = parts.map(spawn).collect();
+        let mut encoded = encode_part(own);
+        for (part, thread) in others {
+            encoded.extend(
+                thread.map_or_else(|_| encode_part(part), |thread| thread.join().expect("LZ4 takes any input")),
+            );
+        }
+        encoded
+    })
+}
+
+/// The result depends on the value alone, so the same values take the same space in any order.
+fn encode(value: &[u8]) -> Encoded<'_> {
+    let compressed = lz4_flex::block::compress(value);
+    let saves = compressed.len() <= value.len() - value.len() / SAVING_DIVISOR;
+    (if saves { compressed.into() } else { value.into() }, crc32c::crc32c(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_threads_changes_nothing() {
+        let values: Vec<Vec<u8>> = (0..11).map(|byte| vec![byte; 5 * usize::from(byte)]).collect();
+        let values: Vec<_> = values.iter().map(Vec::as_slice).collect();
+        for threads in [1, 3, 20] {
+            assert_eq!(encode_on(&values, threads), values.iter().copied().map(encode).collect::<Vec<_>>());
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe for etcd.
+
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use std::{fs, path};
+
+use axum::body::Body;
+use crossbeam_channel::{Receiver, RecvTimeoutError, select};
+use hyper::Request;
+use kuorum_api::service::Node;
+use kuorum_api::service::monitor::Monitor;
+use kuorum_api::service::monitor::events::EventLog;
+use kuorum_base::warn;
+use kuorum_config::{AutoCompaction, Config, Url};
+use kuorum_proto::kuorum::v1::{ClusterEvent, ClusterEvents};
+use kuorum_state::cluster::Member;
+use prost::Message as _;
+
+use super::{join, url_texts};
+use crate::client::units::time_text;
+
+const EVENTS_FILE: &str = "events";
+/// The least time between two saves, and between two attempts on a disk that fails.
+const SAVE_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const STOPPED: &str = "was stopped";
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
+pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
+    let (path, name) = (member_dir.join(EVENTS_FILE), config.member.name.clone());
+    let saved = load(&path).unwrap_or_else(|error| {
+        warn!("the list of events can't be read, and is begun anew", path = path.clone(), error = error.to_string());
+        Vec::new()
+    });
+    let has_crashed =
+        saved.iter().rfind(|event| event.kind == "restart").is_some_and(|last| !last.text.ends_with(STOPPED));
+    let (events, changes) = EventLog::new(saved);
+    let after = if has_crashed { ", after a crash or a kill" } else { "" };
+    events.record("restart", format!("{name} started with build {} ({:.7}){after}", crate::VERSION, crate::COMMIT));
+    let monitor = Monitor::new(events.clone(), retention(config.compaction.auto), rebuild_flags(config));
+    let mut file = EventsFile { path, events, syncs: config.member.fsync, is_failing: false };
+    let run = move || {
+        let is_due =
+            |file: &EventsFile| file.is_failing || select! { recv(changes) -> _ => true, recv(stop) -> _ => false };
+        while is_due(&file) && stop.recv_timeout(file.save()) == Err(RecvTimeoutError::Timeout) {}
+        file.events.record("restart", format!("{name} {STOPPED}"));
+        file.save();
+    };
+    Ok((monitor, std::thread::Builder::new().name("events".into()).spawn(run)?))
+}
+
+fn load(path: &Path) -> io::Result<Vec<ClusterEvent>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        read => Ok(ClusterEvents::decode(&read?[..])?.events),
+    }
+}
+
+struct EventsFile {
+    path: PathBuf,
+    events: EventLog,
+    syncs: bool,
+    is_failing: bool,
+}
+
+impl EventsFile {
+    /// Returns the pause before the next save. On a full disk the events wait in memory, and leave the ballast to the data.
+    fn save(&mut self) -> Duration {
+        let temporary = self.path.with_extension("tmp");
+        let saved = fs::File::create(&temporary).and_then(|mut file| {
+            file.write_all(&ClusterEvents { events: self.events.list() }.encode_to_vec())?;
+            self.syncs.then(|| file.sync_data()).transpose()?;
+            fs::rename(&temporary, &self.path)
+        });
+        if let (false, Err(error)) = (std::mem::replace(&mut self.is_failing, saved.is_err()), saved) {
+            warn!("the list of events can't be saved, so a restart would lose the newest", error = error.to_string());
+        }
+        if self.is_failing { RETRY_PAUSE } else { SAVE_PAUSE }
+    }
+}
+
+fn retention(auto: AutoCompaction) -> String {
+    match auto {
+        AutoCompaction::Off => String::new(),
+        AutoCompaction::Periodic(retention) => time_text(retention.as_secs()),
+        AutoCompaction::Revision(retention) => format!("{retention} revisions"),
+    }
+}
+
+/// The flags that find this member's data, and reach its peers. None is a secret.
+fn rebuild_flags(config: &Config) -> Vec<String> {
+    let (member, tls) = (&config.member, &config.tls.peers);
+    let (wal_dir, files) = (member.wal_dir(), tls.when_calling.as_ref().or(tls.own.as_ref()));
+    let paths = [
+        ("data-dir", Some(&member.data_dir)),
+        ("wal-dir", Some(&wal_dir).filter(|dir| **dir != member.data_dir.join("member/wal"))),
+        ("peer-cert-file", files.map(|files| &files.certificate)),
+        ("peer-key-file", files.map(|files| &files.key)),
+        ("peer-trusted-ca-file", tls.authorities.as_ref()),
+    ];
+    let paths = paths
+        .into_iter()
+        .filter_map(|(flag, path)| Some(format!("--{flag}={}", path::absolute(path?).ok()?.display())));
+    let urls = format!("--initial-advertise-peer-urls={}", url_texts(&config.cluster.advertise_peer_urls).join(","));
+    let auto_tls = tls.self_signed.as_ref().map(|_| "--peer-auto-tls".to_owned());
+    [format!("--name={}", member.name), urls].into_iter().chain(paths).chain(auto_tls).collect()
+}
+
+/// Looks for etcd at the peer URLs of the members that are not connected.
+pub(super) async fn find_etcd(node: &Node) {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
+        futures::future::join_all(others.map(|member| async move {
+            let runs_etcd =
+                node.peers.connected_for(member.id).is_none() && answers_as_etcd(node, &member).await.is_some();
+            if !node.monitor.set_runs_etcd(member.id, runs_etcd) && runs_etcd {
+                warn!("a member still runs etcd; stop it, and start Kuorum with the same flags", name = member.name);
+            }
+        }))
+        .await;
+    }
+}
+
+/// Only etcd has the endpoint with which its peers probe it.
+async fn answers_as_etcd(node: &Node, member: &Member) -> Option<()> {
+    let (url, request) =
+        (Url::parse(member.peer_urls.first()?).ok()?, Request::get("/raft/probing").body(Body::empty()).ok()?);
+    let response = tokio::time::timeout(PROBE_INTERVAL, join::send_request(&url, &node.tls.peers, request)).await;
+    response.ok()?.ok()?.body().starts_with(br#"{"OK":"#).then_some(())
+}

@@ -184,13 +184,16 @@ fn small_flushes_leave_few_files_and_merges_go_round_a_corrupt_table() {
     for keyspace in [Keyspace::Rev, Keyspace::Sys] {
         wait_until("tables are merged and deleted", || table_files(dir.path(), keyspace).len() < 25);
     }
+    // A running merge would replace the tables with intact ones.
+    let no_merge = storage.fjall().unwrap().merges.rewritten.lock();
     for table in table_files(dir.path(), Keyspace::Sys) {
         fs::File::options().write(true).open(table).and_then(|mut file| file.write_all(b"rot")).ok();
     }
+    drop(no_merge);
     // More flushes than L0 may hold while merges work.
     (100..160).for_each(|number| flush(number).unwrap());
     assert_eq!(storage.get(Keyspace::Sys, b"state").unwrap().unwrap()[..], 159_u32.to_be_bytes());
-    assert!(storage.take_corruption_flag());
+    wait_until("a merge meets the corruption", || storage.take_corruption_flag());
 }
 
 #[test]

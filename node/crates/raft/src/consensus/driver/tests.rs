@@ -5,15 +5,16 @@ use crossbeam_channel::{Receiver, bounded};
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{MemberChange, MemberId, Reconfiguration};
 use kuorum_state::command::Command;
-use kuorum_wal::{EntryKind, SnapshotMark};
+use kuorum_wal::{EntryKind, LogEntry, SnapshotMark};
 
+use super::submissions::{BACKLOG_ENTRIES_MAX, BACKLOG_MS_MAX};
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
 
 use crate::consensus::effects::{ForwardBatch, LogCompaction, SendSnapshot};
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::pending::Waiter;
-use crate::consensus::proposals::Placement;
+use crate::consensus::proposals::{Declined, EntryPosition, Placement, Proposal, ProposalPayload};
 
 const ME: u64 = 1;
 const TICK_MS: u64 = 100;

@@ -168,7 +168,7 @@ async fn full_disk() {
     disk.fill(20 << 20);
     while commits(&site, 0).await {}
     let problem = site.sees(&["disk-full", "alarm-nospace"]).await;
-    let mebibytes: u64 = problem["advice"].as_str().unwrap().split(' ').find_map(|word| word.parse().ok()).unwrap();
+    let mebibytes: u64 = problem["advice"].as_str().unwrap().rsplit(' ').find_map(|word| word.parse().ok()).unwrap();
     disk.resize(400 + mebibytes);
     site.recovers().await;
 }

@@ -299,9 +299,12 @@ fn of_disk(member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
     }
     if report.is_disk_full {
         let text = format!("refuses writes: its disk has {} left", mebibytes(report.disk_free_bytes));
-        let lacking = Some(report.disk_lacking_bytes.div_ceil(1 << 20)).filter(|mib| *mib > 0);
-        let space = lacking.map_or("space".to_owned(), |mib| format!("at least {mib} MiB"));
-        all.push(problem(Critical, "disk-full", text, format!("free {space} on that disk, or enlarge it")));
+        let advice = match report.disk_lacking_bytes.div_ceil(1 << 20) {
+            0 => "free space on that disk, or enlarge it".to_owned(),
+            // The reserve of a small disk grows with its size.
+            mib => format!("free at least {mib} MiB on that disk, or enlarge it by {} MiB", 2 * mib),
+        };
+        all.push(problem(Critical, "disk-full", text, advice));
     }
     all
 }

@@ -55,8 +55,11 @@ function Health({ status, isStale }) {
   const health = isStale ? 'unknown' : enumName(status.health, 'ok');
   const title = { ok: 'The cluster is healthy', warning: 'The cluster needs attention', unknown: 'The health is unknown' }[health];
   // Problems with one remedy share a notice.
-  const notices = [...Map.groupBy(status.problems ?? [], (problem) => problem.advice)].map(([advice, same]) =>
-    html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}<//>`);
+  const problems = status.problems ?? [];
+  const notices = [...new Set(problems.map((problem) => problem.advice))].map((advice) => {
+    const same = problems.filter((problem) => problem.advice === advice);
+    return html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}<//>`;
+  });
   return html`<div class="heading">
       <h1><i class="dot ${health}" />${title ?? 'The cluster is failing requests'}</h1>
       <span class="muted">cluster ${hexId(status.cluster_id)}</span>

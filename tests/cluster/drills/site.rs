@@ -127,7 +127,9 @@ impl Site {
     pub(super) async fn sees(&mut self, codes: &[&str]) -> Value {
         // The machine's own disk may be slow.
         let (status, deadline) = (self.becomes(codes, "slow-disk").await, Deadline::after(SEEN_WITHIN));
-        while let Err(printed) = self.alerts_fire(codes) {
+        // A member without a quorum can't tell whether it or its peers are cut off, so it blames none of them.
+        let is_exported = |code: &&str| *code != "member-unreachable" || !codes.contains(&"no-quorum");
+        while let Err(printed) = self.alerts_fire(&Vec::from_iter(codes.iter().copied().filter(is_exported))) {
             assert!(!deadline.has_passed(), "{printed}");
             tokio::time::sleep(POLL).await;
         }

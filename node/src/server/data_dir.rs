@@ -41,8 +41,8 @@ use kuorum_wal::{
 
 use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
 use super::{
-    backups, corruption, discovery, fence, founding, initial_policies, join, move_in, rebuild, recovery, restore,
-    second_cluster, takeover, url_texts,
+    backups, corruption, discovery, fence, founding, initial_policies, join, monitoring, move_in, rebuild, recovery,
+    restore, second_cluster, takeover, url_texts,
 };
 
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -205,6 +205,7 @@ fn is_known(name: &str) -> bool {
         || rebuild::is_known(name)
         || second_cluster::is_known(name)
         || discovery::is_known(name)
+        || monitoring::is_known(name)
         || takeover::is_known(name)
         || move_in::is_known(name)
         || name == ballast::FILE

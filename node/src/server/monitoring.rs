@@ -28,6 +28,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const STOPPED: &str = "was stopped";
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Whether a directory entry belongs to the list of events.
+pub(super) fn is_known(name: &str) -> bool {
+    name.strip_suffix(".tmp").unwrap_or(name) == EVENTS_FILE
+}
+
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
 pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
     let (path, name) = (member_dir.join(EVENTS_FILE), config.member.name.clone());

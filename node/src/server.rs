@@ -4,12 +4,10 @@
 //! - `unreadable` decides about a Raft entry that needs corrupt data.
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
 //! - `second_cluster` stops a member that has founded a new cluster because its data is lost.
-//! - `restore`, `takeover`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
+//! - `restore`, `takeover` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
 //! - `initial_policies` gives a new cluster its plugins before it serves clients.
-//! - `inherited_quota` raises the quota if data from etcd takes more space here.
 //! - `salvage` saves what is intact in a damaged data directory.
-//! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -23,16 +21,13 @@ mod current;
 mod data_dir;
 mod discovery;
 mod fence;
-mod follow;
 mod founding;
 mod handles;
 mod hashes;
-mod inherited_quota;
 mod initial_policies;
 mod join;
 mod logins;
 mod monitoring;
-mod move_in;
 mod plugins;
 mod raft;
 mod rebuild;
@@ -70,6 +65,7 @@ use data_dir::DataDir;
 use handles::SharedHandles;
 pub(crate) use rebuild::rebuild;
 pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, open_snapshot, store_alone};
+use takeover::follow;
 
 /// Serves until SIGTERM or SIGINT.
 ///

@@ -18,8 +18,8 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
-use super::inherited_quota::InheritedQuota;
 use super::initial_policies::PendingPolicies;
+use super::takeover::inherited_quota::InheritedQuota;
 use super::{founding, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.

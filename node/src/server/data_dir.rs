@@ -40,9 +40,10 @@ use kuorum_wal::{
 };
 
 use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
+use super::takeover::move_in;
 use super::{
-    backups, corruption, discovery, fence, founding, initial_policies, join, monitoring, move_in, rebuild, recovery,
-    restore, second_cluster, takeover, url_texts,
+    backups, corruption, discovery, fence, founding, initial_policies, join, monitoring, rebuild, recovery, restore,
+    second_cluster, takeover, url_texts,
 };
 
 const SELF_SIGNED_DIR: &str = "fixtures";

@@ -30,7 +30,8 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogO
 
 use super::corruption::CorruptionError;
 use super::data_dir::{self, STORE_TEMPORARY};
-use super::{backups, current, founding, inherited_quota, join, takeover, ttl_seconds_min, write_synced};
+use super::takeover::inherited_quota;
+use super::{backups, current, founding, join, takeover, ttl_seconds_min, write_synced};
 
 pub(super) const MARKER: &str = "restoring";
 const ENTRIES_PER_APPEND: usize = 64;

@@ -16,6 +16,16 @@
 //!
 //! The database may carry the policy of a Kuorum snapshot. It is restored only if no etcd cluster has run on the data, as right
 //! after `etcdutl snapshot restore`. The cluster id then changes with it, so a member that decides otherwise is refused.
+//!
+//! - `follow` keeps a copy of a running etcd, for a takeover without a conversion.
+//! - `inherited_quota` raises the quota if data from etcd takes more space here.
+//!
+//! The readers of etcd's files are beside the code of each format: [`EtcdDataDir`], [`snapshot::LiveDatabase`] and
+//! [`kuorum_wal::LiveWal`].
+
+pub(super) mod follow;
+pub(super) mod inherited_quota;
+pub(super) mod move_in;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -29,10 +39,10 @@ use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{HardState, Recovered, Term};
 
+use self::move_in::DirMove;
 use super::corruption::CorruptionError;
-use super::move_in::{self, DirMove};
 use super::restore::{self, InitialRaftState, RestoreInput};
-use super::{current, data_dir, inherited_quota, rebuild, write_synced};
+use super::{current, data_dir, rebuild, write_synced};
 
 /// The name of the legacy data directory next to `member`.
 pub(super) const LEGACY_DIR: &str = "kuorum";

@@ -38,12 +38,12 @@ use self::etcd::EtcdFiles;
 use self::replica::Replica;
 use self::status::{Hashes, State, StatusReport};
 use self::upkeep::Upkeep;
-use super::data_dir::{self, DataDir};
 use super::move_in::{self, DirMove};
-use super::restore::{self, InitialRaftState, RestoreInput};
-use super::signals::{Signals, notify_systemd};
-use super::takeover::{self, DataLocation};
-use super::{corruption, current, inherited_quota, url_texts, write_synced};
+use crate::server::data_dir::{self, DataDir};
+use crate::server::restore::{self, InitialRaftState, RestoreInput};
+use crate::server::signals::{Signals, notify_systemd};
+use crate::server::takeover::{self, DataLocation, inherited_quota};
+use crate::server::{corruption, current, url_texts, write_synced};
 
 /// How often etcd's locks are checked. This delay is part of the pause in writes.
 const LOCK_POLL: Duration = Duration::from_millis(5);
@@ -79,7 +79,7 @@ impl std::error::Error for BeginAgain {}
 ///
 /// # Errors
 /// If the flags ask to follow, and that makes no sense here.
-pub(super) fn is_needed(config: &Config) -> Result<bool> {
+pub(in crate::server) fn is_needed(config: &Config) -> Result<bool> {
     let Some(mode) = config.member.follow_etcd else { return Ok(false) };
     let (etcd, data_dir) = (EtcdFiles::of(config), &config.member.data_dir);
     let (member_dir, staged) = (data_dir.join("member"), takeover::staged(config, &etcd.dirs));
@@ -110,7 +110,7 @@ pub(super) fn is_needed(config: &Config) -> Result<bool> {
 }
 
 /// Follows etcd until it stops. Returns with its ports bound and the data directory open.
-pub(super) fn run(
+pub(in crate::server) fn run(
     config: &Config,
     security: &MemberTls,
     signals: &mut Signals,

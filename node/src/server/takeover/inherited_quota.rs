@@ -19,9 +19,9 @@ use kuorum_state::admission::Admitter;
 use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
 
-use super::write_synced;
+use crate::server::write_synced;
 
-pub(super) const MARKER: &str = "from-etcd";
+pub(in crate::server) const MARKER: &str = "from-etcd";
 /// Members differ in size by up to one part in this many, and the conversion of large values adds less.
 const MARGIN_DIVISOR: u64 = 16;
 /// The quota stays if the data loses less of its headroom than one part in this many.
@@ -30,12 +30,12 @@ const HEADROOM_DIVISOR: u64 = 10;
 const STORE_BYTES_MIN: u64 = 1 << 20;
 
 /// Records that the store comes from a database of this size. The caller syncs the directory.
-pub(super) fn record(member_dir: &Path, database_bytes: u64) -> io::Result<()> {
+pub(in crate::server) fn record(member_dir: &Path, database_bytes: u64) -> io::Result<()> {
     write_synced(&member_dir.join(MARKER), database_bytes.to_string().as_bytes())
 }
 
 /// The quota that a member's first start has yet to set.
-pub(super) struct InheritedQuota {
+pub(in crate::server) struct InheritedQuota {
     marker: PathBuf,
     sizes: Sizes,
     /// `None` if the quota can stay.
@@ -53,7 +53,7 @@ struct Sizes {
 
 impl InheritedQuota {
     /// Looks for the marker. A raised quota holds on this member at once, since entries in the WAL may write before it is set.
-    pub(super) fn find(member_dir: &Path, node: &Node) -> Option<Self> {
+    pub(in crate::server) fn find(member_dir: &Path, node: &Node) -> Option<Self> {
         let marker = member_dir.join(MARKER);
         let text = fs::read_to_string(&marker).ok()?;
         let (store, flag_bytes) = (node.store.get(), node.limits.quota_bytes);
@@ -69,7 +69,7 @@ impl InheritedQuota {
     }
 
     /// Sets the quota, unless another member or an operator has. Call it once this member has caught up.
-    pub(super) fn set(&self, node: &Node, timeout: Duration) -> Result<(), Refusal> {
+    pub(in crate::server) fn set(&self, node: &Node, timeout: Duration) -> Result<(), Refusal> {
         if let Some(bytes) = self.raised_bytes.filter(|_| quota::was_never_set(&node.store.get())) {
             let resize = quota_command::Change::Resize(QuotaSize { bytes: Some(bytes) });
             node.consensus.propose_and_wait(Admitter::quota(resize), timeout)?;

@@ -24,9 +24,9 @@ use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
 
-use super::{current, data_dir, rebuild, restore, takeover};
+use crate::server::{current, data_dir, rebuild, restore, takeover};
 
-pub(super) const ETCD_FILES_DIR: &str = "before-takeover";
+pub(in crate::server) const ETCD_FILES_DIR: &str = "before-takeover";
 const SNAP: &str = "snap";
 const WAL: &str = "wal";
 const LOCK: &str = "lock";
@@ -42,7 +42,7 @@ const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/
                            For a copy of the data, run `etcdctl snapshot save`.\n";
 
 /// Whether an entry of `member` was left by a move.
-pub(super) fn is_known(name: &str) -> bool {
+pub(in crate::server) fn is_known(name: &str) -> bool {
     name == SNAP || name.starts_with(ETCD_FILES_DIR)
 }
 

@@ -58,7 +58,7 @@ fn names_of(query: &str) -> Names<'_> {
         } else {
             let end = from.find(|letter: char| !letter.is_alphanumeric() && letter != '_').unwrap_or(from.len());
             let (word, behind) = from.split_at(end);
-            if word == "by" || word == "without" {
+            if ["by", "without", "ignoring", "on"].contains(&word) {
                 let (list, behind) = behind.trim_start()[1..].split_once(')').expect("a list has an end");
                 names.labels.extend(list.split(", ").map(|label| (label, None)));
                 rest = behind;

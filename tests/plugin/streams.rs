@@ -159,7 +159,7 @@ fn idle_streams_end_with_their_token_and_commands_only_with_their_user() {
         assert!(record.0.try_wait().unwrap().is_none() && tail.0.try_wait().unwrap().is_none());
         as_root(&channel, &revoke_role("ann", "root")).await;
         errors.read_to_string(&mut said).unwrap();
-        assert!(said.trim_end().ends_with("permission denied"), "{said}");
+        assert!(said.contains("permission denied: set KUORUM_USER"), "{said}");
         assert_eq!([record.0.wait().unwrap().code(), tail.0.wait().unwrap().code()], [Some(1); 2]);
         said
     };

@@ -27,12 +27,15 @@ use crate::server::{self, RestoreInput};
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {
     /// Save one member's store to a file. With authentication on, this needs root.
-    #[command(mut_arg("write_out", |flag| flag.hide(true)))]
     Save {
         /// The file to write.
         file: PathBuf,
-        #[command(flatten)]
-        common: EtcdutlFlags,
+        /// Has no effect, like the next one. Scripts give both to all snapshot commands.
+        #[arg(short, long, hide = true)]
+        write_out: Option<SnapshotFormat>,
+        /// Has no effect.
+        #[arg(long, hide = true)]
+        initial_memory_map_size: Option<OsString>,
         #[command(flatten)]
         member: ClusterFlags,
     },
@@ -75,7 +78,7 @@ pub(super) struct EtcdutlFlags {
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum SnapshotFormat {
+pub(super) enum SnapshotFormat {
     Simple,
     Table,
     Json,

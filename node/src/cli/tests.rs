@@ -36,6 +36,18 @@ fn spellings_mean_the_same() {
     }
 }
 
+/// clap checks this only with debug assertions, which dependencies are built without.
+#[test]
+fn no_command_has_two_arguments_of_one_name() {
+    let tree = syntax::tree();
+    let mut commands = vec![&tree];
+    while let Some(command) = commands.pop() {
+        let mut names = std::collections::BTreeSet::new();
+        assert!(command.get_arguments().all(|argument| names.insert(argument.get_id())), "{command}");
+        commands.extend(command.get_subcommands());
+    }
+}
+
 #[test]
 fn no_command_succeeds_without_doing_its_work() {
     for line in ["snapshot save out --help=false", "plugin remove x --help=false", "quota reset --help=false"] {
@@ -49,6 +61,7 @@ fn unusual_arguments_reach_their_command() {
     for (line, part) in [
         ("plugin test -x.wasm", r#"component: "-x.wasm""#),
         ("plugin build --path=", r#"path: """#),
+        ("snapshot save f --timeout 3s -w json", "timeout: 3s"),
         ("snapshot status help --timeout 3s", r#"file: "help""#),
         ("backup list p --files a=b --files c=d", r#"[("a", "b"), ("c", "d")]"#),
         ("backup verify --output=json --for-member id --work-dir w d", r#"for_member: Some("id")"#),

@@ -358,7 +358,7 @@ fn a_lone_member_keeps_all_that_is_intact() {
         until("it is not ready", async || !is_ok(member, "/readyz/data_corruption")).await;
         assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
         assert!(metrics(member).contains("kuorum_disk_damaged_values 3\n"));
-        let status = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+        let status = || run_with(&[], &["status", "--events=0", "--endpoints", &member.endpoint()]).out;
         assert!(["k000", "k001", "k002"].iter().all(|key| status().contains(key) && member.log().contains(key)));
         assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
         assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));

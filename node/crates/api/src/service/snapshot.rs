@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
-use kuorum_base::clock::throttle;
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kuorum_state::auth::{AuthError, AuthState, Author};
@@ -69,8 +68,8 @@ impl SnapshotStream {
         let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;
         let (sender, messages) = mpsc::channel(PIECES_MAX);
         let (ended, outcome) = oneshot::channel();
+        // At the usual priority: on a saturated CPU a lower one gets a tenth of the time, and the client gives up.
         let send = move || {
-            throttle::lower_priority(throttle::NICENESS);
             // A client that has gone needs no answer.
             ended.send(send(&node, &sender, (slot, author), read)).ok();
         };

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
-use kuorum_base::clock::throttle;
 use kuorum_base::progress::Progress;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth::{self, AuthState};
@@ -86,7 +85,6 @@ impl LiveDatabase {
         let (chunks, unsorted) = crossbeam_channel::bounded::<Vec<BoltRecord>>(QUEUED_CHUNKS_MAX);
         // Sorting waits for the disk, and new records must be read before etcd compacts them.
         let sort = move || {
-            throttle::lower_priority(throttle::NICENESS);
             let (mut history, mut progress) = (HistorySorter::new(dir), Progress::new("copying the history", bytes));
             unsorted.iter().flatten().try_for_each(|record| history.push(&record, &mut progress)).map(|()| history)
         };

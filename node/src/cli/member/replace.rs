@@ -39,6 +39,9 @@ pub(in crate::cli) struct ReplaceArgs {
     /// The new member, such as d=http://10.0.0.4:2380. It may have OLD's name, and OLD's peer URL if OLD is down.
     #[arg(long, value_name = "NAME=PEER_URL", value_parser = NewMember::parse)]
     with: NewMember,
+    /// The new member's data directory, for the command that starts it.
+    #[arg(long, value_name = "DIR", value_parser = NonEmptyStringValueParser::new())]
+    data_dir: Option<String>,
     /// The output format. JSON has one line with the new member's flags, and one with the result.
     #[arg(long, value_name = "FORMAT", default_value = "table")]
     output: OutputFormat,
@@ -46,7 +49,7 @@ pub(in crate::cli) struct ReplaceArgs {
     cluster: ClusterFlags,
 }
 
-pub(super) fn execute(ReplaceArgs { old, with, output, cluster }: ReplaceArgs) -> Result<()> {
+pub(super) fn execute(ReplaceArgs { old, with, data_dir, output, cluster }: ReplaceArgs) -> Result<()> {
     let members @ ClusterEndpoints { timeout, .. } = cluster.resolve()?;
     crate::client::block_on(async {
         let mut cluster = Cluster::open(members).await.map_err(|error| {
@@ -59,6 +62,7 @@ pub(super) fn execute(ReplaceArgs { old, with, output, cluster }: ReplaceArgs) -
             cluster,
             plan,
             typed: redact(&old),
+            data_dir,
             format: output,
             timeout,
             started: Stopwatch::start(),
@@ -81,6 +85,7 @@ struct Replacement {
     plan: Plan,
     /// OLD as the user typed it, for messages.
     typed: String,
+    data_dir: Option<String>,
     format: OutputFormat,
     timeout: Duration,
     started: Stopwatch,
@@ -236,7 +241,12 @@ impl Replacement {
     }
 
     fn print_start(&mut self, learner: &Member, view: &View) {
-        let flags = self.plan.new.flags(learner, &view.members);
+        let mut flags = self.plan.new.flags(learner, &view.members);
+        flags.extend(self.data_dir.iter().map(|dir| format!("--data-dir={dir}")));
+        let variable = |(flag, value): (&str, &str)| {
+            format!("ETCD_{}={}", flag[2..].to_uppercase().replace('-', "_"), quoted(value))
+        };
+        let variables = Vec::from_iter(flags.iter().filter_map(|flag| flag.split_once('=')).map(variable));
         let command = flags.iter().fold("kuorum".to_owned(), |command, flag| format!("{command} {}", quoted(flag)));
         let name = self.plan.new.name.clone();
         self.say(&format!(
@@ -246,9 +256,14 @@ impl Replacement {
         let id = format!("{:x}", learner.id);
         output::json_or_line(
             self.format,
-            &json!({ "event": "start", "id": id, "name": name, "flags": flags, "command": command }),
+            &json!({ "event": "start", "id": id, "name": name, "flags": flags, "command": command, "variables": variables }),
             &command,
         );
+        if self.data_dir.is_none() {
+            self.say(&format!("add --data-dir=DIR, or the data goes to {name}.etcd in the working directory"));
+        }
+        self.say("for kuorum.service, put these lines into /etc/default/kuorum instead:");
+        variables.iter().for_each(|line| self.say(line));
     }
 
     async fn finish(&mut self, new: &Member, view: &View) {

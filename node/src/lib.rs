@@ -27,9 +27,9 @@ pub mod config {
     pub use kuorum_config::{
         AuditConfig, AuditRule, AuthConfig, AutoCompaction, BackupConfig, CertificateFiles, ClusterConfig, Command,
         CompactionConfig, Config, ConfigError, Discovery, DnsConfig, ETCD_VERSION, FeatureGates, FollowMode,
-        GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, Predecessor,
-        RaftConfig, RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned, TlsConfig,
-        TokenConfig, UpkeepConfig, Url, Warning, parse, socket_addresses,
+        GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, Options, PluginConfig,
+        Predecessor, RaftConfig, RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned,
+        TlsConfig, TokenConfig, UpkeepConfig, Url, Warning, parse, parse_with_options, socket_addresses,
     };
 
     /// The text that `--version` prints.

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use kuorum::cli::{self, say};
-use kuorum::config::{self, Command, Config, ConfigError, Warning};
+use kuorum::config::{self, Command, Config, ConfigError, Options, Warning};
 use kuorum::{plugin, trace};
 
 /// Most memory is freed by a thread other than the one that allocated it. That costs glibc a third of the time of large reads.
@@ -27,10 +27,10 @@ fn run() -> ExitCode {
     if let Some(code) = cli::run(&arguments, environment()) {
         return code;
     }
-    match config::parse(arguments.into_iter(), environment()) {
-        Ok(Command::PrintVersion) => print(&config::version_text()),
-        Ok(Command::PrintHelp(text)) => print(&text),
-        Ok(Command::Serve(config, warnings)) => match serve(*config, &warnings) {
+    match config::parse_with_options(arguments.into_iter(), environment()) {
+        Ok((Command::PrintVersion, _)) => print(&config::version_text()),
+        Ok((Command::PrintHelp(text), _)) => print(&text),
+        Ok((Command::Serve(config, warnings), options)) => match serve(*config, &options, &warnings) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 // Flush first, so that the error is the last line.
@@ -63,10 +63,10 @@ fn refuse(error: &ConfigError) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-fn serve(config: Config, warnings: &[Warning]) -> anyhow::Result<()> {
+fn serve(config: Config, options: &Options, warnings: &[Warning]) -> anyhow::Result<()> {
     trace::init(&config.log)?;
     for warning in warnings {
         warning.log();
     }
-    kuorum::server::run(config)
+    kuorum::server::run_with_options(config, options)
 }

@@ -3,6 +3,7 @@
 //! - `corruption`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
 //! - `unreadable` decides about a Raft entry that needs corrupt data.
 //! - `discovery`, `join` and `hashes` query other members before this one serves.
+//! - `auto_join` joins, founds and leaves a cluster without an operator. `known_peers` remembers where the others are.
 //! - `second_cluster` stops a member that has founded a new cluster because its data is lost.
 //! - `restore`, `takeover` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
 //! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
@@ -14,6 +15,7 @@
 //! - `api` starts the listeners and the I/O workers. `signals` handles OS signals and systemd.
 
 mod api;
+mod auto_join;
 mod background;
 mod backups;
 mod corruption;
@@ -26,6 +28,7 @@ mod handles;
 mod hashes;
 mod initial_policies;
 mod join;
+mod known_peers;
 mod logins;
 mod monitoring;
 mod plugins;
@@ -56,7 +59,7 @@ use kuorum_api::service::Node;
 use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics};
-use kuorum_config::{self as config, Config, MetricsDetail, Url};
+use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_net::tls::MemberTls;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
@@ -67,13 +70,18 @@ pub(crate) use rebuild::rebuild;
 pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, open_snapshot, store_alone};
 use takeover::follow;
 
+/// Like [`run_with_options`], with the default options.
+pub fn run(config: Config) -> Result<()> {
+    run_with_options(config, &Options::default())
+}
+
 /// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners are
 /// bound and the data directory is verified to be this member's.
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
-pub fn run(config: Config) -> Result<()> {
+pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &config;
     abort_on_panic();
     let started = Instant::now();
@@ -87,6 +95,7 @@ pub fn run(config: Config) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
+    options.desired_members.as_deref().map(auto_join::read_desired).transpose()?;
     let policies = initial_policies::read(config, &plugins)?;
     progress::show(Some(LineOutput::Log));
     [config.member.data_dir.join("member"), config.member.wal_dir()]
@@ -94,7 +103,8 @@ pub fn run(config: Config) -> Result<()> {
         .for_each(|dir| ballast::release_for_start(dir));
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
-            let opened = corruption::open(config)?;
+            let opened =
+                if options.auto_join { auto_join::open(config, &listeners) } else { corruption::open(config) }?;
             security.clone().start_reloading().map_err(anyhow::Error::msg)?;
             (listeners, opened)
         }
@@ -110,8 +120,14 @@ pub fn run(config: Config) -> Result<()> {
     let member = RunningMember::start(config, &handles, data, plugins)?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     corruption::start_scrub(config, &member.node)?;
+    if options.auto_join {
+        auto_join::start(config, options, &member.node)?;
+    }
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
+        if options.auto_join {
+            auto_join::wait_until_spare(&member.node, &mut signals);
+        }
         raft::transfer_leadership(&member.node);
     } else {
         raft::wait_until_not_leader(&member.node, 2 * config.raft.election_timeout);

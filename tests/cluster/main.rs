@@ -7,13 +7,14 @@
 //! `repair` has damaged values and tables, which must cost neither a request nor the quorum.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
-//! `second_cluster` has a first member that returns without its data.
+//! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 //! `drills` provokes each problem of `status`, and follows its remedy.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod agreement;
+mod auto_join;
 mod catch_up;
 mod damage;
 mod discovery;

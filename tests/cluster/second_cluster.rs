@@ -37,7 +37,7 @@ async fn grown() -> Cluster {
 }
 
 /// Stops a member, and removes its data and its log.
-fn wipe(member: &mut Member) {
+pub(crate) fn wipe(member: &mut Member) {
     member.kill();
     fs::remove_dir_all(member.data_dir()).unwrap();
     fs::remove_file(member.log_path()).unwrap();
@@ -68,6 +68,29 @@ fn a_first_member_without_its_data_exits_and_is_rebuilt_with_its_usual_flags() {
             put(&mut client, round, "v").await.unwrap();
             cluster.aligned().await;
         }
+    });
+}
+
+#[test]
+fn members_whose_flags_name_no_peer_are_rebuilt() {
+    block_on(async {
+        let mut cluster = grown().await;
+        let [first, joined, _] = &mut cluster.members[..] else { unreachable!() };
+        first.kill();
+        fs::remove_dir_all(first.data_dir().join("member/wal")).unwrap();
+        // As under systemd, without the unit's variables.
+        let mut elsewhere = Command::new(&first.subject.binary);
+        let refused = elsewhere.args(["member", "rebuild"]).current_dir(first.home()).output().unwrap();
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("the default data directory is not here"));
+        rebuild(first);
+        first.start();
+        assert_eq!(get(&mut first.ready().await, "k", false).await.unwrap(), "real");
+
+        // `kubeadm upgrade` gives every node the flags of a first one.
+        joined.flags.retain(|flag| !flag.starts_with("--initial-cluster"));
+        wipe(joined);
+        joined.start();
+        assert!(last_words(joined).contains(&first.peer_url()));
     });
 }
 

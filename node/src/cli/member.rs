@@ -50,11 +50,20 @@ pub(super) fn execute(
 }
 
 fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
-    let parsed = config::parse(flags.into_iter(), environment).map_err(|error| match server_flag_hint(&error) {
-        Some(hint) => UsageError(format!("{error} ({hint})")),
-        None => UsageError(error.to_string()),
-    });
-    let Command::Serve(config, _) = parsed? else { return super::print_help(["member".into(), "rebuild".into()]) };
+    let parsed =
+        config::parse_with_options(flags.into_iter(), environment).map_err(|error| match server_flag_hint(&error) {
+            Some(hint) => UsageError(format!("{error} ({hint})")),
+            None => UsageError(error.to_string()),
+        });
+    let Command::Serve(config, _) = parsed?.0 else { return super::print_help(["member".into(), "rebuild".into()]) };
+    let dir = &config.member.data_dir;
+    if dir.as_os_str() == format!("{}.etcd", config.member.name).as_str() && !dir.exists() {
+        anyhow::bail!(
+            "{}: the default data directory is not here, and nothing was changed: give the member's --data-dir as an absolute \
+             path. That of kuorum.service is /var/lib/kuorum/data",
+            dir.display()
+        );
+    }
     let (name, id) = (&config.member.name, server::rebuild(&config)?);
     let done = format!(
         "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the others.\n"

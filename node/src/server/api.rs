@@ -70,6 +70,7 @@ pub(super) fn node(
         activity: service::activity::Activity::default(),
         monitor,
         repair: handles.repair.clone(),
+        departure: service::cluster::auto_join::Departure::default(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),
@@ -142,9 +143,6 @@ fn publish_attributes(
                     return;
                 }
                 info!("still waiting for a leader, or replaying the WAL", state = refusal.to_string());
-                if node.consensus.status().leader.is_some() {
-                    signals::notify_systemd(signals::EXTEND_TIMEOUT);
-                }
                 std::thread::sleep(PUBLISH_RETRY_DELAY);
             }
             founding::raise_level(&node);
@@ -153,7 +151,7 @@ fn publish_attributes(
                 tokens.invalidate(&InvalidatedTokens::All);
             }
             opener.open();
-            signals::notify_systemd("READY=1");
+            signals::report_ready();
         }
     };
     if alone {

@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 
 use super::api::timeout;
 use super::data_dir::DataDir;
-use super::hashes;
 use super::rebuild::{self, CORRUPTION_MARKER};
 use super::takeover::{self, DataLocation};
+use super::{hashes, known_peers};
 
 pub(super) const RESTORE_ADVICE: &str = "--initial-cluster names no other member that may have the data: name them, or restore a backup, \
      or save what is intact with `kuorum snapshot salvage`";
@@ -56,7 +56,7 @@ impl std::error::Error for CorruptionError {}
 /// Opens the data directory. Rebuilds it if it is corrupt and the flags allow that.
 pub(super) fn open(config: &Config) -> Result<(DataLocation, DataDir)> {
     let error = match open_once(config) {
-        Err(error) if is_corruption(&error) || is_unreadable(&error) => error,
+        Err(error) if needs_rebuild(&error) => error,
         opened => return opened,
     };
     if !has_others(config) {
@@ -71,7 +71,12 @@ pub(super) fn open(config: &Config) -> Result<(DataLocation, DataDir)> {
     open_once(config)
 }
 
-fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
+/// Whether an error of [`open_once`] says that the data is unusable.
+pub(super) fn needs_rebuild(error: &anyhow::Error) -> bool {
+    is_corruption(error) || is_unreadable(error)
+}
+
+pub(super) fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
     let location = takeover::settle_data_dir(config)?;
     let config = &location.config;
     if !config.cluster.force_new {
@@ -100,7 +105,7 @@ fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
 
 /// Whether other members may have the data.
 pub(super) fn has_others(config: &Config) -> bool {
-    config.cluster.initial.len() > 1 || config.cluster.discovery.is_some()
+    !known_peers::urls(config).is_empty() || config.cluster.discovery.is_some()
 }
 
 fn marker_path(data_dir: &Path) -> PathBuf {

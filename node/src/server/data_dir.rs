@@ -14,6 +14,7 @@
 //! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches back to
 //! the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
+use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -42,8 +43,8 @@ use kuorum_wal::{
 use super::current::{self, FOUNDER, NEVER_STARTED, StoreInUse};
 use super::takeover::move_in;
 use super::{
-    backups, corruption, discovery, fence, founding, initial_policies, join, monitoring, rebuild, recovery, restore,
-    second_cluster, takeover, url_texts,
+    auto_join, backups, corruption, discovery, fence, founding, initial_policies, join, known_peers, monitoring,
+    rebuild, recovery, restore, second_cluster, takeover, url_texts,
 };
 
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -79,6 +80,23 @@ pub(super) struct DataDir {
     pub(super) founder_level: Level,
     /// Released when the process ends.
     pub(super) lock: File,
+}
+
+/// The error for the data directory of a removed member.
+#[derive(Debug)]
+pub(super) struct RemovedError(pub(super) PathBuf, pub(super) MemberIdentity);
+
+impl fmt::Display for RemovedError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Start scripts match on etcd's wording.
+        write!(
+            f,
+            "{}: the member has been permanently removed from the cluster: the data directory of member {} is of no more use; \
+             to run the member again, add it anew (member add) and start it with an empty directory",
+            self.0.display(),
+            self.1.member_id
+        )
+    }
 }
 
 /// Whether the directory contains a WAL of Kuorum or etcd.
@@ -160,13 +178,7 @@ impl DataDir {
         };
         fence::cover_store(config, &fence, members.level())?;
         if members.was_removed(wal_identity.member_id) {
-            // Start scripts match on etcd's wording.
-            bail!(
-                "{}: the member has been permanently removed from the cluster: the data directory of member {} is of no more use; \
-                 to run the member again, add it anew (member add) and start it with an empty directory",
-                path.display(),
-                wal_identity.member_id
-            );
+            bail!(RemovedError(path, wal_identity));
         }
         if config.cluster.force_new {
             force_new_cluster(wal_identity.member_id, &members, &mut writer, applied)?;
@@ -209,7 +221,8 @@ fn is_known(name: &str) -> bool {
         || monitoring::is_known(name)
         || takeover::is_known(name)
         || move_in::is_known(name)
-        || name == ballast::FILE
+        || known_peers::is_known(name)
+        || [auto_join::AGREEMENT, ballast::FILE].contains(&name)
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
@@ -433,7 +446,9 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     let (mut log, mut recovered) = recovery::open_wal(&disk, options, mark).with_context(context)?;
     check_no_restored_wal(config, recovered.metadata)?;
     let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default() && !store_exists;
-    if is_new && recovered.metadata.node_id == identity_from_flags(config).member_id.0 && !config.cluster.joins_existing
+    let (founder, Metadata { node_id, cluster_id, .. }) = (identity_from_flags(config), recovered.metadata);
+    // A late member of a restored cluster has a founder's id, and another cluster id.
+    if is_new && (node_id, cluster_id) == (founder.member_id.0, founder.cluster_id.0) && !config.cluster.joins_existing
     {
         founding::record(config, &config.member.data_dir.join("member")).with_context(context)?;
         let founders = members_from_flags(config);

@@ -25,7 +25,7 @@ use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 
 use super::plugins::PluginSettings;
-use super::{current, data_dir, founding, new_runtime, rebuild, signals, takeover, write_synced};
+use super::{current, data_dir, founding, new_runtime, rebuild, takeover, write_synced};
 use crate::policy_file::initial::InitialPolicies;
 
 pub(super) const MARKER: &str = "initial-policies";
@@ -132,7 +132,6 @@ impl PendingPolicies {
             };
             if logged.elapsed() >= LOG_INTERVAL {
                 warn!("clients are not served until the initial policies are in force", "waiting-for" = waits_for);
-                signals::notify_systemd(signals::EXTEND_TIMEOUT);
                 logged = Stopwatch::start();
             }
             std::thread::sleep(POLL);
@@ -155,7 +154,6 @@ impl PendingPolicies {
                 bail!("the leader has changed, or a founder is unreachable");
             }
             info!("applying the initial policies", step = step);
-            signals::notify_systemd(signals::EXTEND_TIMEOUT);
             Ok(())
         };
         let applied = policies.apply(runtime.block_on(opener.connect_in_process())?, &before_step);

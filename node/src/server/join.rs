@@ -26,10 +26,10 @@ use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
 use super::rebuild::AttemptMarker;
-use super::{new_runtime, url_texts};
+use super::{known_peers, new_runtime, url_texts};
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member of a new cluster waits for the others, which are usually starting too (etcd: --bootstrap-timeout, 1 s).
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many of the URLs that a caller claims are queried.
@@ -45,18 +45,44 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The response of a member's `/members` endpoint.
-struct RemoteCluster {
-    cluster_id: ClusterId,
+pub(super) struct RemoteCluster {
+    pub(super) cluster_id: ClusterId,
     members: Vec<RemoteMember>,
 }
 
 #[derive(Deserialize)]
 struct RemoteMember {
     id: u64,
+    #[serde(default)]
+    name: String,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
     #[serde(rename = "clientURLs", default)]
     client_urls: Vec<String>,
+}
+
+impl RemoteCluster {
+    pub(super) fn parse(response: &Response<Bytes>) -> Result<Self> {
+        let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
+        let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
+        let members: Vec<RemoteMember> =
+            serde_json::from_slice(response.body()).context("the list of members can't be read")?;
+        if members.is_empty() {
+            bail!("the list of members is empty");
+        }
+        Ok(Self { cluster_id: ClusterId(cluster_id), members })
+    }
+
+    /// Whether a member has this peer URL, as it is written.
+    pub(super) fn has_url(&self, url: &Url) -> bool {
+        let listed = self.members.iter().flat_map(|member| &member.peer_urls);
+        listed.filter_map(|text| Url::parse(text).ok()).any(|listed| listed.is_same_endpoint(url))
+    }
+
+    /// Whether this member is listed, and has not started.
+    pub(super) fn awaits(&self, id: MemberId) -> bool {
+        self.members.iter().any(|member| member.id == id.0 && member.client_urls.is_empty())
+    }
 }
 
 /// Fetches the ids of this member and of the running cluster that it joins.
@@ -135,6 +161,15 @@ pub(super) fn check_not_bootstrapped(config: &Config, member_id: MemberId) -> Re
     Ok(Some(others.cluster_id))
 }
 
+/// Whether the other members have had a quorum as this cluster.
+pub(super) fn has_served(config: &Config, cluster_id: ClusterId) -> bool {
+    let has_served = |others: RemoteCluster| {
+        let has_started = others.members.iter().any(|member| !member.client_urls.is_empty());
+        (others.cluster_id == cluster_id && has_started).then_some(()).context("no member has started")
+    };
+    query_any(config, BOOTSTRAP_TIMEOUT, &has_served).is_ok()
+}
+
 /// The error for a member that has voted or acknowledged entries before, and so must not start empty.
 fn already_bootstrapped(config: &Config, member_id: MemberId) -> anyhow::Error {
     anyhow!(
@@ -167,7 +202,10 @@ pub(super) fn other_members_of_caller(config: &Config, local: MemberIdentity, ca
         let is_here = |called: &RemoteMember| match call.to == local.member_id {
             // Another cluster may only be waiting for a member with this URL.
             true => call.cluster == local.cluster_id || !called.client_urls.is_empty(),
-            false => find(&others, &config.cluster.advertise_peer_urls).is_some_and(|found| found.id == called.id),
+            false => {
+                (call.cluster == local.cluster_id || called.name == config.member.name)
+                    && find(&others, &config.cluster.advertise_peer_urls).is_some_and(|found| found.id == called.id)
+            }
         };
         if !is_caller || !listed(call.to).is_some_and(is_here) {
             bail!("its member list does not have both the caller and this member");
@@ -244,7 +282,7 @@ fn other_peer_urls(config: &Config) -> Vec<&Url> {
     others.flat_map(|(_, urls)| urls).collect()
 }
 
-async fn within<T>(timeout: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn within<T>(timeout: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
     let response = tokio::time::timeout(timeout, request).await;
     response.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", timeout.as_secs())))
 }
@@ -283,15 +321,7 @@ async fn first_response<T>(
 }
 
 async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<RemoteCluster> {
-    let response = send_request(url, credentials, Request::get("/members").body(Body::empty())?).await?;
-    let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
-    let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
-    let members: Vec<RemoteMember> =
-        serde_json::from_slice(response.body()).context("the list of members can't be read")?;
-    if members.is_empty() {
-        bail!("the list of members is empty");
-    }
-    Ok(RemoteCluster { cluster_id: ClusterId(cluster_id), members })
+    RemoteCluster::parse(&send_request(url, credentials, Request::get("/members").body(Body::empty())?).await?)
 }
 
 /// Sends an HTTP request to a member's peer URL.
@@ -355,7 +385,7 @@ pub(super) fn request_replacement(
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let name = &config.member.name;
     let peer_urls = url_texts(&config.cluster.initial[name]);
-    let urls = other_peer_urls(config);
+    let urls = known_peers::urls(config);
     let mut last = anyhow!("--initial-cluster names no other member");
     for attempt in 0..REPLACE_ATTEMPTS_MAX {
         if attempt > 0 {
@@ -381,7 +411,7 @@ async fn replace(
     let cluster_id = fetch_members(url, credentials).await?.cluster_id;
     // Recorded first, since the request may succeed although its response is lost.
     let is_again = attempt_marker.record()?;
-    let body = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
+    let body = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again, as_learner: false };
     let body = serde_json::to_vec(&body)?;
     let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(body))?;
     let response = send_request(url, credentials, request).await?;
@@ -411,7 +441,7 @@ mod tests {
     fn a_member_is_found_by_its_addresses() {
         let other = |id, urls: &[&str]| {
             let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
-            RemoteMember { id, peer_urls, client_urls: Vec::new() }
+            RemoteMember { id, name: String::new(), peer_urls, client_urls: Vec::new() }
         };
         let members =
             vec![other(1, &["http://127.0.0.1:1", "http://a:2"]), other(2, &["http://a:1"]), other(3, &["?"])];

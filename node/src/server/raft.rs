@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 use super::data_dir::DataDir;
 use super::handles::SharedHandles;
 use super::second_cluster::LoneFounder;
-use super::{recovery, url_texts};
+use super::{known_peers, recovery, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -171,10 +171,13 @@ pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>,
     let peers = handles.links.peers.clone();
     let removed = Arc::new(Notify::new());
     let notify_removed = Arc::clone(&removed);
+    let member_dir = handles.member_dir.clone();
+    known_peers::record(&member_dir, &members, member_id);
     let changed = move || {
         if let Err(error) = peers.sync_members() {
             fatal!("a thread can't be started", error = error.to_string());
         }
+        known_peers::record(&member_dir, &members, member_id);
         if members.was_removed(member_id) {
             warn!(
                 "the member has been permanently removed from the cluster",

@@ -27,7 +27,7 @@ use kuorum_state::cluster::{MemberId, MemberIdentity};
 use kuorum_wal::{FileDisk, HardState, Log, LogOptions};
 use rustix::process::geteuid;
 
-use super::{corruption, data_dir, discovery, join, replace_file, restore, second_cluster, takeover};
+use super::{auto_join, corruption, data_dir, discovery, join, replace_file, restore, second_cluster, takeover};
 
 pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
@@ -47,7 +47,23 @@ pub(super) fn is_known(name: &str) -> bool {
 /// # Errors
 /// One sentence that says what prevents it. Nothing is deleted before the others have agreed.
 pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
-    let config = &second_cluster::with_real_members(config)?;
+    rebuild_by(config, |config, marker| {
+        let Some(identity) = join::request_replacement(config, marker)? else {
+            marker.forget()?;
+            bail!(
+                "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl member list` \
+                 shows where its members are"
+            );
+        };
+        Ok(identity)
+    })
+}
+
+/// Like [`rebuild`], with the request that gets the new id.
+pub(super) fn rebuild_by(
+    config: &Config,
+    request: impl FnOnce(&Config, &mut AttemptMarker<'_>) -> Result<MemberIdentity>,
+) -> Result<MemberId> {
     data_dir::check_can_bootstrap(config)?;
     if !corruption::has_others(config) {
         bail!(corruption::RESTORE_ADVICE);
@@ -62,13 +78,7 @@ pub(crate) fn rebuild(config: &Config) -> Result<MemberId> {
         Some(RebuildProgress::Added(identity)) => identity,
         begun => {
             let mut marker = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
-            let Some(identity) = join::request_replacement(config, &mut marker)? else {
-                marker.forget()?;
-                bail!(
-                    "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl member list` \
-                     shows where its members are"
-                );
-            };
+            let identity = request(config, &mut marker)?;
             write_progress(&member_dir, &RebuildProgress::Added(identity))?;
             identity
         }
@@ -169,7 +179,10 @@ fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> R
     // This takes the WAL's lock. The directory may be another member's by mistake.
     let disk = Arc::new(FileDisk::open(&wal_dir).with_context(context)?);
     let empty = || {
-        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, GIVEN_UP, restore::MARKER, second_cluster::MARKER])?;
+        restore::remove_stores(
+            member_dir,
+            &[CORRUPTION_MARKER, GIVEN_UP, auto_join::AGREEMENT, restore::MARKER, second_cluster::MARKER],
+        )?;
         data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;

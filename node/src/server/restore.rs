@@ -200,7 +200,23 @@ fn check_marker_is_current(config: &Config) -> Result<()> {
 /// Restores the initial data of a new cluster's member.
 fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path) -> Result<()> {
     data_dir::check_can_bootstrap(config)?;
-    let running_cluster = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
+    let founder = data_dir::identity_from_flags(config);
+    let running_cluster = join::check_not_bootstrapped(config, founder.member_id)?;
+    // The others may have added their own backups since they were restored, or deleted the old ones.
+    if let Some(cluster_id) = running_cluster.filter(|running| *running != founder.cluster_id)
+        && is_backups(&from.file)
+        && join::has_served(config, cluster_id)
+    {
+        warn!(
+            "the other members have restored the cluster already; this one gets their data, and reads no backup",
+            "restore-from" = from.file,
+            "cluster-id" = cluster_id.to_string()
+        );
+        let (wal_dir, metadata) =
+            (config.member.wal_dir(), data_dir::new_wal_metadata(MemberIdentity { cluster_id, ..founder }));
+        founding::record(config, member_dir).with_context(|| member_dir.display().to_string())?;
+        return make_empty_wal(&wal_dir, metadata, LogOptions::default()).map(drop);
+    }
     let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
     let restored = make(config, open_snapshot(from)?, initial, member_dir);
     // Best effort: the next start finds the marker.
@@ -249,16 +265,19 @@ pub(crate) fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
         );
     }
     takeover::check_source(&from.file)?;
-    let is_backups = from.file.is_dir() && !from.file.join("member").exists();
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
     let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
-    if is_backups {
+    if is_backups(&from.file) {
         return backup::open(&from.file, wanted, keys).with_context(context).map(source);
     }
     if wanted.point != RestorePoint::Newest {
         bail!("{}: a point in time can be chosen only from a directory of backups", context());
     }
     RestoreSource::open(&from.file, from.skip_hash_check, &keys).with_context(context).map(source)
+}
+
+fn is_backups(source: &Path) -> bool {
+    source.is_dir() && !source.join("member").exists()
 }
 
 /// Creates the store and the WAL of a member that has neither.
@@ -313,12 +332,16 @@ pub(super) fn make_wal(
     options: LogOptions,
     initial: &InitialRaftState,
 ) -> Result<Log> {
+    let mut log = make_empty_wal(wal_dir, metadata, options)?;
+    init_wal(&mut log, initial).with_context(|| wal_dir.display().to_string())?;
+    Ok(log)
+}
+
+fn make_empty_wal(wal_dir: &Path, metadata: Metadata, options: LogOptions) -> Result<Log> {
     let context = || wal_dir.display().to_string();
     data_dir::make_dir(wal_dir)?;
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(wal_dir).with_context(context)?);
-    let mut log = Log::create(disk, metadata, options).with_context(context)?;
-    init_wal(&mut log, initial).with_context(context)?;
-    Ok(log)
+    Log::create(disk, metadata, options).with_context(context)
 }
 
 fn init_wal(log: &mut Log, initial: &InitialRaftState) -> Result<(), LogError> {

@@ -34,6 +34,7 @@ use super::{join, replace_file};
 
 pub(super) const MARKER: &str = "second-cluster";
 const TEMPORARY: &str = "second-cluster.tmp";
+const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The calls that wait to be checked. Further ones are dropped, and their callers try again.
 const CALLS_MAX: usize = 8;
 /// The time from a peer's attempt to dial until its call is seen here. It covers a TLS handshake.
@@ -64,14 +65,9 @@ pub(super) fn check_marker(config: &Config) -> Result<()> {
     }
 }
 
-/// Adds the real cluster's members to `--initial-cluster`, so that a rebuild works with the member's usual flags.
-pub(super) fn with_real_members(config: &Config) -> Result<Config> {
-    let mut config = config.clone();
-    if let Some((urls, _)) = read_marker(&config)? {
-        let member = |text: &str| Some((text.to_owned(), vec![Url::parse(text).ok()?]));
-        config.cluster.initial.extend(urls.split(',').filter_map(member));
-    }
-    Ok(config)
+/// The peer URLs of the real cluster's other members, separated by commas. Empty without a readable finding.
+pub(super) fn real_peer_urls(config: &Config) -> String {
+    read_marker(config).ok().flatten().unwrap_or_default().0
 }
 
 /// Records the operator's decision that a cluster of one stands, whoever calls (--force-new-cluster).
@@ -121,8 +117,11 @@ impl LoneFounder {
 
     /// Exits if the caller's cluster has this member.
     fn check(&self, config: &Config, node: &Node, call: &Handshake, has_warned: &mut bool) {
-        // A rebuild changes the member id, and a restore the cluster id. Only another token or URL changes both.
-        let is_related = call.cluster == self.identity.cluster_id || call.to == self.identity.member_id;
+        // A rebuild changes the member id, and a restore the cluster id. A member that had joined has neither id: after
+        // `kubeadm upgrade` its flags name only itself too. So only a token of its own sets this cluster apart.
+        let is_related = call.cluster == self.identity.cluster_id
+            || call.to == self.identity.member_id
+            || config.cluster.token == DEFAULT_TOKEN;
         if !is_related || !has_been_alone(&node.members, self.identity) {
             return;
         }

@@ -50,7 +50,7 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
         let mut ticks = tokio::time::interval(EXTEND_TIMEOUT_INTERVAL);
         loop {
             tokio::select! {
-                _ = ticks.tick(), if is_starting() => notify_systemd(EXTEND_TIMEOUT),
+                _ = ticks.tick() => if !IS_READY.load(Ordering::Acquire) { notify_systemd(EXTEND_TIMEOUT) },
                 _ = terminate.recv() => ask_to_stop("terminated"),
                 _ = interrupt.recv() => ask_to_stop("interrupt"),
                 Some(_) = OptionFuture::from(hangup.as_mut().map(|hangup| hangup.recv())) => {
@@ -81,7 +81,7 @@ impl Signals {
     }
 
     /// Waits for a signal, and returns Go's name for it. Returns `None` if the member is removed from the cluster.
-    pub(super) fn wait(mut self, removed: &Notify) -> Option<&'static str> {
+    pub(super) fn wait(&mut self, removed: &Notify) -> Option<&'static str> {
         self.has_started.store(true, Ordering::Release);
         futures::executor::block_on(async {
             tokio::select! {
@@ -93,8 +93,17 @@ impl Signals {
 }
 
 /// Extends systemd's start timeout by half a minute. A start may take longer than the unit allows.
-pub(super) const EXTEND_TIMEOUT: &str = "EXTEND_TIMEOUT_USEC=30000000";
+const EXTEND_TIMEOUT: &str = "EXTEND_TIMEOUT_USEC=30000000";
 const EXTEND_TIMEOUT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether systemd has been told that the start is complete.
+static IS_READY: AtomicBool = AtomicBool::new(false);
+
+/// Ends the start for systemd. Until then its timeout is extended, since a restart brings no quorum.
+pub(super) fn report_ready() {
+    IS_READY.store(true, Ordering::Release);
+    notify_systemd("READY=1");
+}
 
 /// Reports startup progress to systemd. A unit of `Type=notify`, like etcd's, waits for `READY=1`.
 pub(super) fn notify_systemd(state: &str) {

@@ -33,7 +33,7 @@ use self::origin::Origins;
 use crate::service::Node;
 
 pub use self::origin::ForeignOrigin;
-pub use self::peer::{HASH_KV, REPLACE, ReplaceRequest};
+pub use self::peer::{HASH_KV, REMOVED, REPLACE, ReplaceRequest};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

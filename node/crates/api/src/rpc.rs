@@ -35,6 +35,7 @@ mod outbound;
 mod partial;
 mod reply;
 mod request_body;
+mod unavailable;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use inbound::fuzz;

@@ -77,7 +77,7 @@ use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 use self::stream_slots::StreamSlots;
 
 pub use self::cluster::MembershipRules;
-pub(crate) use self::cluster::{ReplaceError, replace_member};
+pub(crate) use self::cluster::{ReplaceError, join_as_learner, replace_member};
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
 pub use self::snapshot::Snapshots;
@@ -112,6 +112,7 @@ pub struct Node {
     pub activity: activity::Activity,
     pub monitor: monitor::Monitor,
     pub repair: repair::Repair,
+    pub departure: cluster::auto_join::Departure,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.

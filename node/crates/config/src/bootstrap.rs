@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::error::{Result, refused};
 use super::settings::{self, Settings};
 use super::url::{self, Url};
-use super::{ClusterConfig, Config};
+use super::{ClusterConfig, Config, Options};
 
 /// Sets the initial members, and the errors that forbid a bootstrap with them.
 pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) -> Result<()> {
@@ -26,6 +26,34 @@ pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConf
     members.entry(name.to_owned()).or_insert_with(|| advertised.clone());
     cluster.initial = members;
     Ok(())
+}
+
+pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
+    let (auto_join, desired_members) = (settings.bool("auto-join"), settings.path("desired-members"));
+    if desired_members.is_some() && !auto_join {
+        return Err(refused("--desired-members needs --auto-join"));
+    }
+    if auto_join && config.cluster.discovery.is_some() {
+        return Err(refused("--auto-join does not work with discovery: list the members in --initial-cluster"));
+    }
+    if auto_join && config.member.follow_etcd.is_some() {
+        return Err(refused("--auto-join does not work with --follow-etcd: set it in its place after the takeover"));
+    }
+    Ok(Options { auto_join, desired_members })
+}
+
+/// Parses a file in the syntax of `--initial-cluster`. A line break counts as a comma.
+///
+/// # Errors
+/// A message that names the line.
+pub fn member_list(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+    let mut members = Vec::new();
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        for pair in line.split([',', '\r']).map(str::trim) {
+            members.extend(parse(pair).map_err(|reason| format!("line {number}: expected NAME=PEER_URL: {reason}"))?);
+        }
+    }
+    Ok(members)
 }
 
 /// Parses the members that discovery found, given in the syntax of `--initial-cluster`.

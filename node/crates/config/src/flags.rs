@@ -267,6 +267,13 @@ const CORRUPTION: &[Flag] = &[
     works("rebuild-if-damaged", Bool, "false", "If this member's data is corrupt at the start, rejoin under a new member id and fetch the data from the other members. Without this flag the start is refused; `kuorum member rebuild` does the same by hand."),
 ];
 
+/// Membership without an operator.
+#[rustfmt::skip]
+const AUTO_JOIN: &[Flag] = &[
+    works("auto-join", Bool, "false", "Without usable data, join the cluster of the other members of --initial-cluster as a learner, and become a voter. Found or restore a cluster only if all of them say that they have no data either. Put off a stop that would cost the quorum."),
+    works("desired-members", Text, "", "With --auto-join, a file that lists the members as --initial-cluster does. The leader reads it every second, and removes each other member that is down or was told to stop."),
+];
+
 /// Upgrades between builds of Kuorum.
 #[rustfmt::skip]
 const UPGRADE: &[Flag] = &[
@@ -320,7 +327,7 @@ const PLUGINS: &[Flag] = &[
 ];
 
 /// etcd's groups in the order of its usage text, then Kuorum's own.
-pub(super) const GROUPS: [FlagGroup; 18] = [
+pub(super) const GROUPS: [FlagGroup; 19] = [
     FlagGroup { title: "General", flags: GENERAL },
     FlagGroup { title: "Member", flags: MEMBER },
     FlagGroup { title: "Clustering", flags: CLUSTERING },
@@ -333,6 +340,7 @@ pub(super) const GROUPS: [FlagGroup; 18] = [
     FlagGroup { title: "Unsafe feature", flags: UNSAFE },
     FlagGroup { title: "Memory", flags: MEMORY },
     FlagGroup { title: "Corruption", flags: CORRUPTION },
+    FlagGroup { title: "Automatic membership", flags: AUTO_JOIN },
     FlagGroup { title: "Upgrade", flags: UPGRADE },
     FlagGroup { title: "Takeover", flags: TAKEOVER },
     FlagGroup { title: "Backup", flags: BACKUP },

@@ -40,7 +40,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use audit::{AuditConfig, AuditRule};
-pub use bootstrap::discovered_cluster;
+pub use bootstrap::{discovered_cluster, member_list};
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};
 pub use error::ConfigError;
 pub use gates::FeatureGates;
@@ -109,6 +109,16 @@ pub struct Config {
     pub predecessor: Option<Predecessor>,
     pub gates: FeatureGates,
     pub log: LogConfig,
+}
+
+/// The settings that [`Config`] has no field for. Programs build that struct, so it can't gain any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Options {
+    /// Whether the member joins, rejoins and leaves its cluster without an operator.
+    pub auto_join: bool,
+    /// A file that lists the members which the cluster should keep. It needs `auto_join`.
+    pub desired_members: Option<PathBuf>,
 }
 
 /// This member's name and directories.
@@ -348,14 +358,25 @@ pub enum RestoreMoment {
     Time(u64),
 }
 
-/// Parses the command line (without the program's name), the environment and, if one is named, the config file.
+/// Like [`parse_with_options`], but refuses the flags that set [`Options`].
 pub fn parse(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (String, String)>,
 ) -> Result<Command, ConfigError> {
+    match parse_with_options(arguments, environment)? {
+        (command, options) if options == Options::default() => Ok(command),
+        _ => Err(error::refused("--auto-join is not supported here: leave it out")),
+    }
+}
+
+/// Parses the command line (without the program's name), the environment and, if one is named, the config file.
+pub fn parse_with_options(
+    arguments: impl Iterator<Item = OsString>,
+    environment: impl Iterator<Item = (String, String)>,
+) -> Result<(Command, Options), ConfigError> {
     let mut settings = match arguments::read(arguments)? {
-        ParsedArguments::Version => return Ok(Command::PrintVersion),
-        ParsedArguments::Help => return Ok(Command::PrintHelp(usage::full())),
+        ParsedArguments::Version => return Ok((Command::PrintVersion, Options::default())),
+        ParsedArguments::Help => return Ok((Command::PrintHelp(usage::full()), Options::default())),
         ParsedArguments::Settings(settings) => settings,
     };
     let environment: BTreeMap<String, String> = environment.collect();
@@ -384,7 +405,8 @@ pub fn parse(
         }
     }
     let config = validate::validate(&mut settings)?;
-    Ok(Command::Serve(Box::new(config), settings.warnings))
+    let options = bootstrap::options(&settings, &config)?;
+    Ok((Command::Serve(Box::new(config), settings.warnings), options))
 }
 
 /// The text that `--version` prints. The first line is etcd's, because clients and test suites look for it.

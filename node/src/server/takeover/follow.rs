@@ -25,7 +25,7 @@ use std::{fmt, thread};
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::{self, BoundListeners};
 use kuorum_backup::snapshot::{self, EtcdDataDir, RestoreError};
-use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
 use kuorum_config::{Config, FollowMode, MetricsDetail};
@@ -41,7 +41,7 @@ use self::upkeep::Upkeep;
 use super::move_in::{self, DirMove};
 use crate::server::data_dir::{self, DataDir};
 use crate::server::restore::{self, InitialRaftState, RestoreInput};
-use crate::server::signals::{Signals, notify_systemd};
+use crate::server::signals::{Signals, notify_systemd, report_ready};
 use crate::server::takeover::{self, DataLocation, inherited_quota};
 use crate::server::{corruption, current, url_texts, write_synced};
 
@@ -185,7 +185,7 @@ impl Follower<'_> {
     fn copy(&mut self) -> Result<Replica> {
         self.etcd.check_ports(&self.config.listen)?;
         self.prepare_files()?;
-        notify_systemd("READY=1");
+        report_ready();
         let (config, etcd, member_dir) = (self.config, self.etcd.clone(), self.member_dir.clone());
         let (found_wal, wals) = crossbeam_channel::bounded(1);
         let mut wal: Option<LiveWal> = None;
@@ -198,7 +198,6 @@ impl Follower<'_> {
         let initial = self.wait_for(convert, &mut hold_segments)?;
         let renamed = fs::rename(member_dir.join(data_dir::STORE_TEMPORARY), member_dir.join(current::FIRST));
         renamed.with_context(|| member_dir.display().to_string())?;
-        // Not on the thread that converts: the engine's threads would inherit its low priority.
         let opened = self.wait_for(|| data_dir::open_first_store(config, &member_dir), &mut hold_segments)?;
         hold_segments();
         Replica::new(&self.staged, initial, opened, wal.expect("a conversion reads the WAL"))
@@ -388,7 +387,7 @@ impl Follower<'_> {
     }
 }
 
-/// Builds a store from etcd's database, at a low priority. Passes the rest of etcd's WAL to `found_wal` before the long part.
+/// Builds a store from etcd's database. Passes the rest of etcd's WAL to `found_wal` before the long part.
 fn convert(
     config: &Config,
     etcd: &EtcdFiles,
@@ -398,7 +397,6 @@ fn convert(
     let EtcdFiles { dirs, database } = etcd;
     let read = || {
         let copy = database.copy(member_dir)?;
-        throttle::lower_priority(throttle::NICENESS);
         let (dir, wal) = EtcdDataDir::open_live(copy, &dirs.snap_dir, &dirs.wal_dir, replica::OLD_ENTRIES_BYTES_MAX)?;
         found_wal(wal);
         takeover::initial_state(dir)

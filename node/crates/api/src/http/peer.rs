@@ -20,6 +20,8 @@ use crate::service::{self, Node, ReplaceError, status};
 pub const HASH_KV: &str = "/members/hashkv";
 /// A member with unusable data calls this to be removed and added under a new id.
 pub const REPLACE: &str = "/members/replace";
+/// Lists the ids of the removed members.
+pub const REMOVED: &str = "/members/removed";
 
 /// The size limit of a request body, which holds peer URLs or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -35,11 +37,15 @@ pub struct ReplaceRequest {
     /// Whether this may be a retry.
     #[serde(rename = "again")]
     pub is_again: bool,
+    /// Whether the member promotes itself, and may be new to the cluster. Older builds ignore this, and add a voter.
+    #[serde(default, rename = "learner")]
+    pub as_learner: bool,
 }
 
 pub(super) fn routes() -> Router<Arc<Node>> {
-    let hashes = Router::new().route(HASH_KV, any(hash_kv)).layer(middleware::from_fn(only_get));
-    hashes.route(REPLACE, post(replace))
+    let reads =
+        Router::new().route(HASH_KV, any(hash_kv)).route(REMOVED, any(removed)).layer(middleware::from_fn(only_get));
+    reads.route(REPLACE, post(replace))
 }
 
 #[derive(Deserialize)]
@@ -112,17 +118,29 @@ fn revision_error_text(refusal: &BadRevision) -> &'static str {
     }
 }
 
+async fn removed(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response<Body> {
+    if !has_cluster_id(&node, &headers) {
+        return cluster_id_mismatch();
+    }
+    typed(JSON, serde_json::to_string(&node.members.removed()).expect("numbers are always JSON"))
+}
+
 /// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).
 async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -> Response<Body> {
     if !has_cluster_id(&node, &headers) {
         return cluster_id_mismatch();
     }
     let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.unwrap_or_default();
-    let Ok(ReplaceRequest { name, peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
+    let Ok(ReplaceRequest { name, peer_urls, is_again, as_learner }) = serde_json::from_slice(&bytes) else {
         return error(StatusCode::BAD_REQUEST, "the request names no peer URLs");
     };
     // Spawned, so that it completes if the requester disconnects. Stopping halfway would leave one member fewer.
-    let replaced = tokio::spawn(async move { service::replace_member(node, &name, &peer_urls, is_again).await });
+    let replaced = tokio::spawn(async move {
+        match as_learner {
+            true => Ok(service::join_as_learner(&node, &name, &peer_urls).await?),
+            false => service::replace_member(node, &name, &peer_urls, is_again).await,
+        }
+    });
     match replaced.await.unwrap_or(Err(ReplaceError::MaybeRemoved(Refusal::Stopped))) {
         Ok(id) => plain_text(id.0.to_string()),
         Err(ReplaceError::Unchanged(Refusal::MemberNotFound)) => {
@@ -152,7 +170,7 @@ mod tests {
     #[test]
     fn a_replace_request_may_omit_the_name() {
         let earlier = r#"{"peerURLs":["http://a:1"],"again":true}"#;
-        let ReplaceRequest { name, peer_urls, is_again } = serde_json::from_str(earlier).unwrap();
+        let ReplaceRequest { name, peer_urls, is_again, .. } = serde_json::from_str(earlier).unwrap();
         assert_eq!((name.as_str(), peer_urls, is_again), ("", vec!["http://a:1".to_owned()], true));
     }
 }

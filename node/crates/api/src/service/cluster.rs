@@ -3,6 +3,7 @@
 //! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against the
 //! member list ([`kuorum_state::cluster::MemberChange`]).
 
+pub mod auto_join;
 mod replacement;
 
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use super::caller::Caller;
 use super::peer_rpc::{self, PeerMethod};
 use super::{Node, Result, status, unexpected};
 
-pub(crate) use self::replacement::{ReplaceError, replace_member};
+pub(crate) use self::replacement::{ReplaceError, join_as_learner, replace_member};
 
 /// How long a member must have been connected to count as healthy (etcd: HealthInterval).
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);

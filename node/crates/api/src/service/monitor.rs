@@ -267,7 +267,7 @@ async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Op
     timeout(ANSWER_TIMEOUT, call_member(node, member, PeerMethod::Report, request, report_local)).await.ok()?.ok()
 }
 
-fn label(member: &Member) -> String {
+pub(super) fn label(member: &Member) -> String {
     if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }
 
@@ -345,6 +345,8 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         auto_compaction: node.monitor.auto_compaction.clone(),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
+        is_stopping: node.departure.is_stopping(),
+        is_leaving: node.departure.is_leaving(),
         rebuild_flags: node.monitor.rebuild_flags.clone(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })

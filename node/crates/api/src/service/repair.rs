@@ -79,7 +79,7 @@ impl Repair {
     }
 
     /// Runs calls on that I/O worker, and waits for them. `None` on an I/O worker, and while the member does not serve its peers.
-    fn run<F>(&self, calls: impl FnOnce(Arc<Node>) -> F) -> Option<F::Output>
+    pub(super) fn run<F>(&self, calls: impl FnOnce(Arc<Node>) -> F) -> Option<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_base::info;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
+use kuorum_state::cluster::auto_join::{self, JoinObstacle};
 use kuorum_state::cluster::{Member, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
@@ -57,15 +59,52 @@ pub(crate) async fn replace_member(
         None => return Err(ReplaceError::Unchanged(Refusal::MemberNotFound)),
     };
     clear_alarms(&node).await?;
-    // An id derives from the URLs and the time in seconds. A removed id is never reused.
-    let seconds = unix_ms() / 1_000;
-    let id =
-        (seconds..).map(|seconds| MemberId::when_added(&peer_urls, seconds)).find(|id| !node.members.was_removed(*id));
-    let id = id.expect("few members were ever removed");
+    let id = new_id(&node, &peer_urls);
     // A voter comes back as a voter. With an odd number of voters, that does not raise the quorum.
     let change = MemberChange::Add { id, peer_urls, is_learner, learners_max: node.rules.learners_max };
     propose_change(&node, change, |_| Ok(())).await?;
     Ok(id)
+}
+
+/// Adds a learner at these URLs, in the place of the member that is there, if any. Returns its id, which no request has got before.
+///
+/// Only the leader does that: a member that takes part in Raft may be cut off from any other one.
+pub(crate) async fn join_as_learner(node: &Node, name: &str, peer_urls: &[String]) -> Result<MemberId> {
+    let mut peer_urls = checked_urls(peer_urls)?;
+    peer_urls.sort();
+    // Each URL may be that of another member.
+    for _ in 0..=peer_urls.len() {
+        if !node.consensus.status().is_leader {
+            return Err(Refusal::NotLeader);
+        }
+        node.consensus.read_barrier().await?;
+        clear_alarms(node).await?;
+        let id = new_id(node, &peer_urls);
+        let is_connected = |id| id == node.header_fields.member_id || node.peers.connected_for(id).is_some();
+        let next =
+            auto_join::next_change(&node.members.list(), (id, &peer_urls), node.rules.learners_max, is_connected);
+        let change = next.map_err(|obstacle| match obstacle {
+            JoinObstacle::Connected(id) => Refusal::Invalid(format!("member {id} still answers at these peer URLs")),
+            JoinObstacle::NoQuorum => Refusal::Unhealthy,
+        })?;
+        let MemberChange::Remove(former) = change else {
+            propose_change(node, change, |_| Ok(())).await?;
+            info!("auto-join: added a learner", name = name, "remote-peer-id" = id.to_string());
+            return Ok(id);
+        };
+        let member = node.members.get(former).ok_or(Refusal::ReconfigurationPending)?;
+        check_name(&member, name)?;
+        // A leader that has just started may not have dialled the member yet.
+        propose_change(node, change, |node| check(node, &node.members.list(), &member)).await?;
+        info!("auto-join: removed a member whose data is lost", name = name, "remote-peer-id" = former.to_string());
+    }
+    Err(Refusal::ReconfigurationPending)
+}
+
+/// An id derives from the URLs and the time in seconds. A removed id is never reused.
+fn new_id(node: &Node, peer_urls: &[String]) -> MemberId {
+    let mut ids = (unix_ms() / 1_000..).map(|seconds| MemberId::when_added(peer_urls, seconds));
+    ids.find(|id| !node.members.was_removed(*id)).expect("few members were ever removed")
 }
 
 /// Refuses to remove the wrong member: members that have swapped addresses keep their names. A request without a name is not
@@ -93,7 +132,7 @@ fn check(node: &Node, members: &[Member], member: &Member) -> Result<()> {
 }
 
 /// Clears the CORRUPT alarms of removed members, which would block all writes forever.
-async fn clear_alarms(node: &Node) -> Result<()> {
+pub(super) async fn clear_alarms(node: &Node) -> Result<()> {
     for alarm in node.alarms.list(AlarmType::Corrupt.into()) {
         if node.members.was_removed(MemberId(alarm.member_id)) {
             let action = alarm_request::AlarmAction::Deactivate.into();

@@ -1,0 +1,72 @@
+//! Answers on the peer URLs of a member that has no data yet.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use kuorum_base::budget::Budget;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::client::ClientState;
+use super::establish::{Established, establish};
+use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
+
+/// The open connections of one listener, and how long each may last.
+const CONNECTIONS_MAX: usize = 64;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+type BodyFn<'a> = &'a (dyn Fn() -> String + Sync);
+
+impl BoundListeners {
+    /// Runs `work`. Meanwhile each HTTP request to a peer URL gets the status 503 with this body, and Raft connections are closed.
+    ///
+    /// # Errors
+    /// If the OS can't start a thread.
+    pub fn while_unavailable<T>(&self, body: BodyFn<'_>, work: impl FnOnce() -> T) -> io::Result<T> {
+        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+        let serve = move || {
+            let peers = self.listeners.iter().filter(|(_, endpoint)| endpoint.role == ListenerRole::Peer);
+            let serving = futures::future::join_all(peers.map(|(listener, endpoint)| {
+                stream::repeat(()).then(|()| listener.accept()).for_each_concurrent(
+                    CONNECTIONS_MAX,
+                    move |accepted| async move {
+                        match accepted {
+                            Ok(accepted) => drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, body)).await),
+                            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                        }
+                    },
+                )
+            }));
+            self.runtime.block_on(futures::future::select(serving, stopped));
+        };
+        std::thread::scope(|scope| {
+            let _stop = stop;
+            std::thread::Builder::new().name("accept".into()).spawn_scoped(scope, serve).map(|_| work())
+        })
+    }
+}
+
+async fn answer(
+    (socket, address): (std::net::TcpStream, SocketAddr),
+    endpoint: &ListenEndpoint,
+    body: BodyFn<'_>,
+) -> Option<()> {
+    let client = ClientState::new(address, endpoint.role, Budget::new(1));
+    let Established::Http(socket, _) = establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? else {
+        return None;
+    };
+    let respond = service_fn(|_| {
+        let mut response = Response::new(body());
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), respond).await.ok()
+}

@@ -1,0 +1,144 @@
+//! Members that find their place by themselves, and that put off a stop which would cost the quorum.
+
+use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+use std::time::Duration;
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::clock::Deadline;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::member::Member;
+use kuorum_tests::subject::Subject;
+
+use crate::second_cluster::wipe;
+use crate::strangers::says;
+use crate::{block_on, get};
+
+const DONE_WITHIN: Duration = Duration::from_secs(120);
+
+async fn write(cluster: &Cluster) {
+    cluster.client(0).put_for_sure(pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() }).await;
+}
+
+/// Waits until the first `count` members are the voters, and serve the key.
+async fn settles(cluster: &Cluster, count: usize) {
+    let deadline = Deadline::after(DONE_WITHIN);
+    for member in &cluster.members[..count] {
+        let serves = async || {
+            let listed =
+                member.client().cluster.member_list(pb::MemberListRequest { linearizable: true }).await.ok()?;
+            assert_eq!(get(&mut member.client(), "k", false).await.ok()?, "v");
+            (listed.into_inner().members.iter().filter(|it| !it.is_learner).count() == count).then_some(())
+        };
+        while tokio::time::timeout(Duration::from_secs(10), serves()).await != Ok(Some(())) {
+            assert!(!deadline.has_passed(), "{}", member.log_tail());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+#[test]
+fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+        write(&cluster).await;
+        let founders = cluster.ids().await;
+        wipe(&mut cluster.members[0]);
+        cluster.members[0].start();
+        settles(&cluster, 3).await;
+        cluster.members[1].kill();
+        fs::remove_dir_all(cluster.members[1].data_dir().join("member/wal")).unwrap();
+        cluster.members[1].start();
+        settles(&cluster, 3).await;
+        assert_eq!(Vec::from_iter(cluster.ids().await.iter().map(|id| founders.contains(id))), [false, false, true]);
+        assert!(!cluster.members[1].log().contains("not part of the data directory"));
+
+        let [empty @ .., last] = &mut cluster.members[..] else { unreachable!() };
+        last.kill();
+        empty.iter_mut().for_each(wipe);
+        empty.iter_mut().for_each(Member::start);
+        empty.iter().for_each(|member| says(member, "waiting for a running member"));
+        last.start();
+        empty.iter().for_each(|member| says(member, "waiting for a leader with a quorum"));
+        assert!(empty.iter().all(|member| !member.data_dir().join("member/wal").exists()));
+        last.kill();
+        last.flags.push("--force-new-cluster".to_owned());
+        last.start();
+        settles(&cluster, 3).await;
+    });
+}
+
+#[test]
+fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
+    block_on(async {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("members");
+        let mut cluster =
+            Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
+        let lines = Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}\r\n", it.name, it.peer_url())));
+        let desire = |count: usize| fs::write(&file, format!("\u{feff}{}", lines[..count].concat())).unwrap();
+        desire(3);
+        cluster.start().await;
+        cluster.members[2].kill();
+        cluster.members[1].signal("TERM");
+        says(&cluster.members[1], "the stop waits");
+        write(&cluster).await;
+        assert!(cluster.members[1].is_running());
+
+        desire(1);
+        assert!(cluster.members[1].exited_within(DONE_WITHIN).unwrap().success());
+        settles(&cluster, 1).await;
+        // Both still have their data, and one does not know that it was removed.
+        desire(3);
+        cluster.members[1..].iter_mut().for_each(Member::start);
+        settles(&cluster, 3).await;
+
+        cluster.members.iter().for_each(|member| member.signal("TERM"));
+        assert!(cluster.members.iter_mut().all(|member| member.exited_within(DONE_WITHIN).unwrap().success()));
+    });
+}
+
+#[test]
+fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
+    block_on(async {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().display();
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&format!("--backup-dir={dir}")]).await;
+        let back_up = async |cluster: &Cluster| {
+            write(cluster).await;
+            let mut command = Command::new(Subject::kuorum().binary);
+            let output =
+                command.args(["backup", "now", "--endpoints", &cluster.members[0].endpoint()]).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        back_up(&cluster).await;
+        for member in &mut cluster.members {
+            wipe(member);
+            member.flags.push(format!("--restore-from={dir}"));
+        }
+        cluster.members[..2].iter_mut().for_each(Member::start);
+        cluster.members[0].ready().await;
+        back_up(&cluster).await;
+        cluster.members[2].start();
+        settles(&cluster, 3).await;
+    });
+}
+
+#[test]
+fn systemd_is_told_to_wait_while_there_is_no_quorum() {
+    let member = &mut Cluster::new(&Subject::kuorum(), 3, &[]).members[0];
+    let path = member.home().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    member.wrapper = vec!["env".into(), format!("NOTIFY_SOCKET={}", path.display()).into()];
+    member.start();
+    says(member, "recovered the WAL");
+    let (mut message, deadline) = ([0; 64], Deadline::after(DONE_WITHIN));
+    while systemd.recv(&mut message).is_ok() {}
+    while systemd.recv(&mut message).is_err() {
+        assert!(!deadline.has_passed(), "systemd would end the start");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    assert!(message.starts_with(b"EXTEND_TIMEOUT_USEC="));
+}

@@ -9,6 +9,7 @@
 //! - `environment` is the environment of a Raft round. `snapshots` has Raft snapshots in transit.
 //! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
 //! - `network` and `faults` inject faults. `world::upgrade` mixes builds, and raises the feature level.
+//!   `world::data_loss` has members that lose their data, and join again.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which

@@ -20,6 +20,9 @@ const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 /// Every seed that is a multiple of this mixes builds.
 pub(super) const MIXED_EVERY: u64 = 3;
 
+/// The seeds in which members lose their data, and join again by themselves.
+pub(super) const DATA_LOSS_SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(super) struct RunParams {
@@ -39,6 +42,7 @@ pub(super) struct RunParams {
     pub(super) pre_vote: bool,
     /// Whether members are added and removed.
     pub(super) changes_members: bool,
+    pub(super) loses_data: bool,
     /// Whether members run builds of different feature levels, and the level is raised. Otherwise it stays 0.
     pub(super) mixes_builds: bool,
     /// Shortest and longest pause of the operator between two steps, in microseconds.
@@ -61,8 +65,9 @@ pub(super) struct RunParams {
 impl RunParams {
     pub(super) fn draw(seed: u64, random: &mut Random) -> Self {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
+        let loses_data = DATA_LOSS_SEEDS.contains(&seed);
         Self {
-            members: random.pick(&[1, 3, 3, 3, 5, 4]),
+            members: random.pick(&[if loses_data { 5 } else { 1 }, 3, 3, 3, 5, 4]),
             clients: random.pick(&[2, 3, 5]),
             watchers: random.pick(&[1, 2, 3]),
             keys: random.pick(&[2, 5, 12]),
@@ -73,7 +78,8 @@ impl RunParams {
             slow_permille: random.pick(&[0, 10, 60]),
             fault_ms: random.pick(&[1_000, 2_500, 6_000]),
             pre_vote: random.permille(700),
-            changes_members: random.permille(500),
+            changes_members: random.permille(500) && !loses_data,
+            loses_data,
             mixes_builds: seed.is_multiple_of(MIXED_EVERY),
             operator_us,
             plugins_permille,

@@ -26,6 +26,7 @@ pub(super) struct PolicyModel {
     pub(super) epoch: u64,
     /// Whether each member is a learner.
     members: BTreeMap<u64, bool>,
+    peer_urls: BTreeMap<u64, Vec<String>>,
     removed: BTreeSet<u64>,
     /// Oldest first.
     components: Vec<Bytes>,
@@ -54,9 +55,10 @@ impl PolicyModel {
         let id = change.id().0;
         let known = self.members.get(&id).copied();
         let refused = match change {
-            MemberChange::Add { is_learner, learners_max, .. } => {
+            MemberChange::Add { is_learner, learners_max, peer_urls, .. } => {
+                let is_taken = self.members.keys().any(|other| self.peer_urls.get(other) == Some(peer_urls));
                 let learners = self.members.values().filter(|is_learner| **is_learner).count();
-                known.is_some() || (*is_learner && learners >= *learners_max)
+                known.is_some() || is_taken || (*is_learner && learners >= *learners_max)
             }
             MemberChange::Promote(_) => known != Some(true) || !self.has_prepared(id),
             MemberChange::Remove(_) => {
@@ -69,7 +71,10 @@ impl PolicyModel {
             return Err(Refused);
         }
         match change {
-            MemberChange::Add { is_learner, .. } => drop(self.members.insert(id, *is_learner)),
+            MemberChange::Add { is_learner, peer_urls, .. } => {
+                self.members.insert(id, *is_learner);
+                self.peer_urls.insert(id, peer_urls.clone());
+            }
             MemberChange::Promote(_) => drop(self.members.insert(id, false)),
             MemberChange::Remove(_) => {
                 self.members.remove(&id);

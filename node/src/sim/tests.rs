@@ -73,6 +73,16 @@ fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
 }
 
 #[test]
+fn members_that_lose_their_data_join_again_and_found_no_second_cluster() {
+    let joins = plan::DATA_LOSS_SEEDS.take(60).map(|seed| {
+        let mut world = World::new(seed, false);
+        assert_eq!(run_world(&mut world).violation, None, "seed {seed}");
+        world.machines.joins
+    });
+    assert!(joins.sum::<u64>() > 60);
+}
+
+#[test]
 fn a_seed_replays_to_the_byte() {
     for seed in [8, 9] {
         let (first, second) = (run(seed, true).trace, run(seed, true).trace);

@@ -5,6 +5,7 @@
 //! concurrently.
 
 mod convergence;
+mod data_loss;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -98,6 +99,8 @@ pub(super) enum SimEvent {
     Client(usize),
     Watcher(usize),
     Operator,
+    /// A step of `--auto-join` on one machine.
+    AutoJoin,
     Upgrade(Option<upgrade::Finalizing>),
     Fault(FaultEnd),
     NextFault,
@@ -131,6 +134,7 @@ pub(super) struct World {
     clients: Vec<SimClient>,
     watchers: Vec<WatchClient>,
     operator: Operator,
+    pub(super) machines: data_loss::Machines,
     pub(super) checker: Checker,
     /// Whether faults and client requests have ended.
     is_calm: bool,
@@ -163,6 +167,7 @@ impl World {
         let ids: Vec<u64> = (1..=plan.members).collect();
         Self {
             members: ids.iter().map(|id| (*id, SimMember::new(*id, &ids, &plan))).collect(),
+            machines: data_loss::Machines::new(&ids, seed),
             operator: Operator::new(plan.members),
             clients: (1..=plan.clients as u64).map(SimClient::new).collect(),
             watchers: (0..plan.watchers).map(|_| WatchClient::new(&plan, &mut random)).collect(),
@@ -206,6 +211,9 @@ impl World {
         if self.plan.mixes_builds {
             self.schedule(3_000_000, SimEvent::Upgrade(None));
         }
+        if self.plan.loses_data {
+            self.schedule(500_000, SimEvent::AutoJoin);
+        }
         self.run_until(self.plan.storm_ms)?;
         self.calm()?;
         // Run until the cluster has converged, and for at least `CALM_MIN_MS`.
@@ -215,6 +223,7 @@ impl World {
             self.run_until(until_ms)?;
             match self.check_calm() {
                 Err(_) if until_ms < end_ms => until_ms += CALM_MIN_MS,
+                Err(_) if self.is_quorum_lost_for_good() => return Ok(()),
                 Err(violation) => return Err(violation),
                 Ok(()) => return self.check_lonely(until_ms + LONELY_AFTER_MS),
             }
@@ -265,6 +274,7 @@ impl World {
             SimEvent::Gone { .. } => Ok(()),
             SimEvent::Client(number) => self.client_turn(number),
             SimEvent::Watcher(number) => self.watcher_turn(number),
+            SimEvent::AutoJoin => self.auto_join_turn(),
             SimEvent::Operator => self.operator_turn(),
             SimEvent::Upgrade(finalizing) => self.upgrade_turn(finalizing),
             SimEvent::Fault(fault) => self.end_fault(fault),
@@ -575,6 +585,8 @@ impl World {
             && !self.members.contains_key(&id.0)
         {
             self.members.insert(id.0, SimMember::new(id.0, &[], &self.plan));
+            // With --auto-join it exists only once its machine has learned the id.
+            self.member(id.0).is_gone = self.plan.loses_data;
             let in_us = self.random.between(JOIN_US.0, JOIN_US.1);
             self.schedule(in_us, SimEvent::Fault(FaultEnd::Start(id.0)));
         }

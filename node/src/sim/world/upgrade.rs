@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    fn running(&self, id: u64) -> Option<&Process> {
+    pub(super) fn running(&self, id: u64) -> Option<&Process> {
         self.members.get(&id)?.process.as_ref()
     }
 }

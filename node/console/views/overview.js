@@ -61,7 +61,7 @@ function Health({ status, isStale }) {
     return html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}<//>`;
   });
   return html`<div class="heading">
-      <h1><i class="dot ${health}" />${title ?? 'The cluster is failing requests'}</h1>
+      <h1><i class="dot ${health}" />${title ?? `${problems[0]?.code === 'no-quorum' ? 'This member' : 'The cluster'} is failing requests`}</h1>
       <span class="muted">cluster ${hexId(status.cluster_id)}</span>
     </div>
     ${notices}`;

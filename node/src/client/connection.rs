@@ -85,11 +85,18 @@ impl MemberConnection {
             let connection = Self::connect(members, endpoint).await?;
             connection.serves().await.map(|serves| (connection, serves))
         };
-        let finish = race(&members.endpoints, attempt).await;
-        let failures: String = finish.failures.iter().map(|failure| format!("; {failure}")).collect();
-        let (mut connection, _) = finish.first()?;
-        connection.log_in().await.map_err(|error| anyhow!("{error:#}{failures}"))?;
-        Ok(connection)
+        let mut endpoints = members.endpoints.clone();
+        loop {
+            let finish = race(&endpoints, &attempt).await;
+            let failures: String = finish.failures.iter().map(|failure| format!("; {failure}")).collect();
+            let (mut connection, serves) = finish.first()?;
+            endpoints.retain(|endpoint| *endpoint != connection.endpoint);
+            match connection.log_in().await {
+                // A disk that hangs shows only at a write, which a login is.
+                Err(error) if error.is::<NoLogin>() && serves && !endpoints.is_empty() => {}
+                login => return login.map(|()| connection).map_err(|error| anyhow!("{error:#}{failures}")),
+            }
+        }
     }
 
     pub(crate) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
@@ -122,7 +129,12 @@ impl MemberConnection {
     /// Logs in, if the environment names a user. Fails with [`NoLogin`] without a quorum.
     pub(crate) async fn log_in(&mut self) -> Result<()> {
         let token = tokio::select! {
-            token = self.in_time(login::from_environment(&self.channel)) => token??,
+            token = self.in_time(login::from_environment(&self.channel)) => match token? {
+                Err(error) if error.to_string().contains("etcdserver: request timed out") => {
+                    return Err(NoLogin(self.endpoint.clone()).into());
+                }
+                token => token?,
+            },
             identity = self.until_stalled() => match identity.auth_enabled {
                 true => return Err(NoLogin(self.endpoint.clone()).into()),
                 false => TokenInterceptor::default(),

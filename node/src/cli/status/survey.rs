@@ -1,6 +1,7 @@
 //! Gets the status from the endpoint that knows best. A member that is cut off sees a lost quorum where there is none.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use kuorum_api::service::monitor::shell_word;
@@ -10,7 +11,11 @@ use tonic::Code;
 
 use crate::client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use crate::client::login::USER_VARIABLE;
+use crate::client::output;
 use crate::client::race::{Candidate, race};
+
+/// The time after which the wait for a first answer is explained.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 struct View {
     status: ClusterStatusResponse,
@@ -44,7 +49,19 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<(ClusterStatusR
         let unreached = status.members.iter().filter(|member| !member.is_reachable);
         Ok(View { unreached: unreached.flat_map(|member| members.usable(&member.client_urls)).collect(), status })
     };
-    let mut finish = race(&members.endpoints, attempt).await;
+    let mut racing = std::pin::pin!(race(&members.endpoints, attempt));
+    let mut finish = match tokio::time::timeout(SILENCE_MAX, &mut racing).await {
+        Ok(finish) => finish,
+        Err(_) => {
+            if cluster_id.get() == 0 {
+                output::say(
+                    "no answer yet: a member may be paused, or have had no quorum since its start, as the first one of a \
+                     takeover. Then only its log and --listen-metrics-urls tell more: start the other members",
+                );
+            }
+            racing.await
+        }
+    };
     finish
         .answers
         .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|it| it.is_reachable).count()));
@@ -63,7 +80,7 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusRespo
     match connection.in_time(MonitorClient::new(connection.service.clone()).status(request)).await? {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => {
-            Err(anyhow!("{url} runs a build without this command: upgrade it, or name an upgraded member"))
+            Err(anyhow!("{url} runs a build without this command, or etcd: upgrade it, or name an upgraded member"))
         }
         Err(status) => Err(connection.error_of(&status)),
     }
@@ -71,8 +88,8 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusRespo
 
 /// All that a member without a quorum tells a caller who can't log in.
 fn without_login(text: String) -> ClusterStatusResponse {
-    let advice = "start the members that are down, and check the network and the disks; the metric kuorum_problem names the cause, \
-        and root's client certificate needs no login";
+    let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, and check the \
+        network and the disks; the metric kuorum_problem names the cause, and root's client certificate needs no login";
     let (severity, code) = (Severity::Critical.into(), "no-quorum".to_owned());
     let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned() };
     ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }

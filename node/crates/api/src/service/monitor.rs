@@ -198,13 +198,14 @@ pub(crate) async fn identity(
     caller: Arc<Caller>,
     request: IdentityRequest,
 ) -> Result<IdentityResponse> {
-    let is_stalled =
-        if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
+    let (health, problem) = node.monitor.health().unzip();
+    // Reads go on while disks hang.
+    let is_stalled = problem.iter().flatten().any(|problem| problem.code == "stalled")
+        || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
     let permit = users::permit(&node, &caller, |_, _| Ok(())).await?;
     let (auth_enabled, refuses_calls) = (node.users.auth.is_enabled(), node.is_learner() || node.is_corrupt());
     let public = IdentityResponse { auth_enabled, is_stalled, refuses_calls, ..IdentityResponse::default() };
     let member = node.members.get(node.header_fields.member_id).as_ref().map(label).unwrap_or_default();
-    let (health, problem) = node.monitor.health().unzip();
     let describe = move || {
         if permit.limited_user().is_some_and(Author::is_anonymous) {
             return Ok(public);
@@ -314,7 +315,12 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let (raft, sizes, store, uptime_ms) =
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
+    let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
+    let (connected, unconnected) =
+        others.map(|other| other.id.0).partition(|id| node.peers.connected_for(MemberId(*id)).is_some());
     Ok(MemberReport {
+        connected,
+        unconnected,
         corruption: node.repair.corruption(),
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),

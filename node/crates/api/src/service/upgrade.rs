@@ -199,7 +199,7 @@ fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError
                 build.level_max
             ),
             None if member.is_reachable => "runs an old build: restart it with the new one".to_owned(),
-            None => "is unreachable: start it with the new build and without --max-feature-level, or remove it from the cluster".to_owned(),
+            None => "is unreachable: start it with the new build and without --max-feature-level, or remove it from the cluster while the others have a quorum".to_owned(),
         };
         Some(format!("{} {advice}", label(member)))
     };

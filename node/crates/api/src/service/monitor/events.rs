@@ -88,6 +88,8 @@ pub(super) async fn observe(node: &Node, opened: impl Future<Output = ()>) {
                     node.monitor.events.record(key.0, text.clone());
                 }
             }
+            // A leader that is out of sight for a while is not elected again.
+            known.extend(before.remove_entry(&("election", String::new())));
             let ended = before.into_iter().filter_map(|((kind, _), (_, end))| Some((kind, end?)));
             ended.for_each(|(kind, text)| node.monitor.events.record(kind, text));
         }

@@ -76,7 +76,7 @@ impl Monitor {
     /// unless it may be the one that is cut off.
     pub(super) fn publish(&self, status: &ClusterStatusResponse) {
         let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);
-        let is_silent = |name| status.members.iter().any(|member| member.name == name && member.report.is_none());
+        let is_silent = |name: &str| status.members.iter().any(|member| member.name == name && member.report.is_none());
         let exported = status.problems.iter().filter(|it| {
             it.member.is_empty() || it.member == own || (is_silent(it.member.as_str()) && problems::has_quorum(status))
         });
@@ -85,7 +85,13 @@ impl Monitor {
         let is_bad = |problem: &&Problem| problem.severity() >= Severity::Warning;
         // Alarms have events of their own.
         let bad = exported.into_iter().filter(is_bad).filter(|problem| !problem.code.starts_with("alarm"));
-        let now: BTreeSet<_> = bad.map(|problem| (problem.code.clone(), problem.member.clone())).collect();
+        let mut now: BTreeSet<_> = bad.map(|problem| (problem.code.clone(), problem.member.clone())).collect();
+        // These are only left out for a worse problem, and have not ended.
+        let is_hidden = |(code, member): &&(String, String)| {
+            (is_silent(member) && !problems::has_quorum(status))
+                || (code == "quota" && status.alarms.iter().any(|it| it.alarm == "NOSPACE"))
+        };
+        now.extend(memory.problems.iter().filter(is_hidden).cloned());
         for problem @ (code, member) in now.symmetric_difference(&memory.problems) {
             let change = if now.contains(problem) { "began" } else { "ended" };
             self.events

@@ -58,6 +58,8 @@ const WATCH_LAG_MS_MAX: u64 = 3_000;
 /// One slow fsync decides the p99 of an idle member, so this is a note. From the second value on, elections are at risk.
 const FSYNC_NOTE_US: u32 = 100_000;
 const FSYNC_WARNING_US: u32 = 500_000;
+/// The time after a start within which members dial each other.
+const CONNECT_MS_MAX: u64 = 10_000;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
@@ -113,7 +115,7 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
         let text = format!("this member reaches {reached} of {all} voters, which is no quorum: its requests fail");
         let advice = format!(
             "start {silent}, or restore the network; this member can't tell whether it is only cut off itself, so change no \
-            member before {} has asked them all",
+            member before {} has asked them all; only if they are lost for good, follow \"Recover from quorum loss\" in the manual",
             remedies.at(voters(status), "kuorum status")
         );
         return Some(problem(Critical, "no-quorum", text, advice));
@@ -225,7 +227,12 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus) -> Problem {
     if member.seen_ms > 0 {
         advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
     }
-    if remedies.commits {
+    let reaches = |other: &&MemberStatus| other.report.as_ref().is_some_and(|it| it.connected.contains(&member.id));
+    if let Some(other) =
+        remedies.status.members.iter().filter(|other| other.id != remedies.status.member_id).find(reaches)
+    {
+        advice += &format!("; {} is still connected to it", other.name);
+    } else if remedies.commits {
         advice += &format!("; only if it is lost for good, remove it with {}", remedies.replace(member));
     }
     problem(Warning, "member-unreachable", "does not answer", advice)
@@ -244,6 +251,13 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
             format!("check its network to the leader, and {check_disk}")
         };
         all.push(problem(Warning, "member-stalled", text, advice));
+    }
+    let has_dialled = |other: &&MemberStatus| {
+        other.report.as_ref().is_some_and(|it| it.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX)
+    };
+    for other in status.members.iter().filter(has_dialled).filter(|it| report.unconnected.contains(&it.id)) {
+        let advice = format!("check its network to {}", other.peer_urls.join(","));
+        all.push(problem(Warning, "member-unreachable", format!("does not reach {}, which runs", other.name), advice));
     }
     if member.lag > LAG_MAX {
         let advice = format!("it may be catching up after a start; if this lasts, check its network, and {check_disk}");
@@ -320,8 +334,10 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
         ));
     }
     let watcher = report.slowest_watcher.as_ref().filter(|watcher| watcher.lag_ms >= WATCH_LAG_MS_MAX)?;
-    let (address, cause) =
-        (&watcher.caller.as_ref()?.address, if watcher.is_stalled { "does not read" } else { "is catching up" });
+    let (address, cause) = (
+        &watcher.caller.as_ref()?.address,
+        if watcher.is_stalled { "does not read, or too slowly" } else { "is catching up" },
+    );
     let (seconds, revisions, port) = (watcher.lag_ms / 1_000, watcher.revisions, watcher.port);
     let text = format!(
         "has a watcher that is {seconds} s and {revisions} revisions behind: its client at {address}, port {port}, {cause}"
@@ -387,7 +403,7 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
     let (BackupReport { trouble, loss, gaps, held, .. }, mut all) = (report, Vec::new());
     let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
     if !trouble.is_empty() {
-        let advice = remedies.with_quorum(format!("check the backup target, then run {}", backup("now")));
+        let advice = format!("check the backup target, then run {}", backup("now"));
         all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
     }
     if !loss.is_empty() {
@@ -425,17 +441,12 @@ fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
     let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
     let now = remedies.at(takers, "kuorum backup now");
     let Some(last) = &status.last_backup else {
-        return Some(problem(
-            Note,
-            "no-backup-yet",
-            "there is no backup yet",
-            remedies.with_quorum(format!("run {now}")),
-        ));
+        return Some(problem(Note, "no-backup-yet", "there is no backup yet", format!("run {now}")));
     };
     let has_changed = reports().any(|report| report.revision > last.revision);
     (has_changed && status.now_ms.saturating_sub(last.taken_ms) > BACKUP_AGE_MS_MAX).then(|| {
         let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
-        problem(Warning, "backup-old", text, remedies.with_quorum(format!("run {now}, and check the schedule")))
+        problem(Warning, "backup-old", text, format!("run {now}, and check the schedule"))
     })
 }
 
@@ -512,6 +523,11 @@ mod tests {
         assert_eq!(check(|status| second(status).is_disk_full = true), "Critical disk-full n2");
         assert_eq!(check(|status| second(status).fsync_p99_us = 600_000), "Warning slow-disk n2");
         assert_eq!(check(|status| second(status).revision = 9), "Warning backup-old");
+        let cut = |status: &mut ClusterStatusResponse| {
+            status.members.iter_mut().for_each(|member| member.report.as_mut().unwrap().uptime_ms = CONNECT_MS_MAX);
+            second(status).unconnected.push(3);
+        };
+        assert_eq!(check(cut), "Warning member-unreachable n2");
         let failed = Some(BackupReport { trouble: "no space".into(), ..BackupReport::default() });
         assert_eq!(check(|status| second(status).backups = failed), "Warning backup-failed n2");
         let alarm = ClusterAlarm { alarm: "NOSPACE".into(), member_id: 3 };

@@ -2,7 +2,7 @@
 # Usage: build.sh BINARY DIRECTORY
 #
 # Makes the tarball, the .deb, the OCI image and the Helm chart of a binary for this machine's architecture. It needs Debian or
-# Ubuntu, but neither root nor the network. The same binary, source and system packages give the same bytes.
+# Ubuntu, and Go with its module proxy, but not root. The same binary, source and system packages give the same bytes.
 set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C TZ=UTC
@@ -12,6 +12,7 @@ umask 022
 readonly IMAGE_USER=65532
 # kubeadm appends /etcd to a repository. No runtime looks for a name below localhost in a public registry.
 readonly IMAGE_NAME=localhost/kuorum/etcd
+readonly GO=${GO:-go}
 readonly GZIP_LEVEL=${GZIP_LEVEL:-9}
 
 fail() {
@@ -24,6 +25,7 @@ check_tools() {
   for tool in dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev strip:binutils; do
     command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing: on Debian or Ubuntu, install ${tool#*:}"
   done
+  command -v "$GO" >/dev/null || fail "the image needs Go, to build etcdctl and etcdutl: run make setup"
   [ -d /usr/share/ca-certificates/mozilla ] || fail "the image needs CA certificates: install ca-certificates"
 }
 
@@ -105,12 +107,29 @@ make_deb() {
   dpkg-deb --root-owner-group -Zgzip "-z$GZIP_LEVEL" --build "$tree" "$made/kuorum_${version}_$architecture.deb" >/dev/null
 }
 
+# Builds etcd's own tools at the version that the suites use, and adds the licence of each module that is linked into them.
+stage_etcd_tools() ( # stage_etcd_tools DIRECTORY
+  local licences=$1/usr/share/doc/etcd-tools tools=(go.etcd.io/etcd/etcd{ctl,utl}/v3) modules module source
+  cd "$root/tests/oracle"
+  export CGO_ENABLED=0
+  "$GO" build -trimpath -buildvcs=false -ldflags=-s -o "$1/usr/local/bin/" "${tools[@]}"
+  modules=$("$GO" list -deps -f '{{with .Module}}{{.Path}} {{.Dir}}{{end}}' "${tools[@]}" | sort -u)
+  while read -r module source; do
+    find "$source" -maxdepth 1 -type f \( -iname 'licen[sc]e*' -o -iname 'copying*' -o -iname 'notice*' \) \
+      -exec install -D -m 644 -t "$licences/$module" {} +
+    [ -d "$licences/$module" ] || fail "the Go module $module has no licence file"
+  done <<<"$modules"
+  # Go's runtime has the same licence. Not every toolchain ships the file.
+  install -D -m 644 -t "$licences/go" "$licences/golang.org/x/sys/LICENSE"
+)
+
 stage_image() { # stage_image DIRECTORY
   local tree=$1 libraries library package
   mkdir -p "$tree"/{dev,etc/ssl/certs,proc,sys,tmp,usr/local/bin,var/lib/dpkg/status.d}
   chmod 1777 "$tree/tmp"
   cp "$prefix/bin/kuorum" "$tree/usr/local/bin"
   ln -s kuorum "$tree/usr/local/bin/etcd"
+  stage_etcd_tools "$tree"
   install -D -m 644 -t "$tree/usr/share/doc/kuorum" "$root/LICENSE" "$root"/node/console/vendor/LICENSE-*
 
   libraries=$(ldd "$binary" | grep -o '/[^ ]*')

@@ -100,6 +100,9 @@ def check_image(packages: Path, scratch: Path) -> None:
         description = chart.extractfile("kuorum/Chart.yaml")
         assert description and f"appVersion: {docker['RepoTags'][0].split(':')[1]}\n".encode() in description.read()
     as_root = ["--map-root-user"] if os.getuid() else []
+    for tool in ["etcdctl", "etcdutl"]:
+        assert f"{tool} version: 3.7" in run("unshare", *as_root, f"--root={root}", f"/usr/local/bin/{tool}", "version")
+        assert (root / f"usr/share/doc/etcd-tools/go.etcd.io/etcd/{tool}/v3/LICENSE").is_file()
     check_put(["unshare", *as_root, f"--root={root}", "/usr/local/bin/etcd"], scratch / "image.log", Path("/var/lib/etcd"))
 
 

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::member::Member;
+use kuorum_tests::ports::free_ports;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, oracle};
 
@@ -283,6 +285,56 @@ fn directories_may_be_mount_points() {
             site.kuorum_serves("1", "2").await;
             assert!(site.path("member/store").is_dir() && !site.path("member/snap/db").exists());
             site.kuorum_serves("2", "3").await;
+        }
+    });
+}
+
+/// The steps of "Roll back to etcd" in the manual, under a writer that nobody has stopped.
+#[test]
+fn the_way_back_with_the_current_data_loses_no_write() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+        let (mut client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::channel());
+        let writer = tokio::spawn(async move {
+            for key in (0_u64..).map(|number| number.to_string()) {
+                if put(&mut client, &key, "v").await.is_ok() {
+                    acknowledge.send(key).unwrap();
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        });
+        let mut keys = Vec::new();
+        while keys.len() < 20 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            keys.extend(acknowledged.try_iter());
+        }
+        let ports = Vec::from_iter(cluster.members.iter().map(|member| member.client_port));
+        for member in &mut cluster.members {
+            member.kill();
+            member.client_port = free_ports().0;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        cluster.start().await;
+        let file = cluster.members[0].home().join("last.db");
+        assert!(etcdctl(&cluster.members[0].endpoint(), &["snapshot", "save", file.to_str().unwrap()]).success);
+        for (member, port) in cluster.members.iter_mut().zip(ports) {
+            member.kill();
+            fs::rename(member.data_dir(), member.home().join("kuorum")).unwrap();
+            let mut restore = Command::new(oracle("etcdutl"));
+            restore.args(["snapshot", "restore"]).arg(&file).arg("--data-dir").arg(member.data_dir());
+            restore.args(["--name", &member.name, "--initial-advertise-peer-urls", &member.peer_url()]);
+            let output = restore
+                .args(member.flags.iter().filter(|flag| flag.starts_with("--initial-cluster=")))
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+            (member.subject, member.client_port) = (Subject::etcd(), port);
+        }
+        cluster.start().await;
+        writer.abort();
+        let mut client = cluster.client(0);
+        for key in keys.into_iter().chain(acknowledged.try_iter()) {
+            assert_eq!(get(&mut client, &key, false).await.unwrap(), "v", "{key}");
         }
     });
 }

@@ -81,7 +81,7 @@ builtins-test: wasm-present
 PACKAGE_BIN ?=
 PACKAGE_DIR ?= $(TARGET)/packages
 
-package:
+package: go-present
 	$(if $(PACKAGE_BIN),,$(CARGO) build --release --locked --package kuorum --bin kuorum)
 	node/packaging/build.sh "$(or $(PACKAGE_BIN),$(TARGET)/release/kuorum)" "$(PACKAGE_DIR)"
 
@@ -94,11 +94,6 @@ CONSOLE ?=
 
 console-test:
 	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/clients/console.py $(CONSOLE)
-
-# The image under kubeadm's manifest, and the Helm chart on a real kube-apiserver: a minute. Says what it needs. Never part of
-# `make test`.
-deployment-test: compile oracle
-	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/deployments.py
 
 # The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs. Never part of `make test`.
 kubernetes-rules: compile
@@ -145,7 +140,7 @@ unit:
 	$(CARGO) test $(RULES_FLAGS)
 
 # More simulation seeds than the unit tests run; about 10 ms each. Stops at the first seed that violates an invariant and says
-# how to replay it.
+# how to replay it. With SEEDS=1000000..1010000, members lose their data and join again.
 SEEDS ?= 0..10000
 
 sim:
@@ -200,6 +195,12 @@ PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: compile $(PREVIOUS_BIN)
 	KUORUM_BIN=$(KUORUM_BIN) $(TARGET)/debug/upgrade $(PREVIOUS_BIN)
+
+# The image under kubeadm, and the Helm chart on a real kube-apiserver and controllers: ten minutes. Says what it needs. Never part
+# of `make test`. DEPLOYMENTS chooses among kubeadm, helm and template.
+deployment-test: compile oracle $(PREVIOUS_BIN)
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) PATH=$(ORACLE):$$PATH \
+		tests/clients/deployments.py $(DEPLOYMENTS)
 
 $(TARGET)/releases/%/kuorum:
 	mkdir -p $(@D)/source

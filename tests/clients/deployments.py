@@ -1,93 +1,39 @@
 #!/usr/bin/env python3
-"""Runs the image of KUORUM_BIN from kubeadm's manifest, a kube-apiserver on that, and the Helm chart on the kube-apiserver.
+"""Runs the image of KUORUM_BIN under kubeadm, and the Helm chart on that kube-apiserver with the real controllers.
 
-This script stands in for the kubelet and the controllers. A pod is a chroot with a loopback address, which replaces 0.0.0.0.
+PREVIOUS is the commit of the last release, and PREVIOUS_BIN its binary. The arguments choose checks; by default all run.
 Everything runs in namespaces of its own, and ends with the script.
 """
 
 import base64
+import itertools
 import json
 import os
-import re
 import shutil
+import ssl
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 import urllib.request
 from pathlib import Path
-from typing import Any
 
+from kubeadm import WAIT_SECONDS_MAX, check_kubeadm, start_control_plane
+from kubelet import Kubelet, Object, api, claim_path
 from kuorum import Process, wait_for
-from packages import build, only, run, unpack_image
+from packages import WORKSPACE, build, only, run, unpack_image
 
-TOOLS = ["etcdctl", "helm", "ip", "kube-apiserver", "kubeadm", "kubectl", "openssl", "umoci", "unshare"]
-# kubeadm refuses 127.0.0.1. This address is on the loopback interface of the script's network namespace.
-NODE = "192.0.2.1"
-PKI = "/etc/kubernetes/pki"
-WAIT_SECONDS_MAX = 120
+TOOLS = ["etcd", "etcdctl", "helm", "ip", "kube-apiserver", "kube-controller-manager", "kubeadm", "kubectl", "openssl", "umoci", "unshare"]
+CHECKS = ["kubeadm", "helm", "template"]
 VALUES = "--set=tls.secret=tls,backup.claim=backups"
-
-Object = dict[str, Any]
-
-
-def is_ok(url: str) -> bool:
-    try:
-        urllib.request.urlopen(url, timeout=5).close()
-    except OSError:
-        return False
-    return True
-
-
-def succeeds(*command: str) -> bool:
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+LABELS = "app.kubernetes.io/name=kuorum,app.kubernetes.io/instance=kuorum"
 
 
 def refused(reason: str, *command: str | Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode != 0 and reason in done.stderr, f"{command}: {done.stderr}"
     print(f"refused: {command[-1]}")
-
-
-def get(kind: str, name: str) -> Object:
-    found: Object = json.loads(run("kubectl", "get", kind, name, "--ignore-not-found", "-o", "json") or "{}")
-    return found
-
-
-def contain(name: str, command: list[str], mounts: dict[str, Path], user: int, env: dict[str, str]) -> Process:
-    """Starts a command in the image, which is read-only."""
-    root = Path("image/rootfs").resolve()
-    steps = [f"mount --bind {root} {root}", f"mount -t proc proc {root}/proc", f"mount --rbind /dev {root}/dev"]
-    steps += [f"mkdir -p {root}{target} && mount --bind {source} {root}{target}" for target, source in mounts.items()]
-    steps += [f"mount -o remount,bind,ro {root}", 'exec "$@"']
-    variables = [f"{key}={value}" for key, value in {"PATH": "/usr/local/bin", **env}.items()]
-    enter = ["env", "-i", *variables, shutil.which("chroot"), f"--userspec={user}:{user}", root]
-    Path(f"{name}.log").unlink(missing_ok=True)
-    return Process(["unshare", "--mount", "sh", "-c", " && ".join(steps), "sh", *enter, *command], f"{name}.log")
-
-
-def start_control_plane(tag: str) -> None:
-    Path("kubeadm.yaml").write_text(
-        f"apiVersion: kubeadm.k8s.io/v1beta4\nkind: InitConfiguration\nlocalAPIEndpoint: {{advertiseAddress: {NODE}}}\n"
-        "nodeRegistration: {name: node, criSocket: 'unix:///none'}\n---\n"
-        "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n"
-        f"kubernetesVersion: {run('kubeadm', 'version', '-o', 'short').strip()}\n"
-        f"etcd: {{local: {{imageRepository: localhost/kuorum, imageTag: {tag}}}}}\n"
-    )
-    for phase in ["certs all", "kubeconfig super-admin", "etcd local", "control-plane apiserver"]:
-        run("kubeadm", "init", "phase", *phase.split(), "--config=kubeadm.yaml")
-    os.environ["KUBECONFIG"] = "/etc/kubernetes/super-admin.conf"
-    as_json = ["kubectl", "label", "--local", "a=b", "-o", "json", "-f"]
-    etcd, server = (
-        json.loads(run(*as_json, f"/etc/kubernetes/manifests/{name}.yaml"))["spec"]["containers"][0]
-        for name in ["etcd", "kube-apiserver"]
-    )
-    assert etcd["image"] == f"localhost/kuorum/etcd:{tag}"
-    Path("etcd").mkdir(0o700)
-    contain("etcd", etcd["command"], {"/var/lib/etcd": Path("etcd"), f"{PKI}/etcd": Path(f"{PKI}/etcd")}, 0, {})
-    probes = [f"http://127.0.0.1:2381{etcd[f'{kind}Probe']['httpGet']['path']}" for kind in ["startup", "liveness"]]
-    wait_for("kubeadm's probes pass", lambda: all(map(is_ok, probes)), WAIT_SECONDS_MAX)
-    Process(server["command"], "kube-apiserver.log")
-    wait_for("kube-apiserver serves from it", lambda: succeeds("kubectl", "get", "--raw=/readyz"), WAIT_SECONDS_MAX)
 
 
 def create_inputs() -> None:
@@ -104,79 +50,97 @@ def create_inputs() -> None:
         claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}
         Path("claim.json").write_text(json.dumps(claim))
         run("kubectl", "create", "-f", "claim.json")
-    hosts = "".join(f"127.0.1.{n + 1} kuorum-{n}.kuorum-members.default.svc.cluster.local\n" for n in range(3))
-    Path("image/rootfs/etc/hosts").write_text(f"{hosts}127.0.1.1 kuorum.default.svc.cluster.local\n")
+    hosts = "".join(f"127.0.1.{n + 1} kuorum-{n}.kuorum-members.default.svc.cluster.local\n" for n in range(7))
+    for image in Path("images").iterdir():
+        (image / "etc/hosts").write_text(f"{hosts}127.0.1.1 kuorum.default.svc.cluster.local\n")
     run("mount", "--bind", "image/rootfs/etc/hosts", "/etc/hosts")
 
 
-def start_pod(name: str, spec: Object, address: str = "") -> Process:
-    (container,) = spec["containers"]
-    user = spec["securityContext"]["runAsUser"]
-    volumes = {volume["name"]: volume for volume in spec["volumes"]}
-    mounts = {}
-    for mount in container["volumeMounts"]:
-        volume = volumes.get(mount["name"], {})
-        path = Path("volumes", volume.get("persistentVolumeClaim", {}).get("claimName", f"{mount['name']}-{name}"))
-        path.mkdir(parents=True, exist_ok=True)
-        os.chown(path, 0, spec["securityContext"]["fsGroup"])
-        path.chmod(0o2770)
-        for item in volume.get("secret", {}).get("items", []):
-            content = get("secret", volume["secret"]["secretName"])["data"][item["key"]]
-            (path / item["path"]).write_bytes(base64.b64decode(content))
-            (path / item["path"]).chmod(volume["secret"]["defaultMode"])
-        mounts[mount["mountPath"]] = path
-    env: dict[str, str] = {}
+class Release:
+    """The chart's cluster, under a writer."""
 
-    def expand(text: str) -> str:
-        return re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text).replace("0.0.0.0", address)
+    def __init__(self, chart: Path) -> None:
+        self.chart, self.kubelet = chart, Kubelet()
+        self.tls = ssl.create_default_context(cafile="ca.crt")
+        self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self.tls.load_cert_chain("tls.crt", "tls.key")
+        # The time of each acknowledged key.
+        self.written: dict[str, float] = {}
+        self.checked = time.monotonic()
+        threading.Thread(target=self.write, daemon=True).start()
 
-    for source in container.get("envFrom", []):
-        env |= get("configmap", source["configMapRef"]["name"]).get("data", {})
-    for variable in container["env"]:
-        env[variable["name"]] = expand(variable["value"]) if "value" in variable else name
-    return contain(name, [*container["command"], *map(expand, container["args"])], mounts, user, env)
+    def call(self, number: int, method: str, seconds: float = 10, **request: object) -> Object:
+        url = f"https://kuorum-{number}.kuorum-members.default.svc.cluster.local:2379/v3/{method}"
+        try:
+            with urllib.request.urlopen(url, json.dumps(request).encode(), seconds, context=self.tls) as response:
+                return dict(json.load(response))
+        except OSError:
+            return {}
+
+    def write(self) -> None:
+        member = 0
+        for number in itertools.count():
+            key = base64.b64encode(b"%d" % number).decode()
+            if self.call(member, "kv/put", 1, key=key):
+                self.written[key] = time.monotonic()
+            else:
+                member = (member + 1) % 3
+            time.sleep(0.05)
+
+    def settles(self, what: str, count: int = 3) -> None:
+        """Waits for this many voters in updated pods. Each must have every acknowledged key."""
+
+        def is_settled() -> bool:
+            found = json.loads(run("kubectl", "get", "statefulset", "kuorum", "-o", "json"))
+            counts = {found["status"].get(field) for field in ["replicas", "readyReplicas", "updatedReplicas"]}
+            if counts != {count} or found["status"]["observedGeneration"] != found["metadata"]["generation"]:
+                return False
+            lists = (self.call(n, "cluster/member/list", linearizable=True).get("members", []) for n in range(count))
+            return all([member.get("isLearner") for member in members] == [None] * count for members in lists)
+
+        wait_for(what, is_settled, WAIT_SECONDS_MAX)
+        self.commits()
+        written = self.written.copy()
+        for number in range(count):
+            kept = self.call(number, "kv/range", key="AA==", range_end="AA==")["kvs"]
+            assert written.keys() <= {kv["key"] for kv in kept}, f"kuorum-{number} has lost writes"
+        times = [self.checked, *(at for at in written.values() if at > self.checked)]
+        print(f"         all {len(written)} writes are there; the longest pause was {max(b - a for a, b in itertools.pairwise(times)):.1f} s")
+        self.checked = times[-1]
+
+    def commits(self) -> None:
+        count = len(self.written)
+        wait_for("writes commit", lambda: len(self.written) > count + 10, WAIT_SECONDS_MAX)
+
+    def upgrade(self, *values: str) -> list[str | Path]:
+        return ["helm", "upgrade", "kuorum", self.chart, VALUES, *(f"--set={value}" for value in values)]
+
+    def apply(self, *values: str) -> list[str]:
+        Path("rendered.yaml").write_text(run("helm", "template", "--no-hooks", *self.upgrade(*values)[2:]))
+        return ["kubectl", "apply", "-f", "rendered.yaml"]
+
+    def execute(self, command: str) -> None:
+        """Like `kubectl exec` in the first pod."""
+        assert self.kubelet.pods["kuorum-0"].start("exec", command.split()).running.wait() == 0, Path("exec.log").read_text()
+
+    def take_down(self, name: str) -> None:
+        self.kubelet.down.add(name)
+        wait_for(f"{name} is down", lambda: api(f"pods/{name}")["status"]["conditions"][0]["status"] == "False", WAIT_SECONDS_MAX)
+
+    def destroy(self, *uninstall: str) -> None:
+        """Takes a last backup, and deletes the volumes."""
+        saved = self.written.copy()
+        self.execute("kuorum backup now")
+        run(*uninstall)
+        wait_for("all pods have stopped", lambda: not api("pods")["items"], WAIT_SECONDS_MAX)
+        run("kubectl", "delete", "pvc", "-l", LABELS)
+        self.written = saved
 
 
-def start_member(number: int) -> Process:
-    spec = get("statefulset", "kuorum")["spec"]["template"]["spec"]
-    return start_pod(f"kuorum-{number}", spec, f"127.0.1.{number + 1}")
-
-
-def wait_until_ready() -> None:
-    urls = [f"http://127.0.1.{n + 1}:2381/{probe}" for n in range(3) for probe in ["livez", "readyz"]]
-    wait_for("three members pass their probes", lambda: all(map(is_ok, urls)), WAIT_SECONDS_MAX)
-
-
-def run_job(name: str) -> None:
-    job = wait_for(f"Helm creates the job {name}", lambda: get("job", name), WAIT_SECONDS_MAX)
-    assert start_pod(name, job["spec"]["template"]["spec"]).running.wait() == 0, Path(f"{name}.log").read_text()
-    time = job["metadata"]["creationTimestamp"]
-    conditions = [{"type": kind, "status": "True"} for kind in ["SuccessCriteriaMet", "Complete"]]
-    status = {"status": {"startTime": time, "completionTime": time, "succeeded": 1, "conditions": conditions}}
-    run("kubectl", "patch", "job", name, "--subresource=status", "--type=merge", "-p", json.dumps(status))
-
-
-def install(chart: Path, values: str) -> list[Process]:
-    helm = Process(["helm", "install", "kuorum", chart, values], "helm.log")
-    wait_for("Helm creates the StatefulSet", lambda: get("statefulset", "kuorum"), WAIT_SECONDS_MAX)
-    members = [start_member(0)]
-    wait_for("a member without a quorum is live", lambda: is_ok("http://127.0.1.1:2381/livez"), WAIT_SECONDS_MAX)
-    assert not is_ok("http://127.0.1.1:2381/readyz")
-    members += [start_member(1), start_member(2)]
-    wait_until_ready()
-    run_job("kuorum-serves")
-    run_job("kuorum-backup")
-    assert helm.running.wait(WAIT_SECONDS_MAX) == 0, Path("helm.log").read_text()
-    return members
-
-
-def etcdctl(number: int) -> list[str]:
-    endpoint = f"https://kuorum-{number}.kuorum-members.default.svc.cluster.local:2379"
-    return ["etcdctl", f"--endpoints={endpoint}", "--cacert=ca.crt", "--cert=tls.crt", "--key=tls.key"]
-
-
-def check_greeting(number: int) -> None:
-    assert run(*etcdctl(number), "get", "greeting") == "greeting\nhello\n"
+def logs(name: str, words: str) -> None:
+    log = Path(f"{name}.log")
+    start = log.stat().st_size
+    wait_for(f"{name} logs: {words}", lambda: words.encode() in log.read_bytes()[start:], WAIT_SECONDS_MAX)
 
 
 def check_dry_runs(chart: Path) -> None:
@@ -195,59 +159,79 @@ def check_dry_runs(chart: Path) -> None:
         refused(reason, "helm", "install", "kuorum", chart, f"--set={values}")
 
 
-def check_upgrades(chart: Path) -> None:
-    for values in ["--set=replicas=5", "--set=tls.secret="]:
-        refused("cannot change", "helm", "upgrade", "kuorum", chart, VALUES, values)
-    refused("only a new one", "helm", "upgrade", "kuorum", chart, VALUES, "--set=restore.from=/backups")
-    Path("rendered.yaml").write_text(run("helm", "template", "kuorum", chart, VALUES, "--set=replicas=5"))
-    refused("updates to statefulset spec", "kubectl", "apply", "--dry-run=server", "-f", "rendered.yaml")
-    run("helm", "upgrade", "kuorum", chart, VALUES, "--set=extraArgs={--backup-keep=14d}", "--no-hooks")
+def check_helm(release: Release) -> None:
+    check_dry_runs(release.chart)
+    run("helm", "install", "kuorum", "node/packaging/chart", VALUES, "--set=image.tag=previous", "--wait")
+    release.settles("the last release's chart serves")
+    refused("replicas=3 first", *release.upgrade("replicas=5"))
+    run(*release.apply(), "--dry-run=server")
+    assert "kuorum upgrade finalize" in run(*release.upgrade(), "--wait")
+    release.settles("it is upgraded to this chart")
+    release.execute("kuorum upgrade finalize")
+    release.execute("etcdctl alarm disarm --endpoints=https://kuorum.default.svc.cluster.local:2379")
+    refused("cannot change", *release.upgrade("tls.secret="))
+    refused("only a new one", *release.upgrade("restore.from=/backups"))
+    refused("--cascade=orphan", *release.upgrade("storage.size=9Gi"))
+    refused("both at once", *release.upgrade("replicas=1,podAnnotations.a=b"))
+    for count in [5, 3]:
+        run(*release.upgrade(f"replicas={count}"))
+        release.settles(f"it has {count} members", count)
+    for number in range(3):
+        release.take_down(name := f"kuorum-{number}")
+        shutil.rmtree(claim_path(f"data-{name}"))
+        release.kubelet.down.clear()
+        release.settles(f"{name} is back after the loss of its volume")
+    release.take_down("kuorum-0")
+    refused("kuorum-0 is not ready", *release.upgrade("podAnnotations.a=b"))
+    with min(claim_path("data-kuorum-0").glob("data/member/wal/*.wal")).open("r+b") as segment:
+        segment.write(b"rot" * 20)
+    release.kubelet.down.clear()
+    release.settles("kuorum-0 is back after the corruption of its WAL")
+    run(*release.upgrade("replicas=5"))
+    release.settles("two pods with old volumes have joined", 5)
+    run("kubectl", "delete", "statefulset", "kuorum", "--cascade=orphan")
+    run(*release.upgrade("replicas=5,storage.size=9Gi"))
+    release.settles("storage.size has changed", 5)
+
+    release.destroy("helm", "uninstall", "kuorum")
+    refused("has run before", "helm", "install", "kuorum", release.chart, VALUES)
+    run("kubectl", "delete", "configmap", "kuorum-formed")
+    run("helm", "install", "kuorum", release.chart, VALUES, "--set=restore.from=/backups", "--wait")
+    release.settles("Helm has restored it")
+    release.destroy("helm", "uninstall", "kuorum")
+    run("kubectl", "delete", "configmap", "kuorum-formed")
+    shutil.rmtree(claim_path("backups"))
+    release.written = {}
 
 
-def check_lost_volumes(members: list[Process]) -> None:
-    for member in members:
-        member.kill()
-    for number in [1, 2]:
-        Path(f"volumes/data-kuorum-{number}").rename(f"volumes/lost-{number}")
-    for member in [start_member(1), start_member(2)]:
-        assert member.running.wait(WAIT_SECONDS_MAX) == 1
-        assert "start the others first" in Path(member.log).read_text()
-    print("two members without data found no cluster")
+def check_template(release: Release) -> None:
+    """Without hooks and lookups, as with Argo CD."""
+    for count in [3, 1, 5]:
+        run(*release.apply(f"replicas={count}"))
+        release.settles(f"it has {count} members", count)
+    run(*release.apply("podAnnotations.a=b"))
+    release.settles("it has shrunk and restarted at once")
+    refused("updates to statefulset spec", *release.apply("tls.secret="), "--dry-run=server")
+    release.take_down("kuorum-0")
+    run(*release.apply())
+    logs("kuorum-2", "the stop waits")
+    release.commits()
+    release.kubelet.down.clear()
+    release.settles("the upgrade has waited for the pod that was down")
 
-    shutil.rmtree("volumes/data-kuorum-1")
-    Path("volumes/lost-1").rename("volumes/data-kuorum-1")
-    members[:2] = [start_member(0), start_member(1)]
-    wait_for("two members serve", lambda: is_ok("http://127.0.1.1:2381/readyz"), WAIT_SECONDS_MAX)
-    lost = run(*etcdctl(0), "member", "list").partition(", started, kuorum-2,")[0].split()[-1]
-    peer = "--peer-urls=https://kuorum-2.kuorum-members.default.svc.cluster.local:2380"
-    for change in [["remove", lost], ["add", "kuorum-2", peer]]:
-        command = [*etcdctl(0), "member", *change]
-        wait_for(f"member {change[0]}", lambda command=command: succeeds(*command), WAIT_SECONDS_MAX)
-    members[2] = start_member(2)
-    wait_until_ready()
-    check_greeting(2)
-
-
-def check_restore(chart: Path, members: list[Process]) -> None:
-    helm = Process(["helm", "test", "kuorum"], "helm.log")
-    run_job("kuorum-backup")
-    assert helm.running.wait(WAIT_SECONDS_MAX) == 0, Path("helm.log").read_text()
-    run("helm", "uninstall", "kuorum")
-    for number, member in enumerate(members):
-        member.kill()
-        shutil.rmtree(f"volumes/data-kuorum-{number}")
-    refused("has run before", "helm", "install", "kuorum", chart, VALUES)
-    run("kubectl", "delete", "pvc,configmap", "-l", "app.kubernetes.io/name=kuorum,app.kubernetes.io/instance=kuorum")
-    members = install(chart, VALUES + ",restore.from=/backups,restore.revision=2")
-    members[1].kill()
-    start_member(1)
-    wait_until_ready()
-    check_greeting(1)
+    release.destroy("kubectl", "delete", "-f", "rendered.yaml")
+    # The manual of the last release asked for this.
+    run("kubectl", "create", "configmap", "kuorum-formed", "--from-literal=ETCD_INITIAL_CLUSTER_STATE=existing")
+    release.kubelet.down.add("kuorum-2")
+    run(*release.apply("restore.from=/backups"))
+    for _ in range(3):
+        logs("kuorum-0", "waiting for a running member")
+    release.kubelet.down.clear()
+    release.settles("it is restored, with a late pod")
 
 
-def check_all() -> None:
+def check_all(checks: list[str]) -> None:
     run("ip", "link", "set", "lo", "up")
-    run("ip", "address", "add", NODE, "dev", "lo")
     # kubeadm writes to /etc/kubernetes and /var/lib/etcd. Overlays keep that from this machine.
     for directory in ["/etc", "/var/lib"]:
         upper, work = (tempfile.mkdtemp(dir=Path.cwd()) for _ in range(2))
@@ -255,33 +239,48 @@ def check_all() -> None:
         run("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={directory},upperdir={upper},workdir={work}", directory)
     for directory in ["/etc/kubernetes", "/var/lib/etcd"]:
         run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", directory)
-    packages = Path("packages").resolve()
-    build(packages)
-    unpack_image(packages, Path("image"))
-    start_control_plane(run("umoci", "list", "--layout", "image.layout").strip())
+    tag = run("umoci", "list", "--layout", "image.layout").strip()
+    Path("images").mkdir()
+    for name, root in [(tag, "image/rootfs"), (f"{tag}.1", "image/rootfs"), ("previous", "previous")]:
+        Path("images", name).symlink_to(Path(root).resolve())
+    first = start_control_plane(tag)
+    if "kubeadm" in checks:
+        check_kubeadm(first, f"{tag}.1")
+    controllers = "--controllers=statefulset,job,garbagecollector,serviceaccount,pvc-protection"
+    flags = [controllers, f"--kubeconfig={os.environ['KUBECONFIG']}", "--leader-elect=false", "--secure-port=0"]
+    Process(["kube-controller-manager", *flags], "kube-controller-manager.log")
     create_inputs()
-    chart = only(packages, "*.tgz")
-    check_dry_runs(chart)
-    members = install(chart, VALUES)
-    run(*etcdctl(0), "put", "greeting", "hello")
-    check_greeting(2)
-    check_upgrades(chart)
-    check_lost_volumes(members)
-    check_restore(chart, members)
+    release = Release(only(Path("packages"), "*.tgz"))
+    for name, check in [("helm", check_helm), ("template", check_template)]:
+        if name in checks:
+            check(release)
+
+
+def prepare(scratch: Path) -> None:
+    """Makes the images and the charts, which may need the network."""
+    build(scratch / "packages")
+    shutil.copytree(unpack_image(scratch / "packages", scratch / "image"), scratch / "previous", symlinks=True)
+    shutil.copy(os.environ["PREVIOUS_BIN"], scratch / "previous/usr/local/bin/kuorum")
+    run("git", "archive", "--output", scratch / "chart.tar", os.environ["PREVIOUS"], "node/packaging/chart", cwd=WORKSPACE)
+    run("tar", "-xf", "chart.tar", cwd=scratch)
 
 
 def main() -> None:
-    if sys.argv[1:] == ["--isolated"] and os.getpid() == 1:
-        check_all()
+    if sys.argv[1:2] == ["--isolated"] and os.getpid() == 1:
+        check_all(sys.argv[2:] or CHECKS)
         return
+    if not set(sys.argv[1:]) <= set(CHECKS):
+        sys.exit(f"the checks are: {', '.join(CHECKS)}")
     if missing := [tool for tool in TOOLS if not shutil.which(tool)]:
         sys.exit(f"these programs must be in PATH: {', '.join(missing)}")
     if os.getuid():
         sys.exit("this check mounts file systems, and must run as root")
     scratch = tempfile.mkdtemp()
-    env = {"PATH": os.environ["PATH"], "HOME": scratch, "KUORUM_BIN": os.path.abspath(os.environ["KUORUM_BIN"])}
+    prepare(Path(scratch))
+    env = {"PATH": os.environ["PATH"], "HOME": scratch, "PYTHONUNBUFFERED": "1"}
     isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    if subprocess.run([*isolate, sys.executable, os.path.abspath(__file__), "--isolated"], cwd=scratch, env=env, check=False).returncode:
+    script = [sys.executable, os.path.abspath(__file__), "--isolated", *sys.argv[1:]]
+    if subprocess.run([*isolate, *script], cwd=scratch, env=env, check=False).returncode:
         sys.exit(f"FAILED: the logs are in {scratch}")
     shutil.rmtree(scratch)
     print("ok")

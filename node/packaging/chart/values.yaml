@@ -1,5 +1,9 @@
-# The number of members: 1, 3, 5 or 7. It cannot change after the install.
+# The number of members: 1, 3, 5 or 7. It can change while the cluster serves.
 replicas: 3
+# For `helm template` and Argo CD: the replicas of a release that was installed by a chart in which they could not change.
+legacyReplicas: 3
+# Lets `helm upgrade` restart the pods although one is not ready.
+upgradeUnready: false
 
 image:
   # Where you pushed the image. The default is its name on a node that has imported it.

@@ -27,11 +27,31 @@ app.kubernetes.io/component: member
 {{ include "kuorum.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{- define "kuorum.initialCluster" -}}
-{{- range $index := until (int .Values.replicas) }}
-{{- $member := printf "%s-%d" (include "kuorum.name" $) $index }}
-{{- if $index }},{{ end }}{{ $member }}={{ include "kuorum.scheme" $ }}://{{ $member }}.{{ include "kuorum.domain" $ }}:2380
+{{/* Takes the root and a number of members. */}}
+{{- define "kuorum.members" -}}
+{{- $root := first . }}
+{{- range $index := until (int (last .)) }}
+{{- $member := printf "%s-%d" (include "kuorum.name" $root) $index }}
+{{- if $index }},{{ end }}{{ $member }}={{ include "kuorum.scheme" $root }}://{{ $member }}.{{ include "kuorum.domain" $root }}:2380
 {{- end }}
+{{- end }}
+
+{{/* The members that the existing volumes name. Empty without volumes, or without a connection to Kubernetes. */}}
+{{- define "kuorum.claimedMembers" -}}
+{{- $volume := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" (include "kuorum.name" .)) }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kuorum.name" .) }}
+{{- dig "metadata" "annotations" "kuorum/initial-cluster" "" (dig "spec" "volumeClaimTemplates" (list $volume) $set | first) }}
+{{- end }}
+
+{{/* The same by the values. Their number is fixed, and means nothing. */}}
+{{- define "kuorum.claimMembers" -}}
+{{- $count := include "kuorum.claimedMembers" . | splitList "," | compact | len }}
+{{- include "kuorum.members" (list . (coalesce $count .Values.legacyReplicas 3)) }}
+{{- end }}
+
+{{/* Changes whenever an upgrade may restart the pods. */}}
+{{- define "kuorum.podChecksum" -}}
+{{ list .Chart.Version (omit .Values "replicas" "legacyReplicas" "upgradeUnready" "auth") | toJson | sha256sum }}
 {{- end }}
 
 {{/* The fields that the pods of members and of jobs share. */}}
@@ -64,11 +84,13 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* The TLS settings of commands such as `kuorum backup`. */}}
+{{/* The TLS settings of commands such as `kuorum backup` and `etcdctl`. */}}
 {{- define "kuorum.clientTls" -}}
-- {name: KUORUM_CACERT, value: /etc/kuorum/tls/ca.crt}
-- {name: KUORUM_CERT, value: /etc/kuorum/tls/tls.crt}
-- {name: KUORUM_KEY, value: /etc/kuorum/tls/tls.key}
+{{- range list "KUORUM" "ETCDCTL" }}
+- {name: {{ . }}_CACERT, value: /etc/kuorum/tls/ca.crt}
+- {name: {{ . }}_CERT, value: /etc/kuorum/tls/tls.crt}
+- {name: {{ . }}_KEY, value: /etc/kuorum/tls/tls.key}
+{{- end }}
 {{- end }}
 
 {{/* The items make a Secret that lacks a key an error of the mount, which `kubectl describe pod` shows. */}}

@@ -1,6 +1,6 @@
 {{- /*
-Members without data that reach no other member would found a second, empty cluster. So a job waits until the cluster
-serves, and then a ConfigMap forbids founding. As a hook it outlives the release, like the volumes.
+If every volume is lost, nothing tells the members that they had a cluster. So a job waits until the cluster serves, and then
+a ConfigMap forbids founding. As a hook it outlives the release, like the volumes.
 
 `helm template` renders neither: kubectl would create the ConfigMap at once, and no cluster would ever form.
 */}}

@@ -7,7 +7,7 @@
 {{- end }}
 
 {{- range .Values.extraArgs }}
-{{- if regexMatch "^--(name|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" . }}
+{{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" . }}
 {{- fail (printf "extraArgs: %s would override the chart's own settings: remove it" .) }}
 {{- end }}
 {{- if hasPrefix "--restore-" . }}
@@ -23,9 +23,35 @@
 
 {{- $volume := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
 {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
-{{- $founded := dig "metadata" "annotations" "kuorum/initial-cluster" "" (dig "spec" "volumeClaimTemplates" (list $volume) $set | first) }}
-{{- if and $founded (ne $founded (include "kuorum.initialCluster" .)) }}
-{{- fail (printf "replicas, clusterDomain and the use of TLS cannot change, because the members are %s: set them back, or restore a backup into a new release" $founded) }}
+{{- $claimed := include "kuorum.claimedMembers" . }}
+{{- if and $claimed (ne $claimed (include "kuorum.claimMembers" .)) }}
+{{- fail (printf "clusterDomain and the use of TLS cannot change, because the first member is %s: set them back, or restore a backup into a new release" (splitList "," $claimed | first)) }}
+{{- end }}
+
+{{- if $set }}
+{{- $size := dig "metadata" "annotations" "kuorum/storage-size" .Values.storage.size $set }}
+{{- if ne $size .Values.storage.size }}
+{{- fail (printf "storage.size: Kubernetes keeps a StatefulSet at %s. Enlarge each claim data-%s-N, then run this, which leaves the pods running, and upgrade again: kubectl delete -n %s statefulset %s --cascade=orphan" $size $name $namespace $name) }}
+{{- end }}
+{{- $before := int $set.spec.replicas }}
+{{- $after := int .Values.replicas }}
+{{- $checksum := dig "metadata" "annotations" "kuorum/pod-checksum" "" $set }}
+{{- if and $before (ne $checksum (include "kuorum.podChecksum" .)) }}
+{{- if and (ne $before $after) (or (not $checksum) (eq $after 1)) }}
+{{- fail (printf "replicas: this upgrade also restarts the pods, and both at once could cost the quorum: upgrade with replicas=%d first, and change it when all pods are ready" $before) }}
+{{- end }}
+{{- /* The last pod is replaced first, so it may be down. */}}
+{{- range $index := until (int (sub (min $before $after) 1)) }}
+{{- $pod := printf "%s-%d" $name $index }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $pod) }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if and (not $isReady) (dig "status" "readyReplicas" 0 $set) (not $.Values.upgradeUnready) }}
+{{- fail (printf "the pod %s is not ready, and this upgrade would stop a second member: wait for it. If it needs this upgrade, set upgradeUnready=true, and delete that pod afterwards" $pod) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- $isFormed := lookup "v1" "ConfigMap" $namespace (printf "%s-formed" $name) }}

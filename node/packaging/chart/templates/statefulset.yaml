@@ -7,6 +7,9 @@ metadata:
   name: {{ $name }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "kuorum.labels" . | nindent 4 }}
+  annotations:
+    kuorum/pod-checksum: {{ include "kuorum.podChecksum" . | quote }}
+    kuorum/storage-size: {{ quote .Values.storage.size }}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}
@@ -20,6 +23,8 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "kuorum.pod" . | nindent 6 }}
+      # A member puts off its stop while the quorum needs it. Otherwise it takes seconds.
+      terminationGracePeriodSeconds: 86400
       {{- with .Values.affinity }}
       affinity: {{ toJson . }}
       {{- else }}
@@ -37,7 +42,10 @@ spec:
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/kuorum/data
-            - --initial-cluster={{ include "kuorum.initialCluster" . }}
+            - --auto-join
+            - --desired-members=/etc/kuorum/members/ETCD_INITIAL_CLUSTER
+            # A learner that is down must keep no other pod from joining.
+            - --max-learners=6
             - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
             - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
@@ -64,11 +72,15 @@ spec:
             - {{ quote . }}
             {{- end }}
           envFrom:
+            - configMapRef: {name: {{ $name }}-members}
             {{- if .Values.restore }}
             - configMapRef: {name: {{ $name }}-restore}
             {{- end }}
+            {{- /* With `helm template` it can only be hand-made, for the cluster from before the restore. */}}
+            {{- if or (not .Values.restore) (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}
             # Once this exists, a member without data may only join. See hooks.yaml.
             - configMapRef: {name: {{ $name }}-formed, optional: true}
+            {{- end }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: KUORUM_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
@@ -85,11 +97,13 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 1800
+            terminationGracePeriodSeconds: 30
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
@@ -97,6 +111,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kuorum}
             - {name: tmp, mountPath: /tmp}
+            - {name: kuorum-members, mountPath: /etc/kuorum/members, readOnly: true}
             {{- if .Values.tls.secret }}
             - {name: tls, mountPath: /etc/kuorum/tls, readOnly: true}
             {{- end }}
@@ -111,6 +126,7 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: kuorum-members, configMap: {name: {{ $name }}-members}}
         {{- if .Values.tls.secret }}
         {{- include "kuorum.tlsVolume" . | nindent 8 }}
         {{- end }}
@@ -131,8 +147,8 @@ spec:
     - metadata:
         name: data
         annotations:
-          # Kubernetes refuses to change this, which protects the membership also from `helm template | kubectl apply`.
-          kuorum/initial-cluster: {{ include "kuorum.initialCluster" . }}
+          # Kubernetes refuses to change this, which protects the peer URLs also from `helm template | kubectl apply`.
+          kuorum/initial-cluster: {{ include "kuorum.claimMembers" . }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}

@@ -1,0 +1,3 @@
+module kuorum/sdk
+
+go 1.24

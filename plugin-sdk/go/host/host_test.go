@@ -1,0 +1,67 @@
+package host
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"testing"
+
+	"kuorum/sdk"
+)
+
+func TestAScanReadsAllPages(t *testing.T) {
+	Fake = NewFake()
+	for i := range 2500 {
+		Fake.Put(fmt.Sprintf("/a/%04d", i), "")
+	}
+	for limit, want := range map[uint32]int{0: 2500, 1: 1, 1000: 1000, 1001: 1001, 3000: 2500} {
+		rows, err := Scan(Range{Prefix: "/a/", Limit: limit})
+		if err != nil || len(rows) != want || string(rows[want-1].Key) != fmt.Sprintf("/a/%04d", want-1) {
+			t.Errorf("limit %d: got %d rows, %v", limit, len(rows), err)
+		}
+	}
+}
+
+func TestAValueIsReadWhole(t *testing.T) {
+	Fake = NewFake()
+	for _, length := range []int{0, valueBytesMax, 2*valueBytesMax + 1} {
+		Fake.Values[1] = make([]byte, length)
+		if got := len(Value(1)); got != length {
+			t.Errorf("got %d bytes, want %d", got, length)
+		}
+	}
+}
+
+func TestAStreamedBodyComesBack(t *testing.T) {
+	Fake = NewFake()
+	var stored []byte
+	Fake.Server = func(request Request) (Response, error) {
+		stored = append(stored, request.Body...)
+		return Response{Status: 200, Body: stored}, nil
+	}
+	content := bytes.Repeat([]byte("abc"), chunkBytesMax)
+	body, err := Upload(Request{Method: "PUT", Body: content}, int64(len(content)))
+	if err != nil || body.Commit() != nil {
+		t.Fatal("the upload fails:", err)
+	}
+	_, reader, err := Download(Request{Method: "GET"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := io.ReadAll(reader); err != nil || !bytes.Equal(got, content) {
+		t.Errorf("got %d bytes, %v", len(got), err)
+	}
+	if _, err := Send(Request{Headers: []Header{{"Authorization", "a"}}}); err != ErrHTTPDenied {
+		t.Errorf("a header of the host: got %v", err)
+	}
+}
+
+func TestABusyServerIsATransientFailure(t *testing.T) {
+	for status, want := range map[int]sdk.FailureKind{404: sdk.KindPermanent, 429: sdk.KindTransient, 503: sdk.KindTransient} {
+		var failure *sdk.Failure
+		if err := (Response{Status: status}).Err(); !errors.As(err, &failure) || failure.Kind != want {
+			t.Errorf("%d: got %+v", status, failure)
+		}
+	}
+}

@@ -1,0 +1,73 @@
+// An admission plugin that misbehaves, or calls the host, as the key of the first operation says.
+package main
+
+import (
+	"fmt"
+	"os"
+	"time"
+
+	"kuorum/sdk/admission"
+	"kuorum/sdk/host"
+)
+
+type probe struct{ hoard [][]byte }
+
+func (p *probe) Check(request admission.Request) (admission.Verdict, error) {
+	switch firstKey(request) {
+	case "/loop":
+		for {
+		}
+	case "/memory":
+		for {
+			p.hoard = append(p.hoard, make([]byte, 16<<20))
+		}
+	case "/recursion":
+		descend(0)
+	case "/flood":
+		for {
+			fmt.Println("a flood of output from the plugin")
+		}
+	case "/block":
+		time.Sleep(time.Hour)
+	case "/panic":
+		panic("boom")
+	case "/wasi":
+		fmt.Println("hello from the plugin")
+		_, err := os.Open("/etc/passwd")
+		return admission.Warn(fmt.Sprintf("%d %t", time.Now().UnixMilli(), err != nil)), nil
+	case "/host":
+		return callHost()
+	}
+	return admission.Allow(), nil
+}
+
+func firstKey(request admission.Request) string {
+	if len(request.Ops) > 0 {
+		switch op := request.Ops[0].(type) {
+		case admission.Put:
+			return string(op.Key)
+		case admission.Delete:
+			return string(op.Key)
+		}
+	}
+	return ""
+}
+
+func descend(depth int) int { return descend(depth+1) + 1 }
+
+func callHost() (admission.Verdict, error) {
+	limit, err := host.Get("/limits/a")
+	if err != nil {
+		return admission.Verdict{}, err
+	}
+	if limit == nil {
+		return admission.Warn("/limits/a does not exist"), nil
+	}
+	host.Log(host.Info, "read a limit", "limit", string(limit.Value))
+	host.Count("reads", 1)
+	return admission.Warn(fmt.Sprintf("%s %d", limit.Value, len(host.Value(0)))), nil
+}
+
+func init() { admission.Register[probe]() }
+
+func main() {}

@@ -114,10 +114,8 @@ async fn lost_member() {
 
 /// A long election timeout leaves the time to look.
 async fn election() {
-    let mut site = Site::started(2, &["--election-timeout=30000", "--heartbeat-interval=1000"]).await;
-    for member in &mut site.cluster.members {
-        member.flags.push("--initial-election-tick-advance=false".into());
-    }
+    let flags = ["--election-timeout=25000", "--heartbeat-interval=1000", "--initial-election-tick-advance=false"];
+    let mut site = Site::started(2, &flags).await;
     let leader = site.cluster.leader().await;
     site.cluster.members[leader].kill();
     site.sees(&["no-quorum", "member-unreachable"]).await;

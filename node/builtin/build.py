@@ -24,6 +24,8 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 SDK = ROOT / "plugin-sdk"
+# The plugin that runs scripts. The plugin host carries it, and it is no builtin:NAME.
+ENGINE = SDK / "js/engine"
 TARGET = "wasm32-unknown-unknown"
 # The tables of a Cargo.toml that have no effect on the component.
 UNUSED_TABLES = {"dev-dependencies", "lints", "example", "test", "bench"}
@@ -87,7 +89,7 @@ def sources_digest(plugin: Path) -> str:
     return sha256(json.dumps(sources, sort_keys=True).encode())
 
 
-def compiler() -> str:
+def compiler(plugin: Path) -> str:
     """The version and host of the compiler that `kuorum plugin build` uses. Empty if it falls back to Debian's."""
     def ask(*arguments: str) -> str:
         rustc = os.environ.get("RUSTC", "rustc")
@@ -95,7 +97,8 @@ def compiler() -> str:
 
     if not any(Path(ask("--print", "target-libdir", "--target", TARGET)).glob("libstd-*")):
         return ""
-    return f"{ask('--version')} on {ask('--print', 'host-tuple')}"
+    clang = f", clang {subprocess.getoutput('clang -dumpversion')}" if plugin == ENGINE else ""
+    return f"{ask('--version')} on {ask('--print', 'host-tuple')}{clang}"
 
 
 def copy_with_sdk(kuorum: Path, plugin: Path, copy: Path) -> Path:
@@ -107,7 +110,7 @@ def copy_with_sdk(kuorum: Path, plugin: Path, copy: Path) -> Path:
         shutil.rmtree(copy / "sdk" / part)
         shutil.copytree(SDK / part, copy / "sdk" / part, copy_function=shutil.copy)
     package = copy / "Cargo.toml"
-    package.write_text(re.sub(r'"\.\./\.\./plugin-sdk/?"', '"sdk"', package.read_text(encoding="utf-8")), encoding="utf-8")
+    package.write_text(re.sub(r'"(\.\./)+plugin-sdk/?"', '"sdk"', package.read_text(encoding="utf-8")), encoding="utf-8")
     return copy
 
 
@@ -117,6 +120,8 @@ def build(kuorum: Path, plugin: Path) -> bytes:
     environment.pop("CARGO_INCREMENTAL", None)
     environment["CARGO_TARGET_DIR"] = str(Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve())
     cargo = os.environ.get("CARGO", "cargo")
+    if plugin == ENGINE and not shutil.which("clang"):
+        sys.exit("the script engine has C code: install clang and llvm")
     # Fails if the lock file is out of date, since the digest would then name other versions than the build uses.
     subprocess.run([cargo, "fetch", "--quiet", "--locked", "--target", TARGET], cwd=plugin, check=True)
     with tempfile.TemporaryDirectory() as scratch:
@@ -128,9 +133,13 @@ def build(kuorum: Path, plugin: Path) -> bytes:
         return out.read_bytes()
 
 
+def carried(plugin: Path, ending: str) -> Path:
+    return (ROOT / "node/crates/plugin-host/script" if plugin == ENGINE else HERE) / f"{plugin.name}.{ending}"
+
+
 def record_of(plugin: Path) -> dict[str, str]:
     """The record of a carried plugin. Empty unless the component is there and is the recorded one."""
-    record, component = HERE / f"{plugin.name}.json", HERE / f"{plugin.name}.wasm.gz"
+    record, component = carried(plugin, "json"), carried(plugin, "wasm.gz")
     if not record.exists() or not component.exists():
         return {}
     recorded: dict[str, str] = json.loads(record.read_text(encoding="utf-8"))
@@ -139,11 +148,11 @@ def record_of(plugin: Path) -> dict[str, str]:
 
 def update(kuorum: Path, plugin: Path) -> None:
     component = build(kuorum, plugin)
-    record = {"sources": sources_digest(plugin), "compiler": compiler(), "sha256": sha256(component)}
+    record = {"sources": sources_digest(plugin), "compiler": compiler(plugin), "sha256": sha256(component)}
     # Another zlib would compress the same bytes differently, and git would store them again.
     if record_of(plugin).get("sha256") != record["sha256"]:
-        (HERE / f"{plugin.name}.wasm.gz").write_bytes(gzip.compress(component, mtime=0))
-    (HERE / f"{plugin.name}.json").write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+        carried(plugin, "wasm.gz").write_bytes(gzip.compress(component, mtime=0))
+    carried(plugin, "json").write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
     print(f"{plugin.name}: {len(component)} bytes, sha256 {record['sha256']}")
 
 
@@ -153,7 +162,7 @@ def problem_of(kuorum: Path, plugin: Path, rebuilds: bool) -> str | None:
         return "the binary does not carry it, or not the recorded component: run `make builtins`"
     if record["sources"] != sources_digest(plugin):
         return "its source, the SDK or a dependency has changed since it was built: run `make builtins`"
-    if not rebuilds or not record["compiler"] or record["compiler"] != compiler():
+    if not rebuilds or not record["compiler"] or record["compiler"] != compiler(plugin):
         print(f"{plugin.name}: the sources are the recorded ones; not rebuilt (its compiler: {record['compiler']})")
         return None
     if sha256(build(kuorum, plugin)) != record["sha256"]:
@@ -170,6 +179,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="with --check: do not rebuild plugins with their own workspace")
     arguments = parser.parse_intermixed_args()
     plugins = {manifest.parent.name: manifest.parent for manifest in sorted(ROOT.glob("plugins/*/plugin.toml"))}
+    plugins[ENGINE.name] = ENGINE
     if unknown := set(arguments.names) - set(plugins):
         parser.error(f"plugins/ has no {', '.join(sorted(unknown))}")
     chosen = [plugins[name] for name in arguments.names or plugins]

@@ -1,0 +1,166 @@
+//! The functions that `prelude.js` builds the script's globals from. The clock and random numbers come from the call's context.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use kuorum_plugin_sdk::Ctx as CallContext;
+use kuorum_plugin_sdk::admission::{Op, Request};
+use kuorum_plugin_sdk::compaction::Mark;
+use kuorum_plugin_sdk::host::delete_impact::{self, Impact};
+use kuorum_plugin_sdk::host::kv_read::{self, Kv, ReadError, Scan};
+use kuorum_plugin_sdk::host::log::{self, Level};
+use kuorum_plugin_sdk::host::{metrics, request_values};
+use rquickjs::function::Func;
+use rquickjs::{Coerced, Ctx, Error, Exception, IntoJs as _, Object, Result, TypedArray, Value};
+
+use crate::answers::Named;
+use crate::inputs::{self, Input as _};
+
+/// The most that the host returns at once.
+const READ_BYTES_MAX: u32 = 64 << 10;
+const ROWS_MAX: u32 = 1_000;
+
+thread_local! {
+    static NOW_MS: Cell<u64> = const { Cell::new(0) };
+    static RANDOM: Cell<u64> = const { Cell::new(0) };
+    static REQUEST: RefCell<Option<Request>> = const { RefCell::new(None) };
+    static TIMELINE: RefCell<Vec<Mark>> = const { RefCell::new(Vec::new()) };
+}
+
+pub(crate) fn begin(ctx: &CallContext) {
+    NOW_MS.set(ctx.now_ms);
+    RANDOM.set(ctx.seed);
+}
+
+pub(crate) fn set_request(request: &Request) {
+    REQUEST.set(Some(request.clone()));
+}
+
+pub(crate) fn set_timeline(marks: &[Mark]) {
+    TIMELINE.set(marks.to_vec());
+}
+
+fn revision_at<'js>(js: Ctx<'js>, time: Value<'js>) -> Result<Value<'js>> {
+    let ms: i128 = Named("the time", time).integer()?;
+    TIMELINE
+        .with_borrow(|marks| marks.iter().rfind(|mark| i128::from(mark.at_ms) <= ms).map(|mark| mark.revision))
+        .to_js(&js)
+}
+
+/// The clock behind `Date`.
+#[expect(unsafe_code, reason = "rquickjs's C code calls it by this name")]
+#[unsafe(no_mangle)]
+extern "C" fn __rquickjs_host_now_us() -> f64 {
+    NOW_MS.get() as f64 * 1_000.0
+}
+
+/// SplitMix64.
+fn random() -> f64 {
+    RANDOM.set(RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
+    let mix = |bits: u64, (shift, factor): (u32, u64)| (bits ^ (bits >> shift)).wrapping_mul(factor);
+    let bits = [(30, 0xbf58_476d_1ce4_e5b9), (27, 0x94d0_49bb_1331_11eb), (31, 1)].into_iter().fold(RANDOM.get(), mix);
+    (bits >> 11) as f64 / (1_u64 << 53) as f64
+}
+
+pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object<'js>> {
+    let natives = Object::new(js.clone())?;
+    natives.set("random", Func::new(random))?;
+    natives.set("log", Func::new(write))?;
+    natives.set("metric", Func::new(metric))?;
+    natives.set("details", Func::new(|js: Ctx<'js>| with_request(&js, |request| inputs::details(&js, request))))?;
+    natives.set("timeline", Func::new(|js: Ctx<'js>| TIMELINE.with_borrow(|marks| marks.to_js(&js))))?;
+    natives.set("revisionAt", Func::new(revision_at))?;
+    natives.set("value", Func::new(value))?;
+    natives.set("key", Func::new(key))?;
+    natives.set("get", Func::new(get))?;
+    natives.set("scan", Func::new(scan))?;
+    // Otherwise the host keeps no ranges, and would count nothing.
+    if counts_deletes {
+        natives.set("impact", Func::new(impact))?;
+    }
+    Ok(natives)
+}
+
+fn write(level: usize, text: String) {
+    log::write([Level::Debug, Level::Info, Level::Warn, Level::Error][level], &text, &[]);
+}
+
+fn metric(kind: String, name: String, value: Value<'_>, labels: BTreeMap<String, Coerced<String>>) -> Result<()> {
+    let (labels, value) =
+        (Vec::from_iter(labels.iter().map(|(name, text)| (name.as_str(), text.as_str()))), Named("the value", value));
+    match kind.as_str() {
+        "count" => metrics::count(&name, &labels, value.integer()?),
+        "gauge" => metrics::gauge(&name, &labels, value.integer()?),
+        _ => metrics::observe_us(&name, &labels, value.integer()?),
+    }
+    Ok(())
+}
+
+fn with_request<T>(js: &Ctx<'_>, read: impl FnOnce(&Request) -> Result<T>) -> Result<T> {
+    REQUEST.with_borrow(|request| {
+        read(request.as_ref().ok_or_else(|| Exception::throw_type(js, "only check has a request"))?)
+    })
+}
+
+fn value<'js>(js: Ctx<'js>, index: u32, as_text: bool) -> Result<Value<'js>> {
+    with_request(&js, |request| {
+        let Some(Op::Put(put)) = request.ops.get(index as usize) else {
+            return Err(Exception::throw_type(&js, "only a put has a value"));
+        };
+        let mut value = put.value.clone().unwrap_or_default();
+        for offset in (value.len() as u32..put.value_bytes).step_by(READ_BYTES_MAX as usize) {
+            value.extend(request_values::read(index, offset, READ_BYTES_MAX));
+        }
+        if as_text { value.to_js(&js) } else { bytes(&js, &value) }
+    })
+}
+
+fn key<'js>(js: Ctx<'js>, index: usize) -> Result<Value<'js>> {
+    with_request(&js, |request| match request.ops.get(index) {
+        Some(Op::Put(put)) => bytes(&js, &put.key),
+        Some(Op::Delete(delete)) => bytes(&js, &delete.key),
+        Some(Op::LeaseGrant(_)) | None => Err(Exception::throw_type(&js, "a lease grant has no key")),
+    })
+}
+
+/// A copy on QuickJS's heap. A buffer of Rust's would leak when the snapshot is restored.
+fn bytes<'js>(js: &Ctx<'js>, bytes: &[u8]) -> Result<Value<'js>> {
+    TypedArray::<u8>::new_copy(js.clone(), bytes)?.into_js(js)
+}
+
+fn row<'js>(js: &Ctx<'js>, kv: &Kv) -> Result<Object<'js>> {
+    let row: Object = kv.to_js(js)?.get()?;
+    row.set("rawKey", bytes(js, &kv.key)?)?;
+    row.set("rawValue", bytes(js, &kv.value)?)?;
+    Ok(row)
+}
+
+fn get<'js>(js: Ctx<'js>, key: Value<'js>) -> Result<Option<Object<'js>>> {
+    kv_read::get(Named("the key", key).key()?).map_err(|error| unread(&js, error))?.map(|kv| row(&js, &kv)).transpose()
+}
+
+fn scan<'js>(js: Ctx<'js>, prefix: Value<'js>, options: Value<'js>) -> Result<Vec<Object<'js>>> {
+    let [after, limit, keys_only] = Named("the second argument", options).fields(["after", "limit", "keysOnly"])?;
+    let (prefix, after) = (Named("the prefix", prefix).key()?, after.optional(Named::key)?);
+    let (limit, Coerced(keys_only)) = (limit.optional(Named::integer)?.unwrap_or(ROWS_MAX), keys_only.1.get()?);
+    let rows = kv_read::scan(Scan { prefix: &prefix, after: after.as_deref(), limit, keys_only });
+    rows.map_err(|error| unread(&js, error))?.iter().map(|kv| row(&js, kv)).collect()
+}
+
+fn unread(js: &Ctx<'_>, error: ReadError) -> Error {
+    let text = match error {
+        ReadError::Denied => "denied: the prefix must be in the manifest's kv_read and granted, and check may not scan",
+        ReadError::TooLarge => "too-large: the value is above the limit for a read",
+        ReadError::Budget => "budget: this call has read too much",
+        ReadError::Compacted => "compacted: the revision of this call is gone",
+    };
+    Exception::throw_message(js, text)
+}
+
+fn impact<'js>(js: Ctx<'js>, limit: Value<'js>, index: Option<u32>) -> Result<Value<'js>> {
+    let [keys, bytes] = Named("the limit", limit).fields(["keys", "bytes"])?.map(|it| it.optional(Named::integer));
+    let limit = Impact { keys: keys?.unwrap_or(u64::MAX), bytes: bytes?.unwrap_or(u64::MAX) };
+    with_request(&js, |_| {
+        index.map_or_else(|| delete_impact::of_all(limit), |index| delete_impact::of(index, limit)).to_js(&js)
+    })
+}

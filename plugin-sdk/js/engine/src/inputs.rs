@@ -1,0 +1,121 @@
+//! The inputs of a script, as `kuorum.d.ts` declares them. Numbers of 64 bits are BigInts, and keys are strings.
+
+use kuorum_plugin_sdk::admission::{Op, Request, Space};
+use kuorum_plugin_sdk::host::delete_impact::Impact;
+use kuorum_plugin_sdk::host::kv_read::Kv;
+use kuorum_plugin_sdk::{Ctx as CallContext, backup_schedule, compaction, quota};
+use rquickjs::{Array, BigInt, Ctx, IntoJs as _, Object, Persistent, Result, Value};
+
+pub(crate) trait Input {
+    fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>>;
+}
+
+/// Implements [`Input`] by an expression for each type.
+macro_rules! scalars {
+    (|$it:ident, $js:ident| $($type:ty => $value:expr,)+) => {$(
+        impl Input for $type {
+            fn to_js<'js>(&self, $js: &Ctx<'js>) -> Result<Value<'js>> {
+                let $it = self;
+                $value.into_js($js)
+            }
+        }
+    )+};
+}
+
+/// Copies fields into an object.
+macro_rules! fill {
+    ($object:ident, $from:expr; $($field:ident $(as $name:ident)?),+) => {{
+        $($object.set([$(stringify!($name),)? stringify!($field)][0], $from.$field.to_js($object.ctx())?)?;)+
+    }};
+}
+
+macro_rules! records {
+    ($($type:ty { $($fields:tt)+ })+) => {$(
+        impl Input for $type {
+            fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
+                let object = Object::new(js.clone())?;
+                fill!(object, self; $($fields)+);
+                Ok(object.into_value())
+            }
+        }
+    )+};
+}
+
+scalars! { |it, js|
+    bool => it,
+    u32 => it,
+    u64 => BigInt::from_u64(js.clone(), *it)?,
+    i64 => BigInt::from_i64(js.clone(), *it)?,
+    String => it.as_str(),
+    // The strict check takes far less fuel.
+    Vec<u8> => &*str::from_utf8(it).map_or_else(|_| String::from_utf8_lossy(it), Into::into),
+    quota::Alarm => ["none", "warn", "nospace"][*it as usize],
+}
+
+records! {
+    CallContext { now_ms as nowMs, seed, revision, compact_revision as compactRevision, raft_term as raftTerm,
+        raft_index as raftIndex, member, leader, policy_epoch as policyEpoch, deadline_ms as deadlineMs }
+    Space { db_bytes as dbBytes, in_use_bytes as inUseBytes, quota_bytes as quotaBytes }
+    Impact { keys, bytes }
+    Kv { key, value, create_revision as createRevision, mod_revision as modRevision, version, lease }
+    compaction::Mark { revision, at_ms as atMs }
+    compaction::LastRun { to, at_ms as atMs, took_ms as tookMs, freed_bytes as freedBytes }
+    compaction::MemberSpace { member, leader, healthy, db_bytes as dbBytes, in_use_bytes as inUseBytes,
+        disk_free_bytes as diskFreeBytes }
+    compaction::Input { ctx, live_keys as liveKeys, versions, db_bytes as dbBytes,
+        in_use_bytes as inUseBytes, quota_bytes as quotaBytes, writes_per_s as writesPerS,
+        slowest_watcher as slowestWatcher, members, p99_write_us as p99WriteUs, p99_fsync_us as p99FsyncUs, last }
+    quota::MemberUsage { member, db_bytes as dbBytes, in_use_bytes as inUseBytes, disk_free_bytes as diskFreeBytes }
+    quota::PrefixUsage { prefix, keys, bytes }
+    quota::Input { ctx, quota_bytes as quotaBytes, members, prefixes, growth_bytes_per_s as growthBytesPerS, raised }
+    backup_schedule::Backup { id, base, revision, taken_ms as takenMs, bytes, verified }
+    backup_schedule::Input { ctx, db_bytes as dbBytes, writes_since_last as writesSinceLast, existing }
+}
+
+impl<T: Input> Input for Option<T> {
+    fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
+        self.as_ref().map(|it| it.to_js(js)).transpose()?.into_js(js)
+    }
+}
+
+impl<T: Input> Input for Vec<T> {
+    fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
+        self.iter().map(|it| it.to_js(js)).collect::<Result<Vec<_>>>()?.into_js(js)
+    }
+}
+
+/// Makes a request with only its operations. Few scripts read its other fields, so its prototype gets them from [`details`].
+pub(crate) fn request<'js>(
+    js: &Ctx<'js>,
+    request: &Request,
+    [of_request, of_op]: &[Persistent<Object<'static>>; 2],
+) -> Result<Value<'js>> {
+    let (ops, of_op) = (Array::new(js.clone())?, of_op.clone().restore(js)?);
+    for (index, op) in request.ops.iter().enumerate() {
+        let object = Object::new_proto(js.clone(), Some(&of_op))?;
+        object.set("index", index)?;
+        object.set(
+            "type",
+            match op {
+                Op::Put(_) => "put",
+                Op::Delete(_) => "delete",
+                Op::LeaseGrant(_) => "lease-grant",
+            },
+        )?;
+        match op {
+            Op::Put(put) => fill!(object, put; key, value_bytes as valueBytes, lease, prev_kv as prevKv),
+            Op::Delete(delete) => fill!(object, delete; key, range_end as rangeEnd),
+            Op::LeaseGrant(grant) => fill!(object, grant; id, ttl_s as ttlS),
+        }
+        ops.set(index, object)?;
+    }
+    let object = Object::new_proto(js.clone(), Some(&of_request.clone().restore(js)?))?;
+    object.set("ops", ops)?;
+    Ok(object.into_value())
+}
+
+pub(crate) fn details<'js>(js: &Ctx<'js>, request: &Request) -> Result<Object<'js>> {
+    let object = Object::new(js.clone())?;
+    fill!(object, request; ctx, user, roles, cert_cn as certCn, peer, conditional, space);
+    Ok(object)
+}

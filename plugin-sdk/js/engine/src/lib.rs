@@ -1,0 +1,148 @@
+//! Runs a policy script with QuickJS. The host passes the script as this plugin's configuration.
+//!
+//! `inputs` and `answers` convert a call's values, `host` and `prelude.js` make the script's globals, and `heap` undoes each call.
+
+mod answers;
+mod heap;
+mod host;
+mod inputs;
+
+use kuorum_plugin_sdk::admission::{Admission, Request, Verdict};
+use kuorum_plugin_sdk::backup_schedule::{self, BackupSchedule};
+use kuorum_plugin_sdk::compaction::{self, Compaction};
+use kuorum_plugin_sdk::quota::{self, Quota};
+use kuorum_plugin_sdk::{Ctx as CallContext, Failure, Plugin};
+use rquickjs::{Coerced, Context, Ctx, Error, Function, Module, Object, Persistent, Result, Runtime, Value};
+
+use crate::heap::{Heap, Snapshot};
+use crate::inputs::Input;
+
+/// QuickJS's own stack. It ends before the host's, so that a recursion is reported with its line.
+const STACK_BYTES: usize = 96 << 10;
+/// The growth of the heap in one call from which cycles are collected.
+const GC_BYTES: usize = 2 << 20;
+/// The script's frames that an exception names.
+const FRAMES_MAX: usize = 5;
+
+#[derive(serde::Deserialize)]
+struct Script {
+    file: String,
+    kind: String,
+    source: String,
+    /// JSON.
+    config: String,
+    counts_deletes: bool,
+}
+
+struct Engine {
+    file: String,
+    /// The script's function, its configuration, and the prototypes of a request and of its operations.
+    entry: Persistent<Function<'static>>,
+    config: Persistent<Value<'static>>,
+    prototypes: [Persistent<Object<'static>>; 2],
+    /// Keeps the host's functions alive. No snapshot would bring back their Rust part.
+    _natives: Persistent<Object<'static>>,
+    context: Context,
+    snapshot: Snapshot,
+}
+
+impl Plugin for Engine {
+    type Config = Script;
+
+    fn new(script: Script) -> std::result::Result<Self, Failure> {
+        let broken = |error: Error| Failure::Internal(error.to_string());
+        let runtime = Runtime::new_with_alloc(Heap).map_err(broken)?;
+        runtime.set_max_stack_size(STACK_BYTES);
+        let context = Context::full(&runtime).map_err(broken)?;
+        let started = context.with(|js| {
+            let start = || {
+                let (natives, prelude) =
+                    (host::natives(&js, script.counts_deletes)?, evaluate(&js, "kuorum", include_str!("prelude.js"))?);
+                prelude.get::<_, Function>("install")?.call::<_, ()>((natives.clone(),))?;
+                let exports = evaluate(&js, &script.file, &script.source)?;
+                let bound: Object = prelude.get::<_, Function>("bind")?.call((exports, script.kind, script.config))?;
+                let prototypes =
+                    [prelude.get::<_, Object>("request")?, prelude.get("op")?].map(|it| Persistent::save(&js, it));
+                Ok((bound.get("entry")?, bound.get("config")?, prototypes, Persistent::save(&js, natives)))
+            };
+            start().map_err(|error| failure(&js, &script.file, &error))
+        });
+        let (entry, config, prototypes, _natives) = started?;
+        runtime.run_gc();
+        runtime.set_gc_threshold(usize::try_from(runtime.memory_usage().malloc_size).unwrap_or(0) + GC_BYTES);
+        Ok(Self { file: script.file, entry, config, prototypes, _natives, context, snapshot: Snapshot::take() })
+    }
+}
+
+/// Runs a module, and returns its exports.
+fn evaluate<'js>(js: &Ctx<'js>, name: &str, source: &str) -> Result<Object<'js>> {
+    let (module, done) = Module::declare(js.clone(), name, source)?.eval()?;
+    done.finish::<()>()?;
+    module.namespace()
+}
+
+/// Words an exception, with the lines of the script that it has passed.
+fn failure(js: &Ctx<'_>, file: &str, error: &Error) -> Failure {
+    let thrown = match error {
+        Error::Exception => js.catch(),
+        Error::WouldBlock => return Failure::Internal(format!("{file} awaits a promise, and a script can't wait")),
+        other => return Failure::Internal(format!("{file}: {other}")),
+    };
+    let text = thrown.get::<Coerced<String>>().map_or_else(|_| "an exception".to_owned(), |text| text.0);
+    let stack: Option<String> = thrown.as_object().and_then(|error| error.get("stack").ok());
+    let Some(stack) = stack else {
+        return Failure::Internal(format!("{file} threw {text}; throw an Error to see the line"));
+    };
+    let mut frames = Vec::from_iter(stack.lines().filter(|frame| frame.contains(file)).map(str::trim));
+    frames.dedup();
+    Failure::Internal(
+        frames.iter().take(FRAMES_MAX).fold(format!("{text:.600}"), |text, frame| format!("{text}, {frame}")),
+    )
+}
+
+impl Engine {
+    #[expect(unsafe_code, reason = "it restores the snapshot")]
+    fn call<T>(
+        &self,
+        ctx: &CallContext,
+        input: impl for<'js> FnOnce(&Ctx<'js>) -> Result<Value<'js>>,
+        answer: fn(Value<'_>) -> Result<T>,
+    ) -> std::result::Result<T, Failure> {
+        host::begin(ctx);
+        let outcome = self.context.with(|js| {
+            let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?);
+            call().map_err(|error| failure(&js, &self.file, &error))
+        });
+        // SAFETY: the values of this call have ended with the closure.
+        unsafe { self.snapshot.restore() };
+        outcome
+    }
+}
+
+impl Admission for Engine {
+    fn check(&mut self, request: &Request) -> std::result::Result<Verdict, Failure> {
+        host::set_request(request);
+        self.call(&request.ctx, |js| inputs::request(js, request, &self.prototypes), answers::verdict)
+    }
+}
+
+impl Compaction for Engine {
+    fn plan_compaction(&mut self, input: &compaction::Input) -> std::result::Result<compaction::Plan, Failure> {
+        host::set_timeline(&input.timeline);
+        self.call(&input.ctx, |js| input.to_js(js), answers::compaction)
+    }
+}
+
+impl Quota for Engine {
+    fn evaluate(&mut self, input: &quota::Input) -> std::result::Result<quota::Decision, Failure> {
+        self.call(&input.ctx, |js| input.to_js(js), answers::quota)
+    }
+}
+
+impl BackupSchedule for Engine {
+    fn plan_backup(&mut self, input: &backup_schedule::Input) -> std::result::Result<backup_schedule::Plan, Failure> {
+        self.call(&input.ctx, |js| input.to_js(js), answers::backups)
+    }
+}
+
+kuorum_plugin_sdk::export!(Engine: admission, compaction, quota, backup_schedule);

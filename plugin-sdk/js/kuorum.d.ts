@@ -1,0 +1,126 @@
+// The types of a policy script. Numbers of 64 bits are BigInts. Keys are decoded as UTF-8, with U+FFFD for other bytes.
+
+declare namespace kuorum {
+  /** A number that is not a safe integer is refused. */
+  type Integer = bigint | number;
+  type Key = string | Uint8Array;
+
+  /** All that a script knows of its surroundings. `Date` and `Math.random` follow it. */
+  interface Ctx {
+    nowMs: bigint;
+    seed: bigint;
+    revision: bigint;
+    compactRevision: bigint;
+    raftTerm: bigint;
+    raftIndex: bigint;
+    member: bigint;
+    leader: boolean;
+    policyEpoch: bigint;
+    deadlineMs: number;
+  }
+
+  interface Put {
+    type: 'put';
+    index: number;
+    key: string;
+    rawKey: Uint8Array;
+    valueBytes: number;
+    /** 0n: none. */
+    lease: bigint;
+    prevKv: boolean;
+    /** The whole value. */
+    rawValue: Uint8Array;
+    text(): string;
+    /** Throws if the value is no JSON. */
+    json(): any;
+  }
+  interface Delete { type: 'delete'; index: number; key: string; rawKey: Uint8Array; rangeEnd?: string }
+  interface LeaseGrant { type: 'lease-grant'; index: number; id: bigint; ttlS: bigint }
+  interface Request {
+    /** The operations of both branches that the manifest matches. */
+    ops: (Put | Delete | LeaseGrant)[];
+    ctx: Ctx;
+    user?: string;
+    roles: string[];
+    certCn?: string;
+    peer: string;
+    conditional: boolean;
+    space: { dbBytes: bigint; inUseBytes: bigint; quotaBytes: bigint };
+  }
+  /** The default is invalid-argument. */
+  type Code = 'permission-denied' | 'invalid-argument' | 'failed-precondition' | 'resource-exhausted';
+  /** `check`, of the kind admission. It allows a request by returning nothing. */
+  type Check<Config = any> = (request: Request, config: Config) => undefined | { deny: string; code?: Code } | { warn: string };
+
+  /** By default the next call comes in a minute. */
+  interface Periodic { nextCallInMs?: Integer; reason?: string }
+  interface Member { member: bigint; dbBytes: bigint; inUseBytes: bigint; diskFreeBytes: bigint }
+
+  interface CompactionInput {
+    ctx: Ctx;
+    /** The newest revision that the timeline has up to this Unix time. Undefined if it does not reach back so far. */
+    revisionAt(ms: Integer): bigint | undefined;
+    /** The revision at past times, the oldest first. */
+    timeline: { revision: bigint; atMs: bigint }[];
+    liveKeys: bigint;
+    versions: bigint;
+    dbBytes: bigint;
+    inUseBytes: bigint;
+    /** 0n: none. */
+    quotaBytes: bigint;
+    writesPerS: number;
+    slowestWatcher?: bigint;
+    members: (Member & { leader: boolean; healthy: boolean })[];
+    p99WriteUs: number;
+    p99FsyncUs: number;
+    last?: { to: bigint; atMs: bigint; tookMs: number; freedBytes: bigint };
+  }
+  /** `planCompaction`, of the kind compaction. */
+  type PlanCompaction<Config = any> = (input: CompactionInput, config: Config) => Periodic & { compactTo?: Integer; defragment?: bigint[] };
+
+  type Alarm = 'none' | 'warn' | 'nospace';
+  interface QuotaInput {
+    ctx: Ctx;
+    /** 0n: none. */
+    quotaBytes: bigint;
+    members: Member[];
+    /** Those that the manifest names. */
+    prefixes: { prefix: string; keys: bigint; bytes: bigint }[];
+    growthBytesPerS: bigint;
+    raised: Alarm;
+  }
+  interface PrefixLimit { prefix: Key; maxKeys?: Integer; maxBytes?: Integer }
+  /** `evaluate`, of the kind quota. The limits replace the previous ones. */
+  type Evaluate<Config = any> = (input: QuotaInput, config: Config) => Periodic & { alarm: Alarm; limits?: PrefixLimit[] };
+
+  interface Backup { id: string; base?: string; revision: bigint; takenMs: bigint; bytes: bigint; verified: boolean }
+  interface BackupInput { ctx: Ctx; dbBytes: bigint; writesSinceLast: bigint; existing: Backup[] }
+  type BackupAction = { action: 'none' | 'full' } | { action: 'incremental'; base: string };
+  /** `planBackup`, of the kind backup-schedule. */
+  type PlanBackup<Config = any> = (input: BackupInput, config: Config) => Periodic & BackupAction & { delete?: string[] };
+
+  interface Kv {
+    key: string;
+    value: string;
+    rawKey: Uint8Array;
+    rawValue: Uint8Array;
+    createRevision: bigint;
+    modRevision: bigint;
+    version: bigint;
+    lease: bigint;
+  }
+  /** Reads at `ctx.revision`. Throws outside the granted prefixes. */
+  function get(key: Key): Kv | undefined;
+  /** Returns at most 1,000 rows. Throws in `check`. */
+  function scan(prefix: Key, options?: { after?: Key; limit?: Integer; keysOnly?: boolean }): Kv[];
+  /** What one delete of the request would remove, or all. If more than the limit is there at the write, it is checked again. */
+  function deleteImpact(limit: { keys?: Integer; bytes?: Integer }, of?: Delete): { keys: bigint; bytes: bigint };
+
+  /** These three are exported as plugin_user_NAME. */
+  function count(name: string, by: Integer, labels?: Record<string, string>): void;
+  function gauge(name: string, value: Integer, labels?: Record<string, string>): void;
+  function observeUs(name: string, value: Integer, labels?: Record<string, string>): void;
+}
+
+/** Writes to the member's log and to `kuorum plugin tail`. */
+declare const console: Record<'debug' | 'log' | 'info' | 'warn' | 'error', (...values: unknown[]) => void>;

@@ -1,0 +1,8 @@
+export const defaults = { percent: 90 };
+
+/** @type {kuorum.Evaluate<typeof defaults>} */
+export function evaluate({ members, quotaBytes }, { percent }) {
+  const fullest = members.reduce((most, { dbBytes }) => (dbBytes > most ? dbBytes : most), 0n);
+  const isFull = quotaBytes > 0n && fullest * 100n >= quotaBytes * BigInt(percent);
+  return { alarm: isFull ? 'nospace' : 'none', nextCallInMs: 10_000, reason: `the fullest member has ${fullest} bytes` };
+}

@@ -125,6 +125,9 @@ lint-scripts:
 	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter %.py,$(SCRIPTS))
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
+	NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0 --config plugin-sdk/js/eslint.config.cjs \
+		$(filter plugin-sdk/%.js tests/plugin/%.js,$(SCRIPTS))
+	$(NODE_TOOLS)/.bin/tsc --project plugin-sdk/js/jsconfig.json
 
 # Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
 alerts:

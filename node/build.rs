@@ -11,6 +11,8 @@ use std::process::Command;
 const VARIABLE: &str = "KUORUM_GIT_SHA";
 /// The parts of the SDK that a project gets. The docs of its modules include the examples.
 const SDK_PARTS: [&str; 6] = ["Cargo.toml", "LICENSE", "REFERENCE.md", "examples", "src", "wit"];
+/// The same for the other languages, with their templates.
+const LANGUAGE_PARTS: [&str; 5] = ["go", "js/jsconfig.json", "js/kuorum.d.ts", "js/templates", "python"];
 
 fn main() -> io::Result<()> {
     println!("cargo:rerun-if-env-changed={VARIABLE}");
@@ -20,7 +22,11 @@ fn main() -> io::Result<()> {
 
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it"));
     fs::write(out.join("builtins.rs"), builtins()?)?;
-    fs::write(out.join("sdk.rs"), sdk()?)
+    fs::write(
+        out.join("languages.rs"),
+        sdk(&LANGUAGE_PARTS, &[".go", ".js", ".md", ".mod", ".py", ".txt", ".typed"])?,
+    )?;
+    fs::write(out.join("sdk.rs"), sdk(&SDK_PARTS, &[".rs", ".wit"])?)
 }
 
 /// A slice with a `Builtin` for each component that `make builtins` has written.
@@ -36,12 +42,12 @@ fn builtins() -> io::Result<String> {
 }
 
 /// A slice with the path and the text of each file of the SDK.
-fn sdk() -> io::Result<String> {
+fn sdk(parts: &[&str], endings: &[&str]) -> io::Result<String> {
     let mut entries = String::new();
-    for part in SDK_PARTS {
+    for &part in parts {
         for file in files_of(&format!("../plugin-sdk/{part}"))? {
             let below = file.trim_start_matches("../plugin-sdk/");
-            if below == part || [".rs", ".wit"].iter().any(|ending| below.ends_with(ending)) {
+            if below == part || endings.iter().any(|ending| below.ends_with(ending)) {
                 entries.push_str(&format!("({below:?}, include_str!({})),\n", in_package(&file)));
             }
         }

@@ -35,16 +35,21 @@ enum Asked {
     /// A plugin is active, but no put matches its rules.
     Others,
     Plugin,
+    /// The same check as a script, and in Go.
+    Script,
+    Go,
 }
 
 impl Asked {
-    const ALL: [Asked; 3] = [Asked::Nobody, Asked::Others, Asked::Plugin];
+    const ALL: [Asked; 5] = [Asked::Nobody, Asked::Others, Asked::Plugin, Asked::Script, Asked::Go];
 
     fn row(self, clients: usize) -> String {
         let with = match self {
             Asked::Nobody => "no plugin",
             Asked::Others => "a plugin that does not match",
             Asked::Plugin => "a plugin that reads the value's size",
+            Asked::Script => "that plugin as a script",
+            Asked::Go => "that plugin in Go",
         };
         format!("put, {} clients, {with}", thousands(u64::try_from(clients).unwrap_or(0)))
     }
@@ -54,7 +59,7 @@ impl Asked {
         match self {
             Asked::Nobody => None,
             Asked::Others => Some("/elsewhere/"),
-            Asked::Plugin => Some(KEYS.prefix),
+            Asked::Plugin | Asked::Script | Asked::Go => Some(KEYS.prefix),
         }
     }
 }
@@ -76,17 +81,20 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
         return Ok(());
     }
     let member = block_on(async { Ok(Member::started(&Subject::kuorum(), &[QUOTA]).await) })?;
-    let mut ratios: [Vec<f64>; 3] = Default::default();
+    let [mut ratios, mut call_us]: [[Vec<f64>; 5]; 2] = Default::default();
     for turn in 0..PAIRS_PER_TURN * plan.alternations {
-        let mut rates = [0.0; 3];
-        // Each variant comes first, second and third equally often, because a store grows and a machine warms up.
+        let mut rates = [0.0; 5];
+        // The variants take turns to come first, because a store grows and a machine warms up.
         for place in 0..Asked::ALL.len() {
             let asked = Asked::ALL[(place + turn) % Asked::ALL.len()];
             put_in_force(&member, asked)?;
             std::thread::sleep(SETTLE);
             let seed = plan.seed + u64::try_from(turn).unwrap_or(0);
             let mut workload = Puts { source: Source::new(KEYS, seed), left: u64::MAX };
+            let before = calls(&member);
             let run = load::run(&Target::of([&member]), clients, &mut workload, plan.length())?;
+            let after = calls(&member);
+            call_us[asked as usize].push((after[0] - before[0]) * 1e6 / (after[1] - before[1]).max(1.0));
             let measure = Measure::of(&run);
             report.add(&asked.row(clients), "kuorum", measure);
             rates[asked as usize] = measure.per_second.unwrap_or(0.0);
@@ -98,13 +106,12 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
     for asked in Asked::ALL {
         report.print_row(&asked.row(clients));
     }
-    for asked in [Asked::Others, Asked::Plugin] {
-        let ratio = median(std::mem::take(&mut ratios[asked as usize])).unwrap_or(0.0);
-        report.say(format!("{}: {ratio:.3} of the puts a second with no plugin, median of pairs", asked.row(clients)));
-    }
-    let metrics = ask(&member, &["inspect", PLUGIN]);
-    if metrics.code == 0 {
-        report.say(format!("microseconds per call at {clients} clients: {}", call_us(&member)?));
+    for &asked in &Asked::ALL[1..] {
+        let [ratio, us] = [&ratios, &call_us].map(|all| median(all[asked as usize].clone()).unwrap_or(0.0));
+        report.say(format!(
+            "{}: {ratio:.3} of the puts a second with no plugin, median of pairs; {us:.1} µs a call",
+            asked.row(clients)
+        ));
     }
     Ok(())
 }
@@ -123,8 +130,30 @@ fn put_in_force(member: &Member, asked: Asked) -> Result<(), String> {
     let path = member.home().join("bench.wasm");
     let file = PluginFile::golden("tiny-admission").with_manifest(&manifest);
     std::fs::write(&path, file.bytes()).map_err(|error| format!("{}: {error}", path.display()))?;
-    succeed(member, &["load", &path.to_string_lossy(), "--config-json", "{\"value_bytes_max\":100000}"])?;
+    let path = match asked {
+        Asked::Script => template(member, "js", "bench.js")?,
+        Asked::Go => template(member, "go", "bench.wasm")?,
+        Asked::Nobody | Asked::Others | Asked::Plugin => path,
+    };
+    succeed(
+        member,
+        &["load", &path.to_string_lossy(), "--config-json", "{\"value_bytes_max\":100000}", "--timeout=5m"],
+    )?;
     succeed(member, &["activate", PLUGIN])
+}
+
+/// The file of the admission template in a language. The first call makes it.
+fn template(member: &Member, language: &str, file: &str) -> Result<std::path::PathBuf, String> {
+    let project = member.home().join(language);
+    let file = project.join(file);
+    for words in [&["new", PLUGIN, "--lang", language][..], &["build"]].into_iter().filter(|_| !file.exists()) {
+        let output =
+            Command::new(&member.subject.binary).arg("plugin").args(words).arg("--path").arg(&project).output();
+        if !output.as_ref().is_ok_and(|output| output.status.success()) {
+            return Err(format!("plugin {words:?}: {output:?}"));
+        }
+    }
+    Ok(file)
 }
 
 fn succeed(member: &Member, words: &[&str]) -> Result<(), String> {
@@ -132,16 +161,14 @@ fn succeed(member: &Member, words: &[&str]) -> Result<(), String> {
     if printed.code == 0 { Ok(()) } else { Err(printed.err) }
 }
 
-/// The mean time of the calls, as the member counts it.
-fn call_us(member: &Member) -> Result<String, String> {
+/// The seconds and the number of all calls, as the member counts them.
+fn calls(member: &Member) -> [f64; 2] {
     let page = kuorum_tests::plugin_command::metrics(member);
     let of = |name: &str| {
         let line = page.lines().find(|line| line.starts_with(name) && line.contains("kind=\"admission\""));
         line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
     };
-    let sum = of("plugin_call_duration_seconds_sum").ok_or("no calls are counted")?;
-    let count = of("plugin_call_duration_seconds_count").ok_or("no calls are counted")?;
-    Ok(format!("{:.2} (mean of {count})", sum * 1e6 / count.max(1.0)))
+    ["sum", "count"].map(|part| of(&format!("plugin_call_duration_seconds_{part}")).unwrap_or(0.0))
 }
 
 /// Measures the time from the file on an operator's disk until three members enforce the plugin. Each compiles it

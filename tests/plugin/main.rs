@@ -27,6 +27,7 @@
 //! | `users` | plugins where authentication is on |
 //! | `streams` | long-lived streams whose user loses permission |
 //! | `builtin` | the plugins and the SDK that the binary carries |
+//! | `scripts`, `languages` | policy scripts; the same plugins in Rust, JavaScript, Go and Python |
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
@@ -48,6 +49,7 @@ mod golden;
 mod guide;
 mod hostile;
 mod joining;
+mod languages;
 mod lifecycle;
 mod mixed_load;
 mod outside;
@@ -58,6 +60,7 @@ mod reloads;
 mod restored;
 mod retention;
 mod rules;
+mod scripts;
 mod signed;
 mod simulated;
 mod slips;

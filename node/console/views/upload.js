@@ -29,7 +29,10 @@ async function upload(file) {
   if (file.size > COMPONENT_BYTES_MAX) throw new Error('a component has at most 64 MiB');
   const bytes = new Uint8Array(await file.arrayBuffer());
   // Other files would stay in the cluster as unused components.
-  if (fromArray(bytes.subarray(0, 4)) !== '\0asm') throw new Error(`${file.name} is not WebAssembly; choose the file that \`kuorum plugin build\` wrote`);
+  const head = new TextDecoder().decode(bytes.subarray(0, 1024));
+  if (!head.startsWith('\0asm') && !head.trimStart().startsWith('/* kuorum')) {
+    throw new Error(`${file.name} is not WebAssembly; choose the file that \`kuorum plugin build\` wrote, or a script that begins with its manifest`);
+  }
   const sha256 = btoa(fromArray(new Uint8Array(await crypto.subtle.digest('SHA-256', bytes))));
   const requests = /** @type {object[]} */ ([{ begin: { sha256, component_bytes: bytes.length } }]);
   for (let at = 0; at < bytes.length; at += CHUNK_BYTES) requests.push({ chunk: btoa(fromArray(bytes.subarray(at, at + CHUNK_BYTES))) });
@@ -63,8 +66,8 @@ function ChooseFile() {
     if (files?.[0]) run(() => upload(files[0]).then(setComponent));
   };
   return html`<section class="card editor">
-      <label>Component <input type="file" accept=".wasm" disabled=${isBusy} onChange=${choose} /></label>
-      <p class="muted">A .wasm file from <code>kuorum plugin build</code>. For a built-in plugin, <code>kuorum plugin export builtin:NAME</code> writes one.</p>
+      <label>Component <input type="file" accept=".wasm,.js,.mjs" disabled=${isBusy} onChange=${choose} /></label>
+      <p class="muted">A script, or a .wasm file from <code>kuorum plugin build</code>. For a built-in plugin, <code>kuorum plugin export builtin:NAME</code> writes one.</p>
       ${isBusy && html`<p class="empty loading" role="status">Uploading…</p>`}
       ${error && html`<${Notice} tone="critical" title="Not uploaded:">${visible(error.message)}<//>`}
     </section>

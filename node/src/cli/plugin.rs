@@ -11,6 +11,7 @@ mod cases;
 mod configure;
 mod export;
 mod grants;
+mod language;
 mod load;
 mod local_host;
 pub(super) mod local_target;

@@ -361,7 +361,7 @@ impl PreparedPlugin {
     ) -> CallResult<AdmissionResult> {
         let inner = &*self.0;
         let template = &inner.template;
-        let call = instance::begin(store, CallKind::Admission, input.ctx.revision);
+        let call = instance::begin(store, CallKind::Admission, Some(&input.ctx));
         let mut ops = Vec::with_capacity(input.ops.len());
         for op in input.ops.iter().filter(|op| inner.rules.match_op(op)) {
             call.values.push(match op {

@@ -12,8 +12,8 @@ const WASM_BINDGEN: &str = "that is wasm-bindgen, which calls JavaScript. It usu
     uuid (js, v4), chrono (wasmbind, a default feature) or time (wasm-bindgen). `cargo tree --target wasm32-unknown-unknown -e \
     features -i wasm-bindgen` shows which. Turn that feature off, with default-features = false. A call's ctx has the time \
     and a random seed";
-const WASI: &str = "build it without WASI, for wasm32-unknown-unknown as `kuorum plugin build` does. A call's ctx has the time \
-    and a random seed, and the SDK's host module has logging and files";
+const WASI: &str = "it has the interfaces of wasi:cli 0.2, and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP \
+    and files, use the SDK's host calls";
 const UNDEFINED: &str = "no linked code defines that function. A dependency probably needs a C library or JavaScript: replace it, \
     or turn that feature off";
 
@@ -35,7 +35,10 @@ impl Limit {
         };
         match limit < max {
             true => {
-                format!("raise the limit with --{}, or with {key} under [limits] in plugin.toml", key.replace('_', "-"))
+                format!(
+                    "raise the limit with --{}, or with {key} under [limits] in its manifest, unless it loops without end",
+                    key.replace('_', "-")
+                )
             }
             false => "no higher limit can be set: look for an endless loop, or do less in one call".to_owned(),
         }
@@ -59,7 +62,7 @@ impl PluginFailure {
 pub(super) fn for_trap(trap: &Trap) -> Option<&'static str> {
     match trap {
         Trap::UnreachableCodeReached => {
-            Some("in Rust that is a panic, whose message is in the log and in `kuorum plugin tail`")
+            Some("that is a panic or an abort, whose message is in the log and in `kuorum plugin tail`")
         }
         Trap::StackOverflow => Some("look for a recursion without a bound"),
         _ => None,
@@ -103,7 +106,7 @@ mod tests {
     fn a_foreign_import_is_named_with_its_cure() {
         for (from, cure) in [
             ("__wbindgen_placeholder__", "getrandom (feature js or wasm_js), uuid (js, v4), chrono"),
-            ("wasi_snapshot_preview1", "build it without WASI"),
+            ("wasi_unstable", "adapts a module of preview 1"),
             ("env", "needs a C library"),
             ("other", "can't be made a component"),
         ] {
@@ -127,7 +130,7 @@ mod tests {
                 10_000,
                 "is 33554432 (raise the limit with --memory-bytes",
             ),
-            ("unreachable", 1_000_000, 10_000, "in Rust that is a panic"),
+            ("unreachable", 1_000_000, 10_000, "that is a panic"),
         ] {
             let mut guest = TestPlugin::new("advised").check(check);
             (guest.limits.fuel, guest.limits.deadline_ms) = (Some(fuel), Some(deadline_ms));

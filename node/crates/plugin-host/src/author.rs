@@ -17,7 +17,7 @@ use super::kv::{KvError, KvPair, KvReader};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
-use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, compile, inspect};
+use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, componentize, inspect};
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -30,7 +30,7 @@ pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> 
             Ok(_) => return Err("the file has a manifest already: it can be loaded as it is".to_owned()),
             Err(_) => component.to_vec(),
         },
-        module if Parser::is_core_wasm(module) => compile::encode_component(module)?,
+        module if Parser::is_core_wasm(module) => componentize::of_module(module)?,
         _ => return Err("the file is no wasm module: it does not begin as one".to_owned()),
     };
     let name = manifest::SECTION.as_bytes();
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!((manifest.version.as_str(), kinds.as_slice()), ("2", &[PolicyKind::Admission][..]));
         assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().contains("is no wasm module"));
         assert!(make_component(&component, MANIFEST).unwrap_err().contains("has a manifest already"));
-        let bare = compile::encode_component(&module()).unwrap();
+        let bare = crate::compile::encode_component(&module()).unwrap();
         assert_eq!(make_component(&bare, MANIFEST).unwrap(), component);
         assert!(describe_component(&TestPlugin::new("built").file()).unwrap_err().contains("is a core module"));
         let without_rules = r#"{"name":"built","version":"2"}"#;

@@ -25,7 +25,7 @@ impl PreparedPlugin {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = live;
-        instance::begin(store, CallKind::Periodic, input.ctx.revision);
+        instance::begin(store, CallKind::Periodic, Some(&input.ctx));
         store.set_hostcall_fuel(PLAN_BYTES_MAX);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;

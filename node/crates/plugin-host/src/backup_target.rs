@@ -128,7 +128,7 @@ impl TargetInstance {
     ) -> CallResult<R> {
         let Self { prepared, live, guest } = self;
         let template = &prepared.0.template;
-        instance::begin(&mut live.store, CallKind::BackupTarget, 0);
+        instance::begin(&mut live.store, CallKind::BackupTarget, None);
         let (outcome, _) = template.run(&mut live.store, template.plugin.limits.budget(), |store| call(store, guest));
         let http_failure = live.store.data().call.http_failure.as_ref();
         let outcome = outcome.and_then(|result| result.map_err(|failure| with_http_cause(failure, http_failure)));

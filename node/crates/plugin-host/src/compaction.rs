@@ -27,7 +27,7 @@ impl PreparedPlugin {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = live;
-        instance::begin(store, CallKind::Periodic, input.ctx.revision);
+        instance::begin(store, CallKind::Periodic, Some(&input.ctx));
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let seconds = &template.plugin.counts.compactions.seconds;

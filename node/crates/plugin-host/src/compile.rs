@@ -42,11 +42,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_DIVISOR: u64 = 2;
-/// The CPU time limit: a base, plus an amount per MiB of the file. A component of 100 KB takes 0.1 s, one of 18 MB takes 15 s.
+/// The CPU time limit: a base, plus an amount per MiB of the file. An interpreter or a program in Go takes up to 5 s per MiB.
 const CPU_SECONDS_BASE: u64 = 10;
-const CPU_SECONDS_PER_MIB: u64 = 4;
+const CPU_SECONDS_PER_MIB: u64 = 12;
 /// The SCHED_IDLE attempt may last for the CPU time limit divided by this. That is three seconds for a small component.
 const IDLE_DIVISOR: u64 = 3;
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The size limit of compiled code, which is about five times the size of its source.
 pub(super) const COMPILED_BYTES_MAX: usize = 512 << 20;
 const ERROR_BYTES_MAX: u64 = 2 * 1024;
@@ -94,7 +95,7 @@ impl Compiler {
     pub(super) fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
         match self {
             Self::Process { program, arguments } => {
-                let idle_timeout = Duration::from_secs(cpu_seconds(file.len()) / IDLE_DIVISOR);
+                let idle_timeout = Duration::from_secs(cpu_seconds(file.len()) / IDLE_DIVISOR).min(IDLE_TIME_MAX);
                 let compiled_within = |timeout, args: &[&str]| {
                     let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
                     command.arg0("kuorum").args(arguments).args(args);
@@ -116,7 +117,7 @@ impl Compiler {
 }
 
 fn cpu_seconds(file_bytes: usize) -> u64 {
-    CPU_SECONDS_BASE + CPU_SECONDS_PER_MIB * (file_bytes as u64 >> 20)
+    CPU_SECONDS_BASE + ((CPU_SECONDS_PER_MIB * file_bytes as u64) >> 20)
 }
 
 /// Runs the child on the file. Returns `None` if it was killed at the timeout.
@@ -285,6 +286,7 @@ fn compile_file(file: &[u8]) -> Result<Vec<u8>, String> {
     let encoded;
     let component = match inspect::inspect(file)?.format {
         WasmFormat::Component => file,
+        WasmFormat::Script => return Err("a script is not compiled".to_owned()),
         WasmFormat::CoreModule => {
             encoded = encode_component(file)?;
             &encoded

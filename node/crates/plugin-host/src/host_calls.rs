@@ -12,6 +12,7 @@ mod log;
 mod metrics;
 mod outbound_http;
 mod request_values;
+pub(super) mod wasi;
 
 use std::time::Duration;
 

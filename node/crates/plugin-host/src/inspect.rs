@@ -14,6 +14,7 @@ use wasmparser::{
 
 use super::limits::{MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX};
 use super::manifest;
+use super::script::{SCRIPT_MARK, Script, is_script};
 
 /// A component of CPython with its libraries has 18 MB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
@@ -47,6 +48,8 @@ pub(super) enum WasmFormat {
     Component,
     /// A core module with the interface in a custom section. It is converted to a component.
     CoreModule,
+    /// No Wasm, but JavaScript for the engine.
+    Script,
 }
 
 pub(super) struct Inspected {
@@ -57,6 +60,7 @@ pub(super) struct Inspected {
     pub(super) interfaces: BTreeSet<String>,
     /// Whether the file imports `delete-impact`.
     pub(super) counts_deletes: bool,
+    pub(super) imports_wasi: bool,
 }
 
 /// Counts over the whole file.
@@ -73,6 +77,7 @@ struct FileTotals {
     depth: usize,
     interfaces: BTreeSet<String>,
     counts_deletes: bool,
+    imports_wasi: bool,
 }
 
 /// Inspects the file. The error is one sentence.
@@ -84,8 +89,20 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
         WasmFormat::Component
     } else if Parser::is_core_wasm(bytes) {
         WasmFormat::CoreModule
+    } else if is_script(bytes) {
+        let script = Script::parse(bytes)?;
+        return Ok(Inspected {
+            format: WasmFormat::Script,
+            manifest: script.manifest.to_string().into_bytes(),
+            interfaces: ["lifecycle", script.kind.as_str()].map(super::interface).into(),
+            counts_deletes: script.counts_deletes(),
+            imports_wasi: false,
+        });
     } else {
-        return Err("the file is no wasm component: it does not begin as one".to_owned());
+        return Err(format!(
+            "the file is no wasm component: it does not begin as one; a script begins with its manifest in \"{SCRIPT_MARK}\", in \
+             UTF-8, as `kuorum plugin new --lang js` writes it"
+        ));
     };
     let mut totals = FileTotals::default();
     for payload in Parser::new(0).parse_all(bytes) {
@@ -94,7 +111,13 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     let manifest = totals.manifest.ok_or_else(|| {
         format!("the file has no section \"{}\": build it with `kuorum plugin build`", manifest::SECTION)
     })?;
-    Ok(Inspected { format, manifest, interfaces: totals.interfaces, counts_deletes: totals.counts_deletes })
+    Ok(Inspected {
+        format,
+        manifest,
+        interfaces: totals.interfaces,
+        counts_deletes: totals.counts_deletes,
+        imports_wasi: totals.imports_wasi,
+    })
 }
 
 /// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
@@ -182,7 +205,9 @@ impl FileTotals {
     }
 
     fn add_import(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
-        self.counts_deletes |= name.map_err(parse_error)? == super::interface("delete-impact");
+        let name = name.map_err(parse_error)?;
+        self.imports_wasi |= name.starts_with("wasi");
+        self.counts_deletes |= name == super::interface("delete-impact");
         Ok(())
     }
 
@@ -283,6 +308,9 @@ pub struct Interfaces {
 
 /// Reads the names without compiling the component. The error is one sentence.
 pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
+    if is_script(component) {
+        return Ok(Interfaces { imports: Vec::new(), exports: Vec::from_iter(inspect(component)?.interfaces) });
+    }
     let mut interfaces = Interfaces::default();
     // Modules and components in the component have imports and exports too.
     let mut depth = 0_usize;

@@ -15,7 +15,7 @@ use wasmtime::component::{Instance, InstancePre, ResourceTable};
 use wasmtime::{Store, Trap, UpdateDeadline};
 
 use super::PolicyKind;
-use super::admission::ReadKey;
+use super::admission::{Ctx, ReadKey};
 use super::advice::{self, Limit};
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
@@ -25,6 +25,7 @@ use super::compile::one_line;
 use super::engine::{self, EpochTicker};
 use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
 use super::host_calls::delete_impact::CountedDeletes;
+use super::host_calls::wasi::WasiState;
 use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
 use super::kv::{KvReader, ReadNeedsPool};
 use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE, StoreLimiter, TotalMemory};
@@ -46,6 +47,8 @@ pub(super) struct RevisionShared {
     pub(super) name: String,
     /// The number of the revision.
     pub(super) number: u64,
+    /// Whether it is a script, or imports WASI.
+    pub(super) has_runtime: bool,
     pub(super) grants: Prefixes,
     pub(super) access: ExternalAccess,
     pub(super) limits: PluginLimits,
@@ -122,6 +125,7 @@ pub(super) struct HostState {
     pub(super) streams: ResourceTable,
     pub(super) read_ahead: ReadAhead,
     pub(super) limiter: StoreLimiter,
+    pub(super) wasi: WasiState,
     grace: DeadlineGrace,
 }
 
@@ -138,8 +142,27 @@ impl HostState {
             streams,
             read_ahead: ReadAhead::default(),
             limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
+            wasi: WasiState::default(),
             grace: DeadlineGrace::default(),
         }
+    }
+
+    /// Names what a runtime was doing. A flood of output or a leak often reaches another limit before its own.
+    fn with_symptom(&self, failure: PluginFailure, memory_bytes_before: usize) -> PluginFailure {
+        let symptom = match (self.wasi.flood(), self.limiter.memory_bytes().saturating_sub(memory_bytes_before) >> 20) {
+            _ if self.wasi.errors().contains("stack overflow") => "its stack overflowed".to_owned(),
+            (Some(lines), _) => format!("it printed {lines} lines"),
+            (None, mib @ 1..) if self.plugin.has_runtime => format!("its memory grew by {mib} MiB"),
+            (None, _) => return failure,
+        };
+        let (cause, backtrace) = match failure {
+            PluginFailure::OutOfFuel { .. } | PluginFailure::OutOfTime { .. } => {
+                (failure.to_string(), one_line(&self.wasi.errors()))
+            }
+            PluginFailure::Trapped { cause, backtrace } => (cause, backtrace),
+            other => return other,
+        };
+        PluginFailure::Trapped { cause: format!("{cause}; {symptom} in this call"), backtrace }
     }
 
     /// The epoch deadline callback. Extends the deadline by the host's I/O time, or else applies [`DeadlineGrace`].
@@ -456,6 +479,7 @@ impl InstanceTemplate {
             Some(Trap::Interrupt) => PluginFailure::OutOfTime { deadline_ms: budget.deadline_ms },
             _ => trapped(store, &error),
         });
+        store.data_mut().flush_output();
         (outcome, CallCost { elapsed, fuel })
     }
 
@@ -466,7 +490,9 @@ impl InstanceTemplate {
         seconds: &Histogram,
         call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<Result<R, types::Failure>>,
     ) -> CallResult<(R, CallCost)> {
+        let memory_bytes = store.data().limiter.memory_bytes();
         let (outcome, spent) = self.run(store, self.plugin.limits.budget(), call);
+        let outcome = outcome.map_err(|failure| store.data().with_symptom(failure, memory_bytes));
         seconds.record(spent.elapsed.as_secs_f64());
         if store.data().call.kind == CallKind::Admission {
             self.plugin.slowness.record(spent.elapsed);
@@ -475,10 +501,11 @@ impl InstanceTemplate {
     }
 }
 
-/// Resets the per-call state for a call at `revision`.
-pub(super) fn begin(store: &mut Store<HostState>, kind: CallKind, revision: i64) -> &mut CallState {
-    let call = &mut store.data_mut().call;
-    call.begin(kind, revision);
+/// Resets the per-call state for a call with this context.
+pub(super) fn begin<'a>(store: &'a mut Store<HostState>, kind: CallKind, ctx: Option<&Ctx>) -> &'a mut CallState {
+    let HostState { call, wasi, .. } = store.data_mut();
+    wasi.begin(ctx);
+    call.begin(kind, ctx.map_or(0, |ctx| ctx.revision));
     call
 }
 
@@ -507,6 +534,8 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
         (None, Some(advice)) => format!("{cause}; {advice}"),
         (None, None) => cause,
     };
+    // The functions of a runtime mean nothing to the author. It describes a crash in the plugin's own language.
+    let backtrace = if store.data().plugin.has_runtime { &store.data().wasi.errors() } else { backtrace };
     PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(backtrace) }
 }
 

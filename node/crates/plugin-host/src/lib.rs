@@ -23,6 +23,7 @@ mod breaker;
 mod cache;
 mod compaction;
 mod compile;
+mod componentize;
 mod engine;
 mod external;
 mod host_calls;
@@ -33,6 +34,7 @@ mod limits;
 mod manifest;
 pub mod quota;
 mod rules;
+mod script;
 pub mod simulated;
 mod slowness;
 
@@ -72,6 +74,7 @@ pub use self::kv::{KvError, KvPair, KvReader};
 pub use self::limits::{PluginLimits, RequestedLimits};
 pub use self::manifest::{Manifest, ManifestKey, MatchRule, OnFailure, OpKind, check_name};
 pub use self::rules::MatchRules;
+pub use self::script::{SCRIPT_MARK, is_script};
 
 use kuorum_base::{debug, info, metrics, warn};
 
@@ -82,11 +85,12 @@ use self::cache::{CacheLookup, CodeCache};
 use self::compile::{CompileError, one_line};
 use self::engine::WasmRuntime;
 use self::external::ExternalAccess;
-use self::host_calls::{LogRateLimit, UserMetrics};
+use self::host_calls::{LogRateLimit, UserMetrics, wasi};
 use self::instance::{CallResult, HostState, InstanceTemplate, LiveInstance, RevisionShared};
 use self::limits::{SETUP, TotalMemory};
 use self::manifest::InlineValue;
 use self::rules::Prefixes;
+use self::script::Script;
 use self::slowness::Slowness;
 
 /// The WIT package of the plugin interface, and its version.
@@ -124,7 +128,7 @@ impl PolicyKind {
 pub struct PluginSource {
     pub name: String,
     pub number: u64,
-    /// The file as it was uploaded: a component, or a core module with the interface embedded.
+    /// The file as it was uploaded: a component, a core module with the interface embedded, or a script.
     pub component: Bytes,
     /// The configuration, as JSON.
     pub config: String,
@@ -174,6 +178,7 @@ impl fmt::Display for PrepareError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(text) | Self::Manifest(text) | Self::World(text) | Self::Grant(text) => f.write_str(text),
+            Self::Start(PluginFailure::Internal(text)) => write!(f, "the plugin does not start: {text}"),
             Self::Start(failure) => write!(f, "the plugin does not start: {failure}"),
             Self::Config(problems) => {
                 f.write_str("the plugin does not take its configuration")?;
@@ -244,11 +249,17 @@ impl PluginHost {
         let limits = manifest.allow(&revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
         manifest.allow_external(&revision.external).map_err(PrepareError::Manifest)?;
         let access = self.external.resolve(&revision.external, &manifest).map_err(PrepareError::Grant)?;
-        let digest = Sha256::digest(&revision.component).into();
-        let component = self.component(&revision.component, digest, revision.urgency)?;
-        let kinds = self.kinds(&component)?;
+        let script = is_script(&revision.component).then(|| Script::parse(&revision.component));
+        let script = script.transpose().map_err(PrepareError::File)?;
+        let file = if script.is_some() { &script::ENGINE[..] } else { &revision.component };
+        let digest = Sha256::digest(file).into();
+        let component = self.component(file, digest, revision.urgency)?;
+        let (kinds, config) = match &script {
+            Some(script) => (vec![script.kind], script.engine_config(&manifest.name, &revision.config)),
+            None => (self.kinds(&component)?, revision.config.clone()),
+        };
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
-        let template = self.template(revision, access, limits, &component)?;
+        let template = self.template((revision, config), access, limits, (&component, &kinds))?;
 
         let mut first = template.instantiate(SETUP).map_err(PrepareError::Start)?;
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
@@ -351,7 +362,7 @@ impl PluginHost {
         let kinds = kinds_of(&exported).map_err(PrepareError::World)?;
         // A type import needs nothing from the host.
         let mut imports = ty.imports(engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
-        match imports.find(|(name, _)| !is_ours(name)) {
+        match imports.find(|(name, _)| !is_provided(name)) {
             Some((name, _)) => Err(PrepareError::World(foreign_import(name))),
             None => Ok(kinds),
         }
@@ -364,16 +375,20 @@ impl PluginHost {
 
     fn template(
         &self,
-        revision: &PluginSource,
+        (revision, config): (&PluginSource, String),
         access: ExternalAccess,
         limits: PluginLimits,
-        component: &Component,
+        (component, kinds): (&Component, &[PolicyKind]),
     ) -> Result<InstanceTemplate, PrepareError> {
         let world = |error: wasmtime::Error| PrepareError::World(one_line(&format!("the component: {error:#}")));
-        let instance_pre: InstancePre<HostState> = self.linker.instantiate_pre(component).map_err(world)?;
+        let mut linker = self.linker.clone();
+        wasi::link(&mut linker, component).map_err(world)?;
+        let instance_pre: InstancePre<HostState> = linker.instantiate_pre(component).map_err(world)?;
         let plugin = RevisionShared {
             name: revision.name.clone(),
             number: revision.number,
+            has_runtime: is_script(&revision.component)
+                || component.component_type().imports(component.engine()).any(|(name, _)| wasi::has(name)),
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),
             access,
             limits,
@@ -390,13 +405,19 @@ impl PluginHost {
         Ok(InstanceTemplate {
             plugin: Arc::new(plugin),
             lifecycle: exports::lifecycle::GuestIndices::new(&instance_pre).map_err(world)?,
-            admission: exports::admission::GuestIndices::new(&instance_pre).ok(),
-            compaction: exports::compaction::GuestIndices::new(&instance_pre).ok(),
+            admission: exports::admission::GuestIndices::new(&instance_pre)
+                .ok()
+                .filter(|_| kinds.contains(&PolicyKind::Admission)),
+            compaction: exports::compaction::GuestIndices::new(&instance_pre)
+                .ok()
+                .filter(|_| kinds.contains(&PolicyKind::Compaction)),
             backup_target: exports::backup_target::GuestIndices::new(&instance_pre).ok(),
-            backup_schedule: exports::backup_schedule::GuestIndices::new(&instance_pre).ok(),
-            quota: exports::quota::GuestIndices::new(&instance_pre).ok(),
+            backup_schedule: exports::backup_schedule::GuestIndices::new(&instance_pre)
+                .ok()
+                .filter(|_| kinds.contains(&PolicyKind::BackupSchedule)),
+            quota: exports::quota::GuestIndices::new(&instance_pre).ok().filter(|_| kinds.contains(&PolicyKind::Quota)),
             instance_pre,
-            config: revision.config.clone(),
+            config,
         })
     }
 }
@@ -405,8 +426,8 @@ fn interface(name: &str) -> String {
     format!("{PACKAGE}{name}{VERSION}")
 }
 
-fn is_ours(interface: &str) -> bool {
-    interface.starts_with(PACKAGE) && interface.ends_with(VERSION)
+fn is_provided(interface: &str) -> bool {
+    (interface.starts_with(PACKAGE) && interface.ends_with(VERSION)) || wasi::has(interface)
 }
 
 fn foreign_import(name: &str) -> String {
@@ -434,7 +455,7 @@ impl Manifest {
     pub fn of_file(file: &[u8]) -> Result<Self, String> {
         let inspected = inspect::inspect(file)?;
         let manifest = Self::parse(&inspected.manifest)?;
-        if inspected.format == inspect::WasmFormat::Component {
+        if inspected.format != inspect::WasmFormat::CoreModule {
             check_interfaces(file, &manifest)?;
         }
         Ok(manifest)
@@ -461,7 +482,7 @@ impl Manifest {
 fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<PolicyKind>, String> {
     let interfaces = read_interfaces(component)?;
     let kinds = kinds_of(&interfaces.exports)?;
-    if let Some(foreign) = interfaces.imports.iter().find(|name| !is_ours(name)) {
+    if let Some(foreign) = interfaces.imports.iter().find(|name| !is_provided(name)) {
         return Err(foreign_import(foreign));
     }
     check_kinds(&kinds, manifest)?;
@@ -488,6 +509,7 @@ pub struct PluginScope {
     kinds: Vec<PolicyKind>,
     has_plain_deletes: bool,
     counts_deletes: bool,
+    needs_runtime: bool,
 }
 
 impl PluginScope {
@@ -501,7 +523,15 @@ impl PluginScope {
         let mut rules = admission.iter().flat_map(|admission| &admission.rules);
         let has_plain_deletes = rules.any(|rule| rule.selects(OpKind::PlainDelete));
         let rules = admission.map(|admission| MatchRules::of(&admission.rules));
-        Ok(Self { rules, on_failure, kinds, has_plain_deletes, counts_deletes: inspected.counts_deletes })
+        let needs_runtime = inspected.imports_wasi || inspected.format == inspect::WasmFormat::Script;
+        Ok(Self {
+            rules,
+            on_failure,
+            kinds,
+            has_plain_deletes,
+            needs_runtime,
+            counts_deletes: inspected.counts_deletes,
+        })
     }
 
     /// Whether the file imports `delete-impact`.
@@ -512,6 +542,11 @@ impl PluginScope {
     /// Whether the plugin matches plain deletes or counts deletes. Older builds enforce neither.
     pub fn guards_deletes(&self) -> bool {
         self.has_plain_deletes || self.counts_deletes
+    }
+
+    /// Whether the file is a script or imports WASI. Older builds run neither.
+    pub fn needs_runtime(&self) -> bool {
+        self.needs_runtime
     }
 
     /// Whether the file declares this kind.
@@ -570,6 +605,11 @@ impl PreparedPlugin {
     /// Every kind that the component exports, including any that this release does not call.
     pub fn kinds(&self) -> &[PolicyKind] {
         &self.0.kinds
+    }
+
+    /// Whether it is a script, or imports WASI.
+    pub fn has_runtime(&self) -> bool {
+        self.0.template.plugin.has_runtime
     }
 
     /// The effective limits.

@@ -187,15 +187,17 @@ impl Manifest {
     /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
     /// with the line if it is known.
     pub fn parse_toml(text: &str) -> Result<(Self, String), String> {
-        let describe = |error: toml::de::Error| {
-            let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
-            let what = one_line(error.message());
-            line.map_or(what.clone(), |line| format!("line {line}: {what}"))
-        };
+        let describe = |error| Self::toml_error(text, &error);
         let manifest: Self = toml::from_str(text).map_err(describe)?;
         manifest.check()?;
         let section: serde_json::Value = toml::from_str(text).map_err(describe)?;
         Ok((manifest.with_written_keys(), section.to_string()))
+    }
+
+    pub(super) fn toml_error(text: &str, error: &toml::de::Error) -> String {
+        let line = error.span().map(|span| text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1);
+        let what = one_line(error.message());
+        line.map_or(what.clone(), |line| format!("line {line}: {what}"))
     }
 
     /// The admission rules. Empty for a plugin of other kinds.

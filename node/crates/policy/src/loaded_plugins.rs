@@ -243,9 +243,9 @@ impl LoadedPlugins {
         &self.0.recorders
     }
 
-    /// Whether a revision matches plain deletes or counts deletes. `None` until its manifest is read.
-    pub fn guards_deletes(&self, identity: &[u8]) -> Option<bool> {
-        Some(self.0.state.lock().get(identity)?.scope.as_ref()?.guards_deletes())
+    /// `None` until the revision's manifest is read.
+    pub fn scope(&self, identity: &[u8]) -> Option<Arc<PluginScope>> {
+        self.0.state.lock().get(identity)?.scope.clone()
     }
 
     // ---- the prepare thread

@@ -130,6 +130,9 @@ pub(super) struct NewArgs {
     /// The kind of plugin.
     #[arg(long, default_value = "admission", value_parser = kind())]
     pub(super) kind: PolicyKind,
+    /// The language. A script in js needs no compiler.
+    #[arg(long, default_value = "rust")]
+    pub(super) lang: super::language::Language,
     /// The directory of the project (default: ./NAME).
     #[arg(long, value_name = "DIR")]
     pub(super) path: Option<PathBuf>,
@@ -146,7 +149,7 @@ pub(super) struct BuildArgs {
     /// The component to write (default: DIR/NAME.wasm).
     #[arg(long, value_name = "FILE")]
     pub(super) out: Option<PathBuf>,
-    /// Use this core module or component instead of running cargo, for a plugin that is not written in Rust.
+    /// Use this core module or component instead of building one, for a plugin in another language.
     #[arg(long, value_name = "FILE")]
     pub(super) module: Option<PathBuf>,
 }

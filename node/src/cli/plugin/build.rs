@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! plugin.toml --checked--> manifest ----+
-//! src/ --cargo--> core module --encoded-+--> component --checked as on a member--> NAME.wasm
+//! source --built--> module --encoded----+--> component --checked as on a member--> NAME.wasm
 //! ```
 
 use std::fs;
@@ -16,8 +16,10 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::arguments::BuildArgs;
+use super::language::Language;
 use super::toolchain::{self, TARGET, Toolchain};
 use crate::client::output::{self, OutputFormat, hex};
+use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::read;
 use crate::policy_file::{unasked, wildcard};
 
@@ -36,16 +38,26 @@ const PROFILE: [(&str, &str); 6] = [
 
 pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
     let project = &build.path;
-    let toml = project.join(MANIFEST);
+    let (toml, language) = (project.join(MANIFEST), Language::of_project(project));
+    if language == Some(Language::Js) && build.module.is_none() {
+        bail!("a script needs no build: give its file to `kuorum plugin test` or `load`");
+    }
     let text = kuorum_base::files::text::read(&toml)
         .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
     let (manifest, section) =
         Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
     wildcard::check_manifest(&manifest);
 
-    let module = match &build.module {
-        Some(module) => module.clone(),
-        None => compile(project, &manifest.name)?,
+    let scratch;
+    let module = match (&build.module, language) {
+        (Some(module), _) => module.clone(),
+        (None, Some(language @ (Language::Go | Language::Python))) => {
+            output::say(&format!("compiling {}", manifest.name));
+            scratch = ScratchDir::new()?;
+            let module = scratch.0.join("module.wasm");
+            language.compile(project, &module).map(|()| module)?
+        }
+        (None, _) => compile(project, &manifest.name)?,
     };
     let bytes = read(&module)?;
     let component = make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
@@ -80,7 +92,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
 fn compile(project: &Path, name: &str) -> Result<PathBuf> {
     if !project.join("Cargo.toml").is_file() {
         bail!(
-            "{} has no Cargo.toml: for a plugin that is not written in Rust, say with --module where its core module is",
+            "{} has no Cargo.toml, go.mod or app.py: for another language, say with --module where its core module is",
             project.display()
         );
     }

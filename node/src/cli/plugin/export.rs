@@ -29,7 +29,7 @@ pub(super) struct ExportArgs {
     /// The revision (default: the current one, or else the candidate).
     #[arg(long, value_name = "N", value_parser = positive)]
     revision: Option<u64>,
-    /// The file to write, or - for standard output (default: NAME.wasm, unless that has other content).
+    /// The file to write, or - for standard output (default: NAME.wasm or NAME.js, unless that has other content).
     #[arg(long, short, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Also write the revision's signature, for `load --signature`.
@@ -117,7 +117,8 @@ fn write(
     revision: Option<&PluginRevision>,
     component: &[u8],
 ) -> Result<bool> {
-    let out = export.out.clone().unwrap_or_else(|| format!("{name}.wasm").into());
+    let ending = if kuorum_plugin_host::is_script(component) { "js" } else { "wasm" };
+    let out = export.out.clone().unwrap_or_else(|| format!("{name}.{ending}").into());
     // `build` writes a file of the same name.
     if export.out.is_none() && out.exists() && !fs::read(&out).is_ok_and(|there| there == component) {
         bail!("{} exists and has other content: name the file to write with --out", out.display());

@@ -6,11 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use kuorum_plugin_host::{PolicyKind, check_name};
+use kuorum_plugin_host::{PolicyKind, SCRIPT_MARK, check_name};
 use serde_json::json;
 
 use super::arguments::NewArgs;
 use super::build::MANIFEST;
+use super::language::{self, Language};
 use super::sdk::{self, SDK};
 use crate::client::output::{self, OutputFormat};
 
@@ -52,6 +53,18 @@ value = "none"
 # If the plugin does not answer, "closed" refuses the request and "open" lets it pass.
 on_failure = "closed"
 "#;
+
+const INLINE_VALUE: &str =
+    "# How much of each value the plugin gets: \"none\", \"all\" or { first = 64 }.\nvalue = \"none\"\n";
+
+/// For periodic plugins in Go and Python.
+const RUNTIME_LIMITS: &str = "
+# For a long timeline, or thousands of backups.
+[limits]
+memory_bytes = 134217728
+fuel = 2000000000
+deadline_ms = 5000
+";
 
 const QUOTA_MANIFEST: &str = r#"
 # Keys that the plugin may read, if an operator grants them.
@@ -107,9 +120,59 @@ impl Template {
 }
 
 pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
-    let NewArgs { name, kind, path, sdk } = new;
+    let NewArgs { name, kind, lang, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
+    let (sdk, files) = match lang {
+        Language::Rust => for_rust(new, path)?,
+        _ if sdk.is_some() => bail!("--sdk is for Rust: a project in another language always gets a copy"),
+        Language::Js if *kind == PolicyKind::BackupTarget => {
+            bail!("a script can't be a backup target: use --lang go, python or rust")
+        }
+        Language::Js => {
+            refuse_non_empty(path)?;
+            sdk::write_file(&path.join(format!("{name}.js")), &script(name, *kind))?;
+            (
+                path.join(lang.write_sdk(path)?),
+                vec![("jsconfig.json", language::text_of("js/jsconfig.json").to_owned())],
+            )
+        }
+        Language::Go | Language::Python => {
+            refuse_non_empty(path)?;
+            let copy = lang.write_sdk(path)?;
+            (path.join(copy), [files(name, *kind, *lang, copy), lang.sources(name, *kind)].concat())
+        }
+    };
+    files.iter().try_for_each(|(file, text)| sdk::write_file(&path.join(file), text))?;
+    match (output, lang) {
+        (OutputFormat::Json, _) => {
+            output::json(&json!({ "name": name, "kind": kind.as_str(), "path": path, "sdk": sdk }))
+        }
+        (OutputFormat::Table, Language::Js) => {
+            let file = path.join(format!("{name}.js")).display().to_string();
+            output::line(&format!("{file}: a script of the kind {}", kind.as_str()));
+            output::line(&format!("  {} {file}  runs it on this machine", lang.test_command()));
+            output::line(&format!("  kuorum plugin load {file}  loads it into a cluster"));
+        }
+        (OutputFormat::Table, _) => {
+            output::line(&format!("{}: a project of the kind {}", path.display(), kind.as_str()));
+            output::line(&format!("  {:19}  runs it on this machine", lang.test_command()));
+            output::line("  kuorum plugin build  makes the component");
+        }
+    }
+    Ok(true)
+}
+
+fn script(name: &str, kind: PolicyKind) -> String {
+    let (template, kind) = (Template::of(kind), kind.as_str());
+    // A script reads values on demand.
+    let (settings, description) = (template.manifest.replace(INLINE_VALUE, ""), template.description());
+    let source = language::text_of(&format!("js/templates/{kind}.js"));
+    format!("{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\ndescription = {description:?}\n{settings}*/\n{source}")
+}
+
+/// Provides the SDK. Returns its path, and the project's files.
+fn for_rust(NewArgs { name, kind, sdk, .. }: &NewArgs, path: &Path) -> Result<(PathBuf, Vec<(&'static str, String)>)> {
     if RESERVED_NAMES.contains(&name.as_str()) || KEYWORDS.split_whitespace().any(|keyword| keyword == name) {
         bail!("{name:?} can't be the name of a crate: choose another");
     }
@@ -126,18 +189,12 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
             (project.join(sdk::DIRECTORY), sdk::DIRECTORY.to_owned())
         }
     };
-    for (file, text) in files(name, *kind, &dependency) {
-        sdk::write_file(&path.join(file), &text)?;
-    }
-    match output {
-        OutputFormat::Json => output::json(&json!({ "name": name, "kind": kind.as_str(), "path": path, "sdk": sdk })),
-        OutputFormat::Table => {
-            output::line(&format!("{}: a project of the kind {}", path.display(), kind.as_str()));
-            output::line("  cargo test           runs it on this machine");
-            output::line("  kuorum plugin build  makes the component");
-        }
-    }
-    Ok(true)
+    let (template, mut files) = (Template::of(*kind), files(name, *kind, Language::Rust, &dependency));
+    files.extend([
+        ("Cargo.toml", package(name, template.description(), &dependency)),
+        ("src/lib.rs", template.source.to_owned()),
+    ]);
+    Ok((sdk, files))
 }
 
 fn refuse_non_empty(path: &Path) -> Result<()> {
@@ -165,34 +222,40 @@ fn sdk_of_workspace(project: &Path) -> Option<PathBuf> {
     check_sdk(&plugins.with_file_name(SDK_DIRECTORY)).ok()
 }
 
-/// The files of a project. `sdk` is the path by which it depends on the SDK.
-fn files(name: &str, kind: PolicyKind, sdk: &str) -> [(&'static str, String); 6] {
+/// The files that a project has in any language with a build. `sdk` is the path by which it depends on the SDK.
+fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'static str, String)> {
     let template = Template::of(kind);
     let description = template.description();
+    let is_periodic = !matches!(kind, PolicyKind::Admission | PolicyKind::BackupTarget);
+    let (limits, test) =
+        (if is_periodic && language != Language::Rust { RUNTIME_LIMITS } else { "" }, language.test_command());
     let manifest =
-        format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}", template.manifest);
+        format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}{limits}", template.manifest);
     // Only this kind needs a directory.
     let granted = if kind == PolicyKind::BackupTarget { " --files backups=DIR" } else { "" };
     let kind = kind.as_str();
     let readme = format!(
         "# {name}\n\n{description}. A Kuorum plugin of the kind {kind}.\n\n`config.json` is a configuration of it, \
-         `plugin.toml` says what it is asked about and may do.\n\n```sh\ncargo test\nkuorum plugin build\nkuorum plugin \
+         `plugin.toml` says what it is asked about and may do.\n\n```sh\n{test}\nkuorum plugin build\nkuorum plugin \
          test {name}.wasm --config config.json\nkuorum plugin load {name}.wasm --config config.json{granted}\n```\n"
     );
-    let about_sdk = match sdk {
-        sdk::DIRECTORY => {
-            "\n`sdk` is a copy of Kuorum's SDK, with its [reference](sdk/REFERENCE.md). Commit it with the project. After an \
-             upgrade of Kuorum,\n`kuorum plugin sdk` replaces it with the newer one.\n"
-        }
-        _ => "",
+    let (manual, ignored) = match language {
+        Language::Rust => ("REFERENCE", "/target\n"),
+        Language::Python => ("README", "__pycache__\n/.venv\n"),
+        Language::Js | Language::Go => ("README", ""),
     };
-    [
-        ("Cargo.toml", package(name, description, sdk)),
+    let about_sdk = match language != Language::Rust || sdk == sdk::DIRECTORY {
+        true => format!(
+            "\n`{sdk}` is a copy of Kuorum's SDK, with its [reference]({sdk}/{manual}.md). Commit it with the project. After an \
+             upgrade of Kuorum,\n`kuorum plugin sdk` replaces it with the newer one.\n"
+        ),
+        false => String::new(),
+    };
+    vec![
         (MANIFEST, manifest),
         ("config.json", format!("{}\n", template.config)),
-        ("src/lib.rs", template.source.to_owned()),
-        ("README.md", readme + about_sdk),
-        (".gitignore", "/target\n/*.wasm\n".to_owned()),
+        ("README.md", readme + &about_sdk),
+        (".gitignore", format!("{ignored}/*.wasm\n")),
     ]
 }
 
@@ -215,7 +278,7 @@ mod tests {
 
     fn new(name: &str, kind: PolicyKind, path: &Path) -> NewArgs {
         let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugin-sdk");
-        NewArgs { name: name.to_owned(), kind, path: Some(path.to_owned()), sdk: Some(sdk) }
+        NewArgs { name: name.to_owned(), kind, lang: Language::Rust, path: Some(path.to_owned()), sdk: Some(sdk) }
     }
 
     #[test]

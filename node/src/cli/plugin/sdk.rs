@@ -11,6 +11,7 @@ use kuorum_base::files;
 use serde_json::json;
 
 use super::build::MANIFEST;
+use super::language::Language;
 use crate::client::output::{self, OutputFormat};
 
 pub(super) const SDK: &str = "kuorum-plugin-sdk";
@@ -21,7 +22,7 @@ const PACKAGE: &str = "Cargo.toml";
 const MARK: &str = "# A copy of Kuorum's SDK. Do not edit it: `kuorum plugin sdk` replaces this whole directory.\n";
 
 /// Paths and texts.
-static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
+pub(super) static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
 /// The Cargo.toml that the SDK inherits versions from.
 const WORKSPACE: &str = include_str!("../../../../Cargo.toml");
 
@@ -33,6 +34,16 @@ pub(super) struct SdkArgs {
 }
 
 pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) -> Result<bool> {
+    let is_project = |language: &Language| *language == Language::Js || project.join(MANIFEST).is_file();
+    if let Some(language) = Language::of_project(project).filter(|it| *it != Language::Rust).filter(is_project) {
+        let copy = project.join(language.write_sdk(project)?).display().to_string();
+        output::json_or_line(
+            output,
+            &json!({ "sdk": copy, "is_used": true }),
+            &format!("{copy}: the SDK of this binary"),
+        );
+        return Ok(true);
+    }
     let package = project.join(PACKAGE);
     if !project.join(MANIFEST).is_file() {
         bail!("{} has no {MANIFEST}: name a plugin's project with --path", project.display());

@@ -278,6 +278,13 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
     if is_renamed {
         upgrade::require(node, Feature::PluginNames).await?;
     }
+    require_features(node, &scope).await
+}
+
+async fn require_features(node: &Node, scope: &PluginScope) -> Result<()> {
+    if scope.needs_runtime() {
+        upgrade::require(node, Feature::PluginRuntimes).await?;
+    }
     if scope.guards_deletes() {
         upgrade::require(node, Feature::CheckedDeletes).await?;
     }
@@ -286,9 +293,9 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
 
 /// Refuses to put a revision to work that the feature level is too low for. A restore can bring one into such a cluster.
 async fn check_level(node: &Node, revision: Option<PluginRevision>) -> Result<()> {
-    match revision.and_then(|revision| node.loaded_plugins.guards_deletes(&revision.identity)) {
-        Some(true) => upgrade::require(node, Feature::CheckedDeletes).await,
-        Some(false) | None => Ok(()),
+    match revision.and_then(|revision| node.loaded_plugins.scope(&revision.identity)) {
+        Some(scope) => require_features(node, &scope).await,
+        None => Ok(()),
     }
 }
 

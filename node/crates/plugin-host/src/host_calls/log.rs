@@ -10,7 +10,7 @@ use crate::bindings::kuorum::policy::log::{Host, Level};
 use crate::engine;
 use crate::instance::{HostState, RevisionShared};
 
-const LINE_BYTES_MAX: usize = 4 * 1024;
+pub(super) const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
 const LINES_PER_SECOND_MAX: u32 = 100;
 /// Fields that the member writes itself.
@@ -63,6 +63,13 @@ impl RevisionShared {
 impl Host for HostState {
     fn write(&mut self, level: Level, message: String, fields: Vec<(String, String)>) -> wasmtime::Result<()> {
         self.count_host_call(message.len() + bytes_of(&fields))?;
+        self.write_line(level, &message, &fields);
+        Ok(())
+    }
+}
+
+impl HostState {
+    pub(super) fn write_line(&self, level: Level, message: &str, fields: &[(String, String)]) {
         let (level, level_text) = match level {
             Level::Trace => (logging::Level::Debug, "trace"),
             Level::Debug => (logging::Level::Debug, "debug"),
@@ -74,12 +81,12 @@ impl Host for HostState {
         let listener = plugin.listener.as_ref().filter(|listener| listener.is_listening());
         let is_wanted = logging::is_enabled(level) || listener.is_some();
         if !is_wanted || !plugin.may_log() {
-            return Ok(());
+            return;
         }
         let mut bytes_left = LINE_BYTES_MAX;
         // Each text stays on one line, in the console too.
         let mut sanitize = |text: &str| cut(text, &mut bytes_left).replace(char::is_control, " ");
-        let message = sanitize(&message);
+        let message = sanitize(message);
         let (name, number) = (plugin.name.as_str(), plugin.number);
         let mut line_fields = vec![Field::new("plugin", &name), Field::new("revision", &number)];
         let fields = fields.iter().take(FIELDS_MAX);
@@ -89,11 +96,10 @@ impl Host for HostState {
             listener.on_line(name, number, level_text, format!("{message}{}", fields.collect::<String>()));
         }
         if !logging::is_enabled(level) {
-            return Ok(());
+            return;
         }
         line_fields.extend(fields.iter().map(|(name, value)| Field::new(name, value)));
         logging::write(level, Caller { file: file!(), line: line!() }, &message, &line_fields);
-        Ok(())
     }
 }
 

@@ -191,13 +191,12 @@ fn another_world_is_refused() {
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle})"));
     assert_eq!(refusal, "the component exports no policy interface");
     let compaction = r#"(export "kuorum:policy/compaction@0.1.0" (instance $i))"#;
-    let wasi = r#"(import "wasi:cli/environment@0.2.0" (instance (export "f" (func))))"#;
+    let wasi = r#"(import "wasi:http/types@0.2.0" (instance (export "f" (func))))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
     assert_eq!(
         refusal,
-        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI, for \
-         wasm32-unknown-unknown as `kuorum plugin build` does. A call's ctx has the time and a random seed, and the SDK's \
-         host module has logging and files"
+        "the component imports wasi:http/types@0.2.0, which this host does not have: it has the interfaces of wasi:cli 0.2, \
+         and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP and files, use the SDK's host calls"
     );
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");
@@ -219,7 +218,7 @@ fn a_file_that_is_cut_short_or_is_something_else_is_refused() {
     }
     revision.component = Bytes::from_static(b"#!/bin/sh\n");
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
-    assert_eq!(refusal, "the file is no wasm component: it does not begin as one");
+    assert!(refusal.starts_with("the file is no wasm component: it does not begin as one"), "{refusal}");
     revision.component = Bytes::from_static(b"\0asm\x01\0\0\0");
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
     assert!(refusal.contains("no section \"kuorum-manifest\""), "{refusal}");

@@ -39,6 +39,8 @@ pub enum Feature {
     PluginNames,
     /// A load can be withdrawn, and is in the plugin's history even if it changes nothing.
     WithdrawnLoads,
+    /// Members run scripts, and plugins that import WASI.
+    PluginRuntimes,
 }
 
 impl Feature {
@@ -52,6 +54,7 @@ impl Feature {
             Self::CheckedRevocations => (Level(4), "a validated lease revocation"),
             Self::BackupCatalog => (Level(4), "a replicated catalog of backups"),
             Self::WithdrawnLoads => (Level(4), "the withdrawal of a load"),
+            Self::PluginRuntimes => (Level(4), "a script, or a plugin that uses WASI"),
             Self::PluginNames => (Level(4), "a plugin with another name than its manifest has"),
         }
     }

@@ -8,7 +8,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, ask, backup, plugin, run_with};
-use kuorum_tests::random::Random;
+use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::{Subject, target_dir, workspace};
 use serde_json::{Value, json};
 
@@ -129,14 +129,13 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
 }
 
 #[test]
-#[ignore = "slow: `make languages-test` runs it"]
-fn a_target_in_go_takes_200_mb_and_a_cluster_is_restored_from_it() {
+fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
     let [home, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (file, archive) = (built(home.path(), "go", "backup-target", |_| ()), archive.path().display());
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-dirs=archive={archive}")]).await;
         let mut random = Random::new(1);
-        for number in 0..200 {
+        for number in 0..random::count("KUORUM_TARGET_MIB", 5) {
             let value = Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()));
             put(&cluster, 0, &number.to_string(), value).await.unwrap();
         }

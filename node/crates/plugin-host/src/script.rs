@@ -24,7 +24,7 @@ pub(super) static ENGINE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub(super) struct Script<'a> {
     source: &'a str,
     pub(super) kind: PolicyKind,
-    /// As in the section of a component.
+    /// The same JSON as in a component's section.
     pub(super) manifest: Value,
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | standard output and error | the plugin's log |
 //! | clocks | the call's `now-ms`. A sleep takes no time and advances them, up to the call's deadline. |
-//! | random bytes | from the call's `seed` |
+//! | random bytes | from the call's `seed`; in a call of a backup target, from the OS |
 //! | input, arguments, environment, directories | empty |
 //! | files, sockets | errors |
 //!
@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use ring::rand::{SecureRandom as _, SystemRandom};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::{Component, Linker, Resource, ResourceAny, ResourceType, Type, Val};
 use wasmtime::{Error, Result, StoreContextMut};
@@ -21,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::log::LINE_BYTES_MAX;
 use crate::admission::Ctx;
 use crate::bindings::kuorum::policy::log::Level;
-use crate::instance::HostState;
+use crate::instance::{CallKind, HostState};
 
 const PACKAGES: [&str; 6] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
@@ -172,13 +173,13 @@ fn call(
         ("random" | "insecure", _, [Val::U64(count @ ..=RANDOM_BYTES_MAX)]) => {
             let count = usize::try_from(*count)?;
             state.count_copied(count)?;
-            Val::List(
-                std::iter::repeat_with(|| state.wasi.random())
-                    .flat_map(u64::to_le_bytes)
-                    .take(count)
-                    .map(Val::U8)
-                    .collect(),
-            )
+            let mut bytes =
+                Vec::from_iter(std::iter::repeat_with(|| state.wasi.random()).flat_map(u64::to_le_bytes).take(count));
+            // A target may encrypt, and must never repeat a nonce. Its calls have no seed, and are not replayed.
+            if state.call.kind == CallKind::BackupTarget {
+                SystemRandom::new().fill(&mut bytes).map_err(|_| Error::msg("the OS gives no random bytes"))?;
+            }
+            Val::List(bytes.into_iter().map(Val::U8).collect())
         }
         _ => denial(ty).ok_or_else(|| Error::msg(format!("this host does not support its call of WASI's {name}")))?,
     })

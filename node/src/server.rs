@@ -58,7 +58,7 @@ use kuorum_api::rpc;
 use kuorum_api::service::Node;
 use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
-use kuorum_base::{error, files, info, metrics};
+use kuorum_base::{error, files, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_net::tls::MemberTls;
 use tokio::runtime::{Builder, Runtime};
@@ -96,7 +96,14 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
     options.desired_members.as_deref().map(auto_join::read_desired).transpose()?;
-    let policies = initial_policies::read(config, &plugins)?;
+    let policies = match initial_policies::read(config, &plugins) {
+        // A member that joins needs no such file. A founder reads it again.
+        Err(error) if options.auto_join => {
+            warn!("a new cluster would not serve with these policies", error = format!("{error:#}"));
+            None
+        }
+        read => read?,
+    };
     progress::show(Some(LineOutput::Log));
     [config.member.data_dir.join("member"), config.member.wal_dir()]
         .iter()

@@ -182,7 +182,8 @@ def check_helm(release: Release) -> None:
         release.kubelet.down.clear()
         release.settles(f"{name} is back after the loss of its volume")
     release.take_down("kuorum-0")
-    refused("kuorum-0 is not ready", *release.upgrade("podAnnotations.a=b"))
+    for values in ["podAnnotations.a=b", "replicas=1"]:
+        refused("kuorum-0 is not ready", *release.upgrade(values))
     with min(claim_path("data-kuorum-0").glob("data/member/wal/*.wal")).open("r+b") as segment:
         segment.write(b"rot" * 20)
     release.kubelet.down.clear()

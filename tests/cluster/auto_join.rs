@@ -70,6 +70,43 @@ fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing() {
 }
 
 #[test]
+fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+        write(&cluster).await;
+        let alarm =
+            pb::AlarmRequest { action: 1, member_id: cluster.ids().await[2], alarm: pb::AlarmType::Corrupt.into() };
+        cluster.client(0).maintenance.alarm(alarm).await.unwrap();
+        cluster.members[2].exited_within(DONE_WITHIN).expect("it exits for a rebuild");
+        cluster.members[2].start();
+        settles(&cluster, 3).await;
+
+        cluster.members.iter_mut().for_each(Member::kill);
+        let [first, second, _] = &mut cluster.members[..] else { unreachable!() };
+        first.flags.push("--force-new-cluster".to_owned());
+        first.start();
+        first.ready().await;
+        second.start();
+        says(second, "has been permanently removed");
+        assert!(!second.log().contains("the data is of no more use"));
+
+        second.kill();
+        wipe(first);
+        first.start();
+        says(first, "has no data to go on with");
+
+        // Its list names only itself, and it founds another cluster while the others are down.
+        first.kill();
+        first.flags = vec!["--auto-join".to_owned()];
+        first.start();
+        first.ready().await;
+        fs::write(second.data_dir().join("member/damaged"), "rot").unwrap();
+        second.start();
+        says(second, "delete the data of the wrong one");
+    });
+}
+
+#[test]
 fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
     block_on(async {
         let home = tempfile::tempdir().unwrap();
@@ -77,7 +114,8 @@ fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
         let mut cluster =
             Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
         let lines = Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}\r\n", it.name, it.peer_url())));
-        let desire = |count: usize| fs::write(&file, format!("\u{feff}{}", lines[..count].concat())).unwrap();
+        let desire =
+            |count: usize| fs::write(&file, format!("\u{feff}# the members\r\n{}", lines[..count].concat())).unwrap();
         desire(3);
         cluster.start().await;
         cluster.members[2].kill();

@@ -294,7 +294,7 @@ fn directories_may_be_mount_points() {
 fn the_way_back_with_the_current_data_loses_no_write() {
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (mut client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::channel());
+        let (mut client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::sync_channel(100_000));
         let writer = tokio::spawn(async move {
             for key in (0_u64..).map(|number| number.to_string()) {
                 if put(&mut client, &key, "v").await.is_ok() {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::handles::SharedHandles;
 use super::initial_policies::PendingPolicies;
 use super::takeover::inherited_quota::InheritedQuota;
-use super::{founding, signals, store, url_texts};
+use super::{founding, known_peers, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,6 +70,7 @@ pub(super) fn node(
         activity: service::activity::Activity::default(),
         monitor,
         repair: handles.repair.clone(),
+        forced_out: known_peers::forced_out(&handles.member_dir),
         departure: service::cluster::auto_join::Departure::default(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),

@@ -11,6 +11,7 @@ mod peers;
 mod upkeep;
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -19,18 +20,21 @@ use kuorum_api::rpc::BoundListeners;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
 use kuorum_config::Config;
-use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep};
+use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::storage;
+use parking_lot::Mutex;
 
 use self::peers::{Poll, WaitingFounder};
 pub(super) use self::upkeep::{read_desired, start, wait_until_spare};
 use super::data_dir::{self, DataDir, RemovedError};
 use super::takeover::{self, DataLocation};
-use super::{corruption, current, rebuild, restore, write_synced};
+use super::{corruption, current, known_peers, rebuild, restore, write_synced};
 
 pub(super) const AGREEMENT: &str = "founding";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long no member must have called before a founder agrees. One that runs dials twice a second.
+const QUIET_MIN: Duration = Duration::from_secs(2);
 /// How long a founder still answers. The others would otherwise wait for the end of its restore.
 const FOUNDING_LINGER: Duration = Duration::from_millis(750);
 /// The least time between two lines about a wait, and the time after which the same line is repeated.
@@ -57,7 +61,7 @@ pub(super) fn open(config: &Config, listeners: &BoundListeners) -> Result<(DataL
         Ok(_) => return opened,
         Err(error) => match error.downcast_ref() {
             Some(RemovedError(_, identity)) => removed(*identity),
-            None if corruption::needs_rebuild(error) => (format!("{error:#}"), None),
+            None if corruption::needs_rebuild(error) => (format!("{error:#}"), known_peers::cluster(config)),
             None => return opened,
         },
     };
@@ -67,7 +71,9 @@ pub(super) fn open(config: &Config, listeners: &BoundListeners) -> Result<(DataL
         reason = reason
     );
     listeners
-        .while_unavailable(&|| "its data is corrupt, or it was removed".to_owned(), || rejoin(config, cluster))?
+        .while_unavailable((&|| "its data is corrupt, or it was removed".to_owned(), &drop), || {
+            rejoin(config, cluster)
+        })?
         .context(reason)?;
     corruption::open_once(config)
 }
@@ -95,18 +101,31 @@ fn bootstrap(config: &Config, listeners: &BoundListeners) -> Result<()> {
             );
         }
         let answer = || "it has no data either, and --initial-cluster-state=existing forbids a new cluster".to_owned();
-        return listeners.while_unavailable(&answer, || rejoin(config, None))?;
+        return listeners.while_unavailable((&answer, &drop), || rejoin(config, None))?;
     }
     let (nonce, has_agreed) = (rand::random(), AtomicBool::new(member_dir.join(AGREEMENT).exists()));
     let answer = || WaitingFounder::answer(config, nonce, has_agreed.load(Ordering::Acquire));
-    listeners.while_unavailable(&answer, || {
+    // A member that was added later may be missing in --initial-cluster. It keeps dialling.
+    // A lock, since the thread that accepts sees the calls.
+    let last_call = Mutex::new((Stopwatch::start(), String::new()));
+    let on_raft = |from: SocketAddr| {
+        *last_call.lock() = (
+            Stopwatch::start(),
+            format!("a member of a cluster calls from {}: name it in --initial-cluster, or stop it. ", from.ip()),
+        )
+    };
+    listeners.while_unavailable((&answer, &on_raft), || {
         let (mut bootstrap, mut log) = (Bootstrap::new(has_agreed.load(Ordering::Acquire)), WaitLog::default());
         loop {
             let poll = Poll::run(config)?;
-            match bootstrap.step(&poll.states(config)) {
-                BootstrapStep::Wait => {
-                    log.say("auto-join: waiting for a running member, or for all founders", poll.failures())
-                }
+            let call = Some(last_call.lock().clone())
+                .filter(|(at, _)| at.elapsed() < QUIET_MIN && !has_agreed.load(Ordering::Acquire));
+            let states = [poll.states(config), call.iter().map(|_| PeerState::Unknown).collect()].concat();
+            match bootstrap.step(&states) {
+                BootstrapStep::Wait => log.say(
+                    "auto-join: waiting for a running member, or for all founders",
+                    call.map(|(_, text)| text).unwrap_or_default() + &poll.failures(),
+                ),
                 BootstrapStep::Agree => {
                     let written = write_synced(&member_dir.join(AGREEMENT), b"")
                         .and_then(|()| File::open(&member_dir)?.sync_all());

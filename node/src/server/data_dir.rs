@@ -181,6 +181,8 @@ impl DataDir {
             bail!(RemovedError(path, wal_identity));
         }
         if config.cluster.force_new {
+            known_peers::record_forced_out(&member_dir, &members, wal_identity.member_id)
+                .with_context(|| member_dir.display().to_string())?;
             force_new_cluster(wal_identity.member_id, &members, &mut writer, applied)?;
             store.persist()?;
             blank_conf_changes(&mut log, &mut recovered, applied)?;
@@ -430,6 +432,12 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
                 wal_dir.display()
             );
             return Err(corruption::CorruptionError(found).into());
+        }
+        if config.cluster.force_new && config.cluster.initial.len() > 1 {
+            bail!(
+                "--force-new-cluster: {} has no data to go on with: give the data directory of a member that has survived",
+                config.member.data_dir.display()
+            );
         }
         let identity = match config.cluster.joins_existing {
             true => join::fetch_identity(config)?,

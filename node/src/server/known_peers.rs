@@ -1,7 +1,8 @@
 //! Remembers the other members outside the store and the WAL, so that a rebuild finds them when those are corrupt.
 //!
 //! ```text
-//! member/peers    their peer URLs, one per line
+//! member/peers         the cluster id in hex, and then their peer URLs, one per line
+//! member/forced-out    the ids of those that --force-new-cluster has dropped here
 //! ```
 //!
 //! `--initial-cluster` often names only the member itself: on the first node of a grown cluster, and on all after `kubeadm upgrade`.
@@ -11,21 +12,23 @@ use std::path::Path;
 
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
-use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::cluster::{ClusterId, MemberId, Members};
 
 use super::{replace_file, second_cluster};
 
 const FILE: &str = "peers";
+const FORCED_OUT: &str = "forced-out";
 const TEMPORARY: &str = "peers.tmp";
 
 /// Whether a directory entry belongs to this module.
 pub(super) fn is_known(name: &str) -> bool {
-    [FILE, TEMPORARY].contains(&name)
+    [FILE, FORCED_OUT, TEMPORARY].contains(&name)
 }
 
-pub(super) fn record(member_dir: &Path, members: &Members, own: MemberId) {
+pub(super) fn record(member_dir: &Path, members: &Members, (cluster, own): (ClusterId, MemberId)) {
     let others = members.list().into_iter().filter(|member| member.id != own);
     let text: String = others.flat_map(|member| member.peer_urls).map(|url| url + "\n").collect();
+    let text = if text.is_empty() { text } else { format!("{cluster}\n{text}") };
     // A new member applies the lists from before its time too.
     if members.get(own).is_some()
         && text != read(member_dir)
@@ -48,6 +51,22 @@ pub(super) fn urls(config: &Config) -> Vec<Url> {
     urls.sort();
     urls.dedup();
     urls
+}
+
+/// The cluster that this member was in, if it had peers.
+pub(super) fn cluster(config: &Config) -> Option<ClusterId> {
+    u64::from_str_radix(read(&config.member.data_dir.join("member")).lines().next()?, 16).ok().map(ClusterId)
+}
+
+/// Records that the others are dropped without their consent. They may have writes that this member lacks.
+pub(super) fn record_forced_out(member_dir: &Path, members: &Members, own: MemberId) -> std::io::Result<()> {
+    let mut ids = forced_out(member_dir);
+    ids.extend(members.list().iter().map(|member| member.id).filter(|id| *id != own));
+    replace_file(member_dir, FORCED_OUT, TEMPORARY, &serde_json::to_vec(&ids)?)
+}
+
+pub(super) fn forced_out(member_dir: &Path) -> Vec<MemberId> {
+    serde_json::from_slice(&fs::read(member_dir.join(FORCED_OUT)).unwrap_or_default()).unwrap_or_default()
 }
 
 /// The file is only a hint, so what can't be read is left out.

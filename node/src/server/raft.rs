@@ -171,13 +171,13 @@ pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>,
     let peers = handles.links.peers.clone();
     let removed = Arc::new(Notify::new());
     let notify_removed = Arc::clone(&removed);
-    let member_dir = handles.member_dir.clone();
-    known_peers::record(&member_dir, &members, member_id);
+    let (member_dir, cluster_id) = (handles.member_dir.clone(), handles.header_fields.cluster_id);
+    known_peers::record(&member_dir, &members, (cluster_id, member_id));
     let changed = move || {
         if let Err(error) = peers.sync_members() {
             fatal!("a thread can't be started", error = error.to_string());
         }
-        known_peers::record(&member_dir, &members, member_id);
+        known_peers::record(&member_dir, &members, (cluster_id, member_id));
         if members.was_removed(member_id) {
             warn!(
                 "the member has been permanently removed from the cluster",

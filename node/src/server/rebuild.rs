@@ -24,8 +24,9 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_state::cluster::{MemberId, MemberIdentity};
-use kuorum_wal::{FileDisk, HardState, Log, LogOptions};
+use kuorum_wal::{FileDisk, HardState, Log, LogOptions, Recovered};
 use rustix::process::geteuid;
+use serde::{Deserialize, Serialize};
 
 use super::{auto_join, corruption, data_dir, discovery, join, replace_file, restore, second_cluster, takeover};
 
@@ -75,11 +76,12 @@ pub(super) fn rebuild_by(
     let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
     let config = &discovery::with_members(config, &member_dir)?;
     let identity = match unfinished(config, &member_dir)? {
-        Some(RebuildProgress::Added(identity)) => identity,
+        Some(RebuildProgress::Added(Addition { identity, .. })) => identity,
         begun => {
             let mut marker = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
             let identity = request(config, &mut marker)?;
-            write_progress(&member_dir, &RebuildProgress::Added(identity))?;
+            let former = Some(read_wal(config).map_or(0, |log| log.metadata.node_id));
+            write_progress(&member_dir, &RebuildProgress::Added(Addition { identity, former }))?;
             identity
         }
     };
@@ -121,7 +123,7 @@ pub(super) fn forget(config: &Config) {
 pub(super) fn finish(config: &Config) -> Result<()> {
     let member_dir = config.member.data_dir.join("member");
     match unfinished(config, &member_dir)? {
-        Some(RebuildProgress::Added(identity)) => {
+        Some(RebuildProgress::Added(Addition { identity, .. })) => {
             let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
             reset_data(config, &member_dir, identity)
         }
@@ -132,16 +134,28 @@ pub(super) fn finish(config: &Config) -> Result<()> {
 
 enum RebuildProgress {
     Requested,
-    Added(MemberIdentity),
+    Added(Addition),
 }
 
-/// The progress of a rebuild, unless the member has run under the new id since. The file is stale then, and is removed. Emptying
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Addition {
+    #[serde(flatten)]
+    identity: MemberIdentity,
+    /// The id in the WAL that is given up, or 0 if that can't be read. Older builds do not record it.
+    former: Option<u64>,
+}
+
+fn read_wal(config: &Config) -> Option<Recovered> {
+    Log::read(&FileDisk::open(&config.member.wal_dir()).ok()?).ok()
+}
+
+/// The progress of a rebuild, unless the member has run under a new id since. The file is stale then, and is removed. Emptying
 /// the WAL again would forget the votes of that id.
 fn unfinished(config: &Config, member_dir: &Path) -> Result<Option<RebuildProgress>> {
     let progress = read_progress(member_dir)?;
-    if let Some(RebuildProgress::Added(identity)) = progress
-        && let Some(log) = FileDisk::open(&config.member.wal_dir()).ok().and_then(|disk| Log::read(&disk).ok())
-        && log.metadata.node_id == identity.member_id.0
+    if let Some(RebuildProgress::Added(Addition { identity, former })) = progress
+        && let Some(log) = read_wal(config)
+        && former.map_or(log.metadata.node_id == identity.member_id.0, |former| log.metadata.node_id != former)
         && log.hard_state != HardState::default()
     {
         warn!("ignored the record of a rebuild that is finished", path = member_dir.join(PROGRESS_FILE));
@@ -166,7 +180,7 @@ fn read_progress(member_dir: &Path) -> Result<Option<RebuildProgress>> {
 fn write_progress(member_dir: &Path, progress: &RebuildProgress) -> Result<()> {
     let text = match progress {
         RebuildProgress::Requested => b"{}".to_vec(),
-        RebuildProgress::Added(identity) => serde_json::to_vec(identity)?,
+        RebuildProgress::Added(addition) => serde_json::to_vec(addition)?,
     };
     replace_file(member_dir, PROGRESS_FILE, TEMPORARY, &text).with_context(|| member_dir.display().to_string())
 }
@@ -250,7 +264,7 @@ mod tests {
             if log {
                 fs::write(wal_dir.join("0000000000000000-0000000000000000.wal"), "damaged").unwrap();
             }
-            write_progress(&member_dir, &RebuildProgress::Added(identity)).unwrap();
+            write_progress(&member_dir, &RebuildProgress::Added(Addition { identity, former: None })).unwrap();
             finish(&config).unwrap();
             assert_eq!(node_id(), 8);
             assert!(left.iter().all(|name| !member_dir.join(name).exists()));
@@ -262,7 +276,12 @@ mod tests {
             .unwrap();
         drop(log);
         fs::write(member_dir.join("store"), "").unwrap();
-        write_progress(&member_dir, &RebuildProgress::Added(identity)).unwrap();
+        write_progress(&member_dir, &RebuildProgress::Added(Addition { identity, former: None })).unwrap();
+        finish(&config).unwrap();
+        assert!(member_dir.join("store").exists() && read_progress(&member_dir).unwrap().is_none());
+        // Nor does that of an earlier rebuild.
+        let earlier = Addition { identity: MemberIdentity { member_id: MemberId(6), ..identity }, former: Some(5) };
+        write_progress(&member_dir, &RebuildProgress::Added(earlier)).unwrap();
         finish(&config).unwrap();
         assert!(member_dir.join("store").exists() && read_progress(&member_dir).unwrap().is_none());
         // While the others have not agreed, the data stays.

@@ -112,6 +112,8 @@ pub struct Node {
     pub activity: activity::Activity,
     pub monitor: monitor::Monitor,
     pub repair: repair::Repair,
+    /// The members that --force-new-cluster has dropped on this one.
+    pub forced_out: Vec<kuorum_state::cluster::MemberId>,
     pub departure: cluster::auto_join::Departure,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,

@@ -42,14 +42,16 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
     Ok(Options { auto_join, desired_members })
 }
 
-/// Parses a file in the syntax of `--initial-cluster`. A line break counts as a comma.
+/// Parses a file in the syntax of `--initial-cluster`. A line break counts as a comma, and `#` begins a comment.
 ///
 /// # Errors
 /// A message that names the line.
 pub fn member_list(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
     let mut members = Vec::new();
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        for pair in line.split([',', '\r']).map(str::trim) {
+        for pair in
+            line.split('\r').flat_map(|line| line.split('#').take(1)).flat_map(|line| line.split(',')).map(str::trim)
+        {
             members.extend(parse(pair).map_err(|reason| format!("line {number}: expected NAME=PEER_URL: {reason}"))?);
         }
     }

@@ -36,12 +36,13 @@
 {{- $before := int $set.spec.replicas }}
 {{- $after := int .Values.replicas }}
 {{- $checksum := dig "metadata" "annotations" "kuorum/pod-checksum" "" $set }}
-{{- if and $before (ne $checksum (include "kuorum.podChecksum" .)) }}
-{{- if and (ne $before $after) (or (not $checksum) (eq $after 1)) }}
+{{- $restarts := ne $checksum (include "kuorum.podChecksum" .) }}
+{{- if and $before (or $restarts (lt $after $before)) }}
+{{- if and $restarts (ne $before $after) (or (not $checksum) (eq $after 1)) }}
 {{- fail (printf "replicas: this upgrade also restarts the pods, and both at once could cost the quorum: upgrade with replicas=%d first, and change it when all pods are ready" $before) }}
 {{- end }}
-{{- /* The last pod is replaced first, so it may be down. */}}
-{{- range $index := until (int (sub (min $before $after) 1)) }}
+{{- /* The last pod is stopped first, so it may be down. */}}
+{{- range $index := until (int (min (sub $before 1) $after)) }}
 {{- $pod := printf "%s-%d" $name $index }}
 {{- $isReady := false }}
 {{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $pod) }}

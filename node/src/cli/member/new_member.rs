@@ -7,6 +7,8 @@ use kuorum_proto::etcdserverpb::Member;
 pub(super) struct NewMember {
     pub(super) name: String,
     pub(super) peer_url: Url,
+    /// The client URL of the member that has had this peer URL.
+    former_client_url: Option<Url>,
 }
 
 impl NewMember {
@@ -23,7 +25,14 @@ impl NewMember {
         if is_wildcard || (is_tcp(&peer_url) && peer_url.port() == 0) {
             return Err("PEER_URL needs a host and a port that the other members can connect to");
         }
-        Ok(Self { name: name.to_owned(), peer_url })
+        Ok(Self { name: name.to_owned(), peer_url, former_client_url: None })
+    }
+
+    /// Keeps the client URL of the member at this peer URL, if there is one.
+    pub(super) fn in_place_among(self, members: &[Member]) -> Self {
+        let former_client_url =
+            members.iter().find(|member| self.is_url_of(member)).and_then(|former| parsed(&former.client_ur_ls).next());
+        Self { former_client_url, ..self }
     }
 
     /// Whether a member has this peer URL.
@@ -59,7 +68,7 @@ impl NewMember {
             format!("--initial-advertise-peer-urls={}", learner.peer_ur_ls.join(",")),
             format!("--listen-peer-urls={}", listened.join(",")),
         ];
-        if let Some(url) = self.client_url(members) {
+        if let Some(url) = self.former_client_url.clone().or_else(|| self.client_url(members)) {
             flags.push(format!("--advertise-client-urls={url}"));
             flags.push(format!("--listen-client-urls={}", listen_url(&url)));
         }

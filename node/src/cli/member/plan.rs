@@ -136,7 +136,7 @@ impl Plan {
 
     /// The new member, if it has been added. Refuses a name or a peer URL that belongs to a third member.
     fn find_new<'a>(&self, view: &'a View) -> Result<Option<&'a Member>> {
-        let NewMember { name, peer_url } = &self.new;
+        let NewMember { name, peer_url, .. } = &self.new;
         let mut found = None;
         for member in view.members.iter().filter(|member| self.old.as_ref().is_none_or(|old| old.id != member.id)) {
             let (known, urls) = (label(member), member.peer_ur_ls.join(","));

@@ -57,7 +57,7 @@ pub(super) fn execute(ReplaceArgs { old, with, data_dir, output, cluster }: Repl
             anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })
         })?;
         let view = cluster.view().await?;
-        let plan = Plan::new(&old, with, &view, unix_ms() / 1_000)?;
+        let plan = Plan::new(&old, with.in_place_among(&view.members), &view, unix_ms() / 1_000)?;
         let mut replacement = Replacement {
             cluster,
             plan,

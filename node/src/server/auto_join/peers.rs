@@ -159,12 +159,16 @@ fn request_place(config: &Config, url: &Url, cluster: &RemoteCluster) -> Result<
     Ok(MemberIdentity { cluster_id, member_id })
 }
 
-/// Whether any member says that this one was removed. A removal is final, so that needs no quorum.
+/// Whether any member says that this one was removed. A removal is final, so that needs no quorum. One by
+/// --force-new-cluster does not count: this member may have the only copy of acknowledged writes.
 pub(super) fn was_removed(config: &Config, own: MemberIdentity) -> bool {
     let request = || Request::get(REMOVED).header(CLUSTER_ID, own.cluster_id.to_string()).body(Body::empty());
     let responses = send(config, &known_peers::urls(config), REMOVED_TIMEOUT, request).unwrap_or_default();
-    let mut lists = responses.iter().flatten().flat_map(|it| serde_json::from_slice::<Vec<MemberId>>(it.body()));
-    lists.any(|removed| removed.contains(&own.member_id))
+    let lists = Vec::from_iter(
+        responses.iter().flatten().flat_map(|it| serde_json::from_slice::<[Vec<MemberId>; 2]>(it.body())),
+    );
+    lists.iter().any(|[removed, _]| removed.contains(&own.member_id))
+        && !lists.iter().any(|[_, forced]| forced.contains(&own.member_id))
 }
 
 /// Sends a request to all URLs at once.

@@ -11,9 +11,11 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::named;
 use kuorum_base::{fatal, info, warn};
 use kuorum_config::{Config, Options, Url};
+use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::{Member, MemberIdentity};
 
 use super::{WaitLog, peers};
+use crate::server::corruption::RebuildExit;
 use crate::server::signals::Signals;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -26,9 +28,13 @@ const EXIT_PAUSE_MS: std::ops::Range<u64> = 200..2_000;
 pub(in crate::server) fn start(config: &Config, options: &Options, node: &Arc<Node>) -> std::io::Result<()> {
     let (config, desired, node) = (config.clone(), options.desired_members.clone(), Arc::clone(node));
     let own = MemberIdentity { cluster_id: node.header_fields.cluster_id, member_id: node.header_fields.member_id };
-    let mut log = WaitLog::default();
+    let (mut log, mut exit) = (WaitLog::default(), RebuildExit::new(&config, &node.repair));
     let run = move || {
         while !node.members.was_removed(own.member_id) {
+            // With several alarms, an operator must decide who is right.
+            if matches!(&node.alarms.list(AlarmType::Corrupt.into())[..], [only] if only.member_id == own.member_id.0) {
+                exit.attempt("the alarm CORRUPT names this member");
+            }
             let raft = node.consensus.status();
             if raft.leader.is_some()
                 && node.members.get(own.member_id).is_some_and(|it| it.is_learner && it.has_started())

@@ -20,7 +20,7 @@ use crate::service::{self, Node, ReplaceError, status};
 pub const HASH_KV: &str = "/members/hashkv";
 /// A member with unusable data calls this to be removed and added under a new id.
 pub const REPLACE: &str = "/members/replace";
-/// Lists the ids of the removed members.
+/// Returns two lists of ids: the removed members, and those of them that --force-new-cluster has dropped on this one.
 pub const REMOVED: &str = "/members/removed";
 
 /// The size limit of a request body, which holds peer URLs or a revision.
@@ -122,7 +122,7 @@ async fn removed(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response<
     if !has_cluster_id(&node, &headers) {
         return cluster_id_mismatch();
     }
-    typed(JSON, serde_json::to_string(&node.members.removed()).expect("numbers are always JSON"))
+    typed(JSON, serde_json::to_string(&[&node.members.removed(), &node.forced_out]).expect("numbers are always JSON"))
 }
 
 /// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).

@@ -23,14 +23,15 @@ const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-type BodyFn<'a> = &'a (dyn Fn() -> String + Sync);
+/// Gives the body of a response, and takes the address of a Raft connection.
+type Handlers<'a> = (&'a (dyn Fn() -> String + Sync), &'a (dyn Fn(SocketAddr) + Sync));
 
 impl BoundListeners {
-    /// Runs `work`. Meanwhile each HTTP request to a peer URL gets the status 503 with this body, and Raft connections are closed.
+    /// Runs `work`. Meanwhile each HTTP request to a peer URL gets the status 503, and Raft connections are closed.
     ///
     /// # Errors
     /// If the OS can't start a thread.
-    pub fn while_unavailable<T>(&self, body: BodyFn<'_>, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub fn while_unavailable<T>(&self, handlers: Handlers<'_>, work: impl FnOnce() -> T) -> io::Result<T> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serve = move || {
             let peers = self.listeners.iter().filter(|(_, endpoint)| endpoint.role == ListenerRole::Peer);
@@ -39,7 +40,9 @@ impl BoundListeners {
                     CONNECTIONS_MAX,
                     move |accepted| async move {
                         match accepted {
-                            Ok(accepted) => drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, body)).await),
+                            Ok(accepted) => {
+                                drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, handlers)).await)
+                            }
                             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                         }
                     },
@@ -57,10 +60,11 @@ impl BoundListeners {
 async fn answer(
     (socket, address): (std::net::TcpStream, SocketAddr),
     endpoint: &ListenEndpoint,
-    body: BodyFn<'_>,
+    (body, on_raft): Handlers<'_>,
 ) -> Option<()> {
     let client = ClientState::new(address, endpoint.role, Budget::new(1));
     let Established::Http(socket, _) = establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? else {
+        on_raft(address);
         return None;
     };
     let respond = service_fn(|_| {

@@ -78,6 +78,11 @@ pub(crate) async fn join_as_learner(node: &Node, name: &str, peer_urls: &[String
             return Err(Refusal::NotLeader);
         }
         node.consensus.read_barrier().await?;
+        // The founders would take the name of a new member for the sign that the initial policies are in force.
+        if !node.members.list().iter().any(Member::has_started) {
+            let text = "the new cluster serves no client yet; if a founder has lost its data since, empty the directories of all";
+            return Err(Refusal::Invalid(text.to_owned()));
+        }
         clear_alarms(node).await?;
         let id = new_id(node, &peer_urls);
         let is_connected = |id| id == node.header_fields.member_id || node.peers.connected_for(id).is_some();

@@ -1,0 +1,20 @@
+"""Keeps as many revisions as the operator asks for."""
+
+from dataclasses import dataclass
+
+from kuorum_sdk import S64, export
+from kuorum_sdk.compaction import Compaction, Input, Plan
+
+
+@export
+@dataclass
+class Keep(Compaction):
+    revisions: S64
+
+    def plan_compaction(self, input: Input) -> Plan:
+        to = input.ctx.revision - self.revisions
+        return Plan(
+            compact_to=to if to > input.ctx.compact_revision else None,
+            next_call_in_ms=60_000,
+            reason=f"{self.revisions} revisions are kept",
+        )

@@ -1,0 +1,22 @@
+"""Raises the NOSPACE alarm when a member's database is as full as the operator allows."""
+
+from dataclasses import dataclass
+
+from kuorum_sdk import U64, export
+from kuorum_sdk.quota import Alarm, Decision, Input, Quota
+
+
+@export
+@dataclass
+class Full(Quota):
+    percent: U64
+
+    def evaluate(self, input: Input) -> Decision:
+        fullest = max((member.db_bytes for member in input.members), default=0)
+        # A quota of 0 is none.
+        is_full = input.quota_bytes > 0 and fullest * 100 >= input.quota_bytes * self.percent
+        return Decision(
+            alarm=Alarm.NOSPACE if is_full else Alarm.NONE,
+            next_call_in_ms=10_000,
+            reason=f"the fullest member has {fullest} bytes",
+        )

@@ -110,9 +110,19 @@ impl JsonWriter {
                 let start = self.at + rest.len() - ahead.len();
                 self.levels.push(OpenMessage::new(message, start.checked_add(length).ok_or(MalformedMessage)?));
             } else {
-                let Some((value, after)) = ahead.split_at_checked(length) else { return Ok(false) };
-                level.begin(&field, out);
-                put_bytes(&field.kind(), value, out)?;
+                let Some((mut value, after)) = ahead.split_at_checked(length) else { return Ok(false) };
+                if let Kind::Uint64 | Kind::Uint32 | Kind::Int64 | Kind::Int32 | Kind::Bool | Kind::Enum(_) =
+                    field.kind()
+                {
+                    // A packed list.
+                    while !value.is_empty() {
+                        level.begin(&field, out);
+                        put_number(&field.kind(), varint(&mut value)?.ok_or(MalformedMessage)?, out);
+                    }
+                } else {
+                    level.begin(&field, out);
+                    put_bytes(&field.kind(), value, out)?;
+                }
                 ahead = after;
             }
         } else {

@@ -4,7 +4,7 @@ use kuorum_plugin_sdk::admission::{Code, Verdict};
 use kuorum_plugin_sdk::backup_schedule::{self, Action};
 use kuorum_plugin_sdk::compaction;
 use kuorum_plugin_sdk::quota::{Alarm, Decision, PrefixLimit};
-use rquickjs::{Coerced, Error, Exception, Object, Result, Type, TypedArray, Value};
+use rquickjs::{Coerced, Error, Exception, Function, Object, Result, Type, TypedArray, Value};
 
 const NEXT_CALL_MS_DEFAULT: u32 = 60_000;
 /// `Number.MAX_SAFE_INTEGER`.
@@ -34,6 +34,13 @@ impl<'js> Named<'js> {
 
     fn text(self) -> Result<String> {
         self.1.as_string().and_then(|text| text.to_string().ok()).ok_or_else(|| self.expected("a well-formed string"))
+    }
+
+    /// Reads text for people. It may quote a client's value, so a lone surrogate must not fail the call.
+    fn message(self) -> Result<String> {
+        let text = self.1.as_string().ok_or_else(|| self.expected("a string"))?;
+        text.to_string()
+            .or_else(|_| text.ctx().eval::<Function, _>("text => text.toWellFormed()")?.call((text.clone(),)))
     }
 
     pub(crate) fn key(self) -> Result<Vec<u8>> {
@@ -82,7 +89,7 @@ pub(crate) fn verdict(answer: Value<'_>) -> Result<Verdict> {
     }
     let [deny, code, warn] = Named("the result of check", answer).fields(["deny", "code", "warn"])?;
     if deny.1.is_undefined() && code.1.is_undefined() && !warn.1.is_undefined() {
-        return warn.text().map(Verdict::Warn);
+        return warn.message().map(Verdict::Warn);
     }
     let codes = [
         ("permission-denied", Code::PermissionDenied),
@@ -90,7 +97,7 @@ pub(crate) fn verdict(answer: Value<'_>) -> Result<Verdict> {
         ("failed-precondition", Code::FailedPrecondition),
         ("resource-exhausted", Code::ResourceExhausted),
     ];
-    Ok(Verdict::deny(code.optional(|it| it.choice(&codes))?.unwrap_or(Code::InvalidArgument), deny.text()?))
+    Ok(Verdict::deny(code.optional(|it| it.choice(&codes))?.unwrap_or(Code::InvalidArgument), deny.message()?))
 }
 
 pub(crate) fn compaction(answer: Value<'_>) -> Result<compaction::Plan> {
@@ -100,7 +107,7 @@ pub(crate) fn compaction(answer: Value<'_>) -> Result<compaction::Plan> {
         compact_to: to.optional(Named::integer)?,
         defragment: members.optional(|it| it.list(Named::integer))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
-        reason: reason.optional(Named::text)?.unwrap_or_default(),
+        reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
 }
 
@@ -119,7 +126,7 @@ pub(crate) fn quota(answer: Value<'_>) -> Result<Decision> {
         alarm: alarm.choice(&[("none", Alarm::None), ("warn", Alarm::Warn), ("nospace", Alarm::Nospace)])?,
         limits: limits.optional(|it| it.list(limit))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
-        reason: reason.optional(Named::text)?.unwrap_or_default(),
+        reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
 }
 
@@ -131,6 +138,6 @@ pub(crate) fn backups(answer: Value<'_>) -> Result<backup_schedule::Plan> {
         action: action.map_or_else(|| base.text().map(Action::Incremental), Ok)?,
         delete: delete.optional(|it| it.list(Named::text))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
-        reason: reason.optional(Named::text)?.unwrap_or_default(),
+        reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
 }

@@ -7,6 +7,8 @@ mod heap;
 mod host;
 mod inputs;
 
+use std::cell::Cell;
+
 use kuorum_plugin_sdk::admission::{Admission, Request, Verdict};
 use kuorum_plugin_sdk::backup_schedule::{self, BackupSchedule};
 use kuorum_plugin_sdk::compaction::{self, Compaction};
@@ -18,11 +20,16 @@ use crate::heap::{Heap, Snapshot};
 use crate::inputs::Input;
 
 /// QuickJS's own stack. It ends before the host's, so that a recursion is reported with its line.
-const STACK_BYTES: usize = 96 << 10;
+const STACK_BYTES: usize = 48 << 10;
 /// The growth of the heap in one call from which cycles are collected.
 const GC_BYTES: usize = 2 << 20;
 /// The script's frames that an exception names.
 const FRAMES_MAX: usize = 5;
+
+thread_local! {
+    /// A promise was rejected in this call.
+    static HAS_REJECTED: Cell<bool> = const { Cell::new(false) };
+}
 
 #[derive(serde::Deserialize)]
 struct Script {
@@ -53,6 +60,7 @@ impl Plugin for Engine {
         let broken = |error: Error| Failure::Internal(error.to_string());
         let runtime = Runtime::new_with_alloc(Heap).map_err(broken)?;
         runtime.set_max_stack_size(STACK_BYTES);
+        runtime.set_host_promise_rejection_tracker(Some(Box::new(|_, _, _, _| HAS_REJECTED.set(true))));
         let context = Context::full(&runtime).map_err(broken)?;
         let started = context.with(|js| {
             let start = || {
@@ -85,7 +93,9 @@ fn evaluate<'js>(js: &Ctx<'js>, name: &str, source: &str) -> Result<Object<'js>>
 fn failure(js: &Ctx<'_>, file: &str, error: &Error) -> Failure {
     let thrown = match error {
         Error::Exception => js.catch(),
-        Error::WouldBlock => return Failure::Internal(format!("{file} awaits a promise, and a script can't wait")),
+        Error::WouldBlock => {
+            return Failure::Internal(format!("{file} uses a promise, and a script can't wait: leave out async"));
+        }
         other => return Failure::Internal(format!("{file}: {other}")),
     };
     let text = thrown.get::<Coerced<String>>().map_or_else(|_| "an exception".to_owned(), |text| text.0);
@@ -109,10 +119,15 @@ impl Engine {
         answer: fn(Value<'_>) -> Result<T>,
     ) -> std::result::Result<T, Failure> {
         host::begin(ctx);
-        let outcome = self.context.with(|js| {
+        HAS_REJECTED.set(false);
+        let mut outcome = self.context.with(|js| {
             let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?);
             call().map_err(|error| failure(&js, &self.file, &error))
         });
+        // Otherwise a check in an async function would pass every write.
+        if outcome.is_ok() && (HAS_REJECTED.get() || self.context.runtime().is_job_pending()) {
+            outcome = Err(self.context.with(|js| failure(&js, &self.file, &Error::WouldBlock)));
+        }
         // SAFETY: the values of this call have ended with the closure.
         unsafe { self.snapshot.restore() };
         outcome

@@ -100,6 +100,7 @@ export function bind(script, kind, json) {
   const given = script.defaults ? withDefaults(parsed, script.defaults) : parsed;
   const config = script.configure?.(given) ?? given;
   if (config instanceof Promise) wait();
+  if (typeof config === 'boolean') throw new TypeError('configure returns the configuration or nothing: throw an Error to refuse it');
   const compact = (/** @type {object} */ input) => script.planCompaction(Object.defineProperties(input, history), config);
   return { entry: kind === 'compaction' ? compact : script[ENTRIES[kind]], config };
 }

@@ -41,7 +41,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules
+.PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules languages-test
 .PHONY: run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -112,9 +112,12 @@ lint: lint-scripts
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
 	$(CARGO) fmt --manifest-path $(RULES)/Cargo.toml --check
 	$(CARGO) clippy $(RULES_FLAGS) --all-targets -- -D warnings
+	$(CARGO) fmt --manifest-path plugin-sdk/js/engine/Cargo.toml --check
 
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
+# Each has a module `app`, so each is checked alone.
+PYTHON_PLUGINS := $(wildcard plugin-sdk/python/templates/*) tests/plugin/languages/python
 PYTHON_TOOLS := $(TARGET)/tools/python/bin
 NODE_TOOLS := $(TARGET)/tools/node/node_modules
 
@@ -122,7 +125,12 @@ NODE_TOOLS := $(TARGET)/tools/node/node_modules
 lint-scripts:
 	shellcheck $(SHELL_SCRIPTS)
 	$(PYTHON_TOOLS)/ruff check --cache-dir $(TARGET)/ruff $(filter %.py,$(SCRIPTS))
-	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter %.py,$(SCRIPTS))
+	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter-out $(addsuffix /%,$(PYTHON_PLUGINS)),$(filter %.py,$(SCRIPTS)))
+	for plugin in $(PYTHON_PLUGINS); do \
+		$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy plugin-sdk/python/kuorum_sdk $$plugin/app.py || exit 1; \
+	done
+	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/plugin/languages/go | grep .
+	cd plugin-sdk/go && $(GO) vet ./...
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
 	NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0 --config plugin-sdk/js/eslint.config.cjs \
@@ -141,6 +149,13 @@ unit:
 	$(CARGO_TEST) --lib --bins $(TEST_NAMES:%=--test %)
 	$(CARGO_TEST) --doc
 	$(CARGO) test $(RULES_FLAGS)
+	cd plugin-sdk/go && $(GO) test ./...
+	for plugin in $(PYTHON_PLUGINS); do PYTHONPATH=plugin-sdk/python python3 -B -m unittest discover -q -s $$plugin || exit 1; done
+
+# The same plugins in all four languages, and a backup of 200 MiB through Go. `make test` leaves out Python. Needs
+# componentize-py in the PATH.
+languages-test: compile
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(CARGO_TEST) --test plugin -- languages::
 
 # More simulation seeds than the unit tests run; about 10 ms each. Stops at the first seed that violates an invariant and says
 # how to replay it. With SEEDS=1000000..1010000, members lose their data and join again.

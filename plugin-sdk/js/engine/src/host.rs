@@ -65,6 +65,7 @@ fn random() -> f64 {
 pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object<'js>> {
     let natives = Object::new(js.clone())?;
     natives.set("random", Func::new(random))?;
+    natives.set("depth", Func::new(depth))?;
     natives.set("log", Func::new(write))?;
     natives.set("metric", Func::new(metric))?;
     natives.set("details", Func::new(|js: Ctx<'js>| with_request(&js, |request| inputs::details(&js, request))))?;
@@ -79,6 +80,21 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
         natives.set("impact", Func::new(impact))?;
     }
     Ok(natives)
+}
+
+/// The deepest nesting in a JSON text.
+fn depth(json: String) -> i32 {
+    let (mut bytes, mut is_string, mut depth, mut deepest) = (json.bytes(), false, 0, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_string = !is_string,
+            b'[' | b'{' if !is_string => (depth, deepest) = (depth + 1, deepest.max(depth + 1)),
+            b']' | b'}' if !is_string => depth -= 1,
+            _ => {}
+        }
+    }
+    deepest
 }
 
 fn write(level: usize, text: String) {

@@ -20,7 +20,7 @@ use crate::heap::{Heap, Snapshot};
 use crate::inputs::Input;
 
 /// QuickJS's own stack. It ends before the host's, so that a recursion is reported with its line.
-const STACK_BYTES: usize = 48 << 10;
+const STACK_BYTES: usize = 96 << 10;
 /// The growth of the heap in one call from which cycles are collected.
 const GC_BYTES: usize = 2 << 20;
 /// The script's frames that an exception names.

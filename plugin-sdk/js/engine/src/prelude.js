@@ -3,6 +3,7 @@
 /** @type {Record<string, string>} */
 const ENTRIES = { admission: 'check', compaction: 'planCompaction', quota: 'evaluate', 'backup-schedule': 'planBackup' };
 const LINES_MAX = 500;
+const DEPTH_MAX = 500;
 
 /** @type {Record<string, Function>} The functions of host.rs. */
 let host;
@@ -61,6 +62,13 @@ function wait() {
 /** @param {typeof host} natives */
 export function install(natives) {
   host = natives;
+  // QuickJS's parser would exhaust the host's stack, and no script can catch that.
+  const { parse } = JSON;
+  JSON.parse = (json, reviver) => {
+    const text = `${json}`;
+    if (text.length > DEPTH_MAX && host.depth(text.toWellFormed()) > DEPTH_MAX) throw new SyntaxError(`the JSON has more than ${DEPTH_MAX} levels`);
+    return parse(text, reviver);
+  };
   Math.random = () => host.random();
   /** @type {typeof kuorum} */
   const calls = {

@@ -103,8 +103,14 @@ fn put(storage: &Storage, keyspace: Keyspace, key: impl AsRef<[u8]>, value: impl
 }
 
 fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    (0..3_000).take_while(|_| !is_done()).for_each(|_| std::thread::sleep(Duration::from_millis(10)));
-    assert!(is_done(), "{what}");
+    // `is_done` may clear a flag, so it is not asked again once it holds.
+    for _ in 0..3_000 {
+        if is_done() {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    panic!("{what}");
 }
 
 fn table_files(dir: &Path, keyspace: Keyspace) -> Vec<PathBuf> {

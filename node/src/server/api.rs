@@ -70,7 +70,7 @@ pub(super) fn node(
         activity: service::activity::Activity::default(),
         monitor,
         repair: handles.repair.clone(),
-        forced_out: known_peers::forced_out(&handles.member_dir),
+        forced_out: known_peers::forced_out(&handles.member_dir, &handles.state.members),
         departure: service::cluster::auto_join::Departure::default(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),

@@ -60,16 +60,43 @@ pub(super) fn cluster(config: &Config) -> Option<ClusterId> {
 
 /// Records that the others are dropped without their consent. They may have writes that this member lacks.
 pub(super) fn record_forced_out(member_dir: &Path, members: &Members, own: MemberId) -> std::io::Result<()> {
-    let mut ids = forced_out(member_dir);
+    let mut ids = forced_out(member_dir, members);
     ids.extend(members.list().iter().map(|member| member.id).filter(|id| *id != own));
     replace_file(member_dir, FORCED_OUT, TEMPORARY, &serde_json::to_vec(&ids)?)
 }
 
-pub(super) fn forced_out(member_dir: &Path) -> Vec<MemberId> {
-    serde_json::from_slice(&fs::read(member_dir.join(FORCED_OUT)).unwrap_or_default()).unwrap_or_default()
+/// If the record can't be read, any removed member may be in it. So none gives up its data by itself.
+pub(super) fn forced_out(member_dir: &Path, members: &Members) -> Vec<MemberId> {
+    let file = member_dir.join(FORCED_OUT);
+    match fs::read(&file).and_then(|json| Ok(serde_json::from_slice(&json)?)) {
+        Ok(ids) => ids,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            warn!(
+                "removed members will not join again by themselves: delete this file once none has data that you need",
+                file = file.display().to_string(),
+                error = error.to_string()
+            );
+            members.removed()
+        }
+    }
 }
 
 /// The file is only a hint, so what can't be read is left out.
 fn read(member_dir: &Path) -> String {
     String::from_utf8_lossy(&fs::read(member_dir.join(FILE)).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_corrupt_record_counts_every_removed_member_as_forced_out() {
+        let (dir, removed) = (tempfile::tempdir().unwrap(), vec![MemberId(7)]);
+        let members = Members::with_removed(Vec::new(), removed.clone());
+        assert!(forced_out(dir.path(), &members).is_empty());
+        fs::write(dir.path().join(FORCED_OUT), "[7").unwrap();
+        assert_eq!(forced_out(dir.path(), &members), removed);
+    }
 }

@@ -25,7 +25,7 @@ fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
         let loaded = |text: &str, signed: &str| {
             fs::write(&script, text).unwrap();
             fs::write(&signature, PluginFile::of(signed.into()).signed_by(&KEY)).unwrap();
-            let config = r#"--config-json={"large": 9007199254740993}"#;
+            let config = r#"--config-json={"large": 9007199254740993, "limits": {"mxa": 1}}"#;
             ask(member, &["load", &script, "--signature", &signature, config, "--kv-read=/limits/", "--timeout=10m"])
         };
         let refusal = async |key: &str| put(&cluster, 0, key, "v").await.unwrap_err().message().to_owned();
@@ -35,6 +35,11 @@ fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
             ("let calls = 0", "let calls = ", "probe.js:7"),
             ("function check", "function chekc", "needs: export function check"),
             ("let calls", "export const defaults = { small: 1 }; let calls", "has large, which is none of: small"),
+            (
+                "let calls",
+                "export const defaults = { large: 1, limits: { max: 1 } }; let calls",
+                "has mxa, which is none of: max",
+            ),
         ] {
             let printed = loaded(&source.replace(from, to), &source.replace(from, to));
             assert!(printed.code == 1 && printed.err.contains(why), "{printed:?}");

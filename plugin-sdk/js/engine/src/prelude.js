@@ -86,7 +86,7 @@ export function install(natives) {
 /** @type {(key: string, value: unknown, context?: { source?: string }) => unknown} Keeps a large integer exact. */
 const exact = (_, value, { source = '' } = {}) => (Number.isSafeInteger(value) || !/^-?\d+$/.test(source) ? value : BigInt(source));
 
-/** A misspelled setting must not pass in silence. @param {Record<string, unknown>} given @param {Record<string, unknown>} defaults */
+/** A misspelled setting must not pass in silence. @param {Record<string, any>} given @param {Record<string, any>} defaults */
 function withDefaults(given, defaults) {
   const type = (/** @type {unknown} */ value) => Object.prototype.toString.call(value).slice(8, -1).replace('BigInt', 'Number');
   if (type(given) !== 'Object') throw new TypeError('the configuration must be an object');
@@ -94,6 +94,7 @@ function withDefaults(given, defaults) {
     if (!Object.hasOwn(defaults, name)) throw new TypeError(`the configuration has ${name}, which is none of: ${Object.keys(defaults).join(', ')}`);
     if (type(value) !== type(defaults[name] ?? value)) throw new TypeError(`the configuration's ${name} must be of the type ${type(defaults[name])}`);
     if (typeof defaults[name] === 'bigint') given[name] = BigInt(String(value));
+    if (type(value) === 'Object' && Object.keys(defaults[name] ?? {}).length > 0) given[name] = withDefaults(value, defaults[name]);
   }
   return { ...defaults, ...given };
 }

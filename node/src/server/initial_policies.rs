@@ -194,10 +194,10 @@ fn progress(node: &Node) -> Progress {
         Err(Refusal::Stopped) => return Progress::Stopped,
         Err(_) => return Progress::Waiting("a leader".to_owned()),
     }
-    let members = node.members.list();
-    if members.iter().any(Member::has_started) {
+    if node.members.is_founded() {
         return Progress::Founded;
     }
+    let members = node.members.list();
     let is_missing =
         |member: &&Member| member.id != node.header_fields.member_id && node.peers.knows_levels(member.id).is_none();
     let missing: Vec<String> = members.iter().filter(is_missing).map(|member| member.peer_urls.join(",")).collect();

@@ -90,8 +90,7 @@ impl LoneFounder {
             && has_been_alone(&data.members, data.identity)
             && unapplied().all(|entry| entry.kind == EntryKind::Normal);
         // A member publishes its name before it serves. An election appends an empty entry.
-        let has_served = data.members.list().iter().any(|member| member.has_started())
-            || unapplied().any(|entry| !entry.data.is_empty());
+        let has_served = data.members.is_founded() || unapplied().any(|entry| !entry.data.is_empty());
         let (caller, calls) = crossbeam_channel::bounded(CALLS_MAX);
         is_lone.then_some(Self { identity: data.identity, has_served, caller, calls })
     }

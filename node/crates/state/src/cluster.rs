@@ -188,6 +188,11 @@ impl Members {
         Ok(())
     }
 
+    /// Whether any member has started. None does before `--initial-policies` are in force.
+    pub fn is_founded(&self) -> bool {
+        self.0.read().members.iter().any(Member::has_started)
+    }
+
     pub fn versions(&self) -> ClusterVersions {
         self.0.read().versions
     }

@@ -11,7 +11,6 @@ use axum::routing::any;
 use bytes::Bytes;
 use kuorum_base::{error, metrics, warn};
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
-use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 
@@ -144,7 +143,7 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
 
 /// Fails readiness until a member of a new cluster has published its name. None does before the initial policies are in force.
 fn founding_reason(node: &Node) -> Option<String> {
-    let is_founded = node.members.list().iter().any(Member::has_started);
+    let is_founded = node.members.is_founded();
     (!is_founded).then(|| "the new cluster does not serve clients yet".to_owned())
 }
 

@@ -134,8 +134,7 @@ impl BackupRunner {
                 default(POLL_INTERVAL) => {}
             }
             // A backup from before the founding would lack `--initial-policies`.
-            let is_founded = self.deps.members.list().iter().any(|member| member.has_started());
-            if is_founded && self.now_ms() >= self.pace.retry_at_ms {
+            if self.deps.members.is_founded() && self.now_ms() >= self.pace.retry_at_ms {
                 self.deps.handle.set_busy(true);
                 let outcome = self.step();
                 self.record_outcome(outcome);

@@ -79,7 +79,7 @@ pub(crate) async fn join_as_learner(node: &Node, name: &str, peer_urls: &[String
         }
         node.consensus.read_barrier().await?;
         // The founders would take the name of a new member for the sign that the initial policies are in force.
-        if !node.members.list().iter().any(Member::has_started) {
+        if !node.members.is_founded() {
             let text = "the new cluster serves no client yet; if a founder has lost its data since, empty the directories of all";
             return Err(Refusal::Invalid(text.to_owned()));
         }

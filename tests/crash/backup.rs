@@ -1,7 +1,8 @@
 //! Automatic backups: point-in-time restore works, partial backups never count, and corruption is detected.
 
+use std::collections::BTreeSet;
 use std::fs::DirEntry;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::{
@@ -347,7 +348,7 @@ fn old_backups_make_room_for_new_ones() {
         let dir = format!("--backup-dir={}", disk.path().display());
         // The disk fits two full backups, and there would be ten before the first expires.
         let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=1s", "--backup-keep=10s"];
-        let member = Member::started(&Subject::kuorum(), &flags).await;
+        let mut member = Member::started(&Subject::kuorum(), &flags).await;
         let (mut client, mut random) = (member.client(), Random::new(random::seed("backup room")));
         for number in 0..10 {
             let value: Vec<u8> = (0..125_000).flat_map(|_| random.number().to_le_bytes()).collect();
@@ -357,19 +358,26 @@ fn old_backups_make_room_for_new_ones() {
                 .await
                 .unwrap();
         }
-        let deadline = Deadline::after(DONE_WITHIN);
-        let mut full_disk = None;
-        loop {
-            assert!(!deadline.has_passed(), "{}", member.log_tail());
-            client.kv.put(PutRequest { key: "key".into(), ..Default::default() }).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            let revision = listed(&member).last().and_then(|newest| newest["revision"].as_i64());
-            match full_disk {
-                None if member.log().contains("No space left") => full_disk = revision,
-                Some(then) if revision > Some(then) => break,
-                None | Some(_) => {}
+        let named = |suffix: &str| -> BTreeSet<PathBuf> {
+            let paths = std::fs::read_dir(disk.path()).unwrap().map(|entry| entry.unwrap().path());
+            paths.filter(|path| path.to_str().unwrap().ends_with(suffix)).collect()
+        };
+        let write_until = async |member: &Member, holds: &dyn Fn() -> bool| {
+            let deadline = Deadline::after(DONE_WITHIN);
+            while !holds() {
+                assert!(!deadline.has_passed(), "{}", member.log_tail());
+                member.client().kv.put(PutRequest { key: "key".into(), ..Default::default() }).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(200)).await;
             }
-        }
+        };
+        write_until(&member, &|| member.log().contains("there is no new backup")).await;
+        // The newest chain is not verified yet, so an older one has to stay until it is.
+        member.kill();
+        let newest = named("-full").pop_last().unwrap();
+        named("-proof").split_off(&newest).iter().for_each(|marker| std::fs::remove_dir_all(marker).unwrap());
+        member.start();
+        member.ready().await;
+        write_until(&member, &|| named("-full").last() > Some(&newest)).await;
         drop(member);
         drop(disk);
     });

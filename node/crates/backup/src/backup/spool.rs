@@ -318,8 +318,14 @@ fn checksum((index, data): &(Index, Bytes)) -> u32 {
 type BlockVisitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
 
 impl SpoolRun {
-    pub(super) fn bytes(&self) -> u64 {
-        self.files.iter().map(|(_, bytes)| bytes).sum()
+    /// The size of the run's blocks. Its files may be far larger.
+    pub(super) fn bytes(&self) -> io::Result<u64> {
+        let mut total = 0;
+        self.visit(&mut |bytes, _| {
+            total += bytes.len() as u64;
+            Ok(())
+        })?;
+        Ok(total)
     }
 
     /// Calls the visitor for each block of the run.

@@ -125,7 +125,7 @@ impl BackupWriter<'_> {
             revision: run.end.revision.0,
             raft_index: backup.raft_index,
             cluster: self.cluster,
-            size_hint_bytes: run.bytes(),
+            size_hint_bytes: run.bytes().map_err(|error| BackupError { is_spool_error: true, ..error.into() })?,
             format: format!("{}{origin}", increment::FORMAT),
         };
         self.write_backup(meta, |out| {

@@ -55,8 +55,10 @@ impl BackupRunner {
         if self.owns_newest() && self.now_ms() >= self.pace.delete_at_ms {
             self.delete(&mut *chosen.target, &plan);
         }
-        self.take_if_due(&mut chosen, &plan)?;
-        if self.owns_newest() { self.verify(&mut chosen) } else { Ok(()) }
+        let taken = self.take_if_due(&mut chosen, &plan);
+        // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is verified.
+        let verified = if self.owns_newest() { self.verify(&mut chosen) } else { Ok(()) };
+        taken.and(verified)
     }
 
     fn take_if_due(&mut self, chosen: &mut ChosenTarget, plan: &BackupPlan) -> Result<(), BackupError> {

@@ -89,8 +89,11 @@ impl BackupRunner {
         let (revision, index) = (snapshot.revision, snapshot.applied.index);
         let member_hash = hash(&store, revision.0);
         drop(store);
-        if let Some(Err(failure)) = before.map(|before| self.take_increment(target, &before, member_hash)) {
-            warn!("the previous chain of backups ends early", reason = failure.to_string());
+        match before.map(|before| self.take_increment(target, &before, member_hash)) {
+            // It stays the newest backup if the full one fails.
+            Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),
+            Some(Err(failure)) => warn!("the previous chain of backups ends early", reason = failure.to_string()),
+            None => {}
         }
         let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
@@ -98,8 +101,8 @@ impl BackupRunner {
         let tail = self.collector.spool.lock().tail_at(index);
         let origin = self.deps.origin(self.listing.history, tail);
         self.begin(&tip)?;
-        self.verifier.file_keys.clear();
         let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
+        self.verifier.file_keys.retain(|id, _| *id == tip.id);
         self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
         self.finish(tip, BackupKind::Full, revision, receipt)
     }
@@ -226,8 +229,8 @@ impl BackupRunner {
             // A backup with this id is another member's. If this can't be recorded, the next listing checks again.
             self.state.forget_unfinished().ok();
         }
-        self.verifier.file_keys.extend(key.map(|key| (id.to_owned(), key)));
         if let Some(written) = written {
+            self.verifier.file_keys.extend(key.map(|key| (id.to_owned(), key)));
             self.listing.objects.push(written);
             self.refresh_backups();
         }

@@ -113,20 +113,31 @@ fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
 #[test]
 fn a_compaction_on_a_full_disk_waits_for_room() {
     block_on(async {
-        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
-        member.start();
-        let mut client = member.ready().await;
-        for _ in 0..50 {
-            client.kv.put(noise.put("f", 400_000)).await.unwrap();
+        // A flush that runs while the disk fills may free enough space for the compaction.
+        for _ in 0..10 {
+            let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+            let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+            member.start();
+            let mut client = member.ready().await;
+            for _ in 0..50 {
+                client.kv.put(noise.put("f", 400_000)).await.unwrap();
+            }
+            disk.fill(0);
+            std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
+            client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
+            let waits = |member: &Member| member.log().contains("waits for free disk space");
+            until(&mut member, "the compaction runs", async |member| {
+                waits(member) || member.log().contains("collected garbage")
+            })
+            .await;
+            assert_eq!(count(&client, "f").await, 1);
+            disk.clear();
+            until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
+            if waits(&member) {
+                return;
+            }
         }
-        disk.fill(0);
-        std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
-        client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
-        said(&mut member, "waits for free disk space").await;
-        assert_eq!(count(&client, "f").await, 1);
-        disk.clear();
-        until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
+        panic!("no compaction had to wait");
     });
 }
 

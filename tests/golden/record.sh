@@ -39,8 +39,9 @@ await() {
   "$@"
 }
 
-# Begins in an empty directory. All paths are relative, so that none of this machine gets into the data.
+# begin TRANSCRIPT enters an empty directory. All paths are relative, so that none of this machine gets into the data.
 begin() {
+  model=$golden/releases/level-3/$1.txt
   cd "$(mktemp -d -p "$scratch")"
   unset ETCDCTL_USER KUORUM_USER
 }
@@ -69,7 +70,16 @@ pack() {
     --owner=0 --group=0 --numeric-owner --exclude='member/plugins/*' "${@:2}" | gzip -9n >"$release/$1.tar.gz"
 }
 
-grant() { etcdctl lease grant "$1" | cut -d ' ' -f 2; }
+post() { curl --silent --show-error --fail "http://$ETCDCTL_ENDPOINTS/v3/$1" --data "${@:2}"; }
+
+# grant TTL PATTERN reuses the lease id from the matching line of the model transcript, so that releases give equal answers.
+grant() {
+  local id token=
+  id=$(grep -m 1 "$2" "$model" | grep -oE '[0-9]{10,}')
+  if [[ -v ETCDCTL_USER ]]; then token=$(post auth/authenticate '{"name":"root","password":"root"}' | grep -oP '"token":"\K[^"]+'); fi
+  post lease/grant "{\"TTL\":$1,\"ID\":\"$id\"}" --header "Authorization:$token" >&2 && printf '%x\n' "$id"
+}
+
 revision() { etcdctl get ready --write-out fields | sed -n 's/^"Revision" : //p'; }
 
 # The first part of the history: versions, a tombstone before the compaction and one after it, leases and users.
@@ -78,7 +88,7 @@ write_early() {
   etcdctl put gone 1
   etcdctl del gone
   etcdctl put app/a 2
-  lease=$(grant 3600)
+  lease=$(grant 3600 ttl=3600)
   etcdctl put app/leased 1 --lease "$lease"
   etcdctl put $'bytes\xff' $'\x01\xfe'
   etcdctl del app/a
@@ -109,10 +119,10 @@ write_late() {
   etcdctl put app/a 3
   printf 'value("app/a") = "3"\n\nput app/a 4\nput shared 1 --lease %s\n\n\n' "$lease" | etcdctl txn
   local revoked
-  revoked=$(grant 600)
+  revoked=$(grant 600 revoked=)
   etcdctl put revoked 1 --lease "$revoked"
   etcdctl lease revoke "$revoked"
-  grant 7200
+  grant 7200 ttl=7200
   if has users; then
     etcdctl user passwd alice --interactive=false <<<new
     etcdctl role grant-permission app read shared
@@ -165,7 +175,7 @@ transcript() { printf '%s\n' "${@:2}" >"$release/$1.txt"; }
 
 # A restart and a defragmentation put the early part into the engine's tables. The late part is not flushed.
 one_member() {
-  begin
+  begin killed
   local flags=()
   if has backups; then mkdir backups && flags=(--backup-dir backups); fi
   start "$binary" "${flags[@]}"
@@ -205,7 +215,7 @@ snapshot_and_backups() {
 }
 
 encrypted_backups() {
-  begin
+  begin encrypted-backups
   mkdir backups
   start "$binary" --backup-dir backups --backup-recipients "$recipient"
   write_early
@@ -219,7 +229,7 @@ encrypted_backups() {
 }
 
 recording() {
-  begin
+  begin killed
   start "$binary"
   write_early
   write_policies
@@ -239,7 +249,7 @@ recording() {
 
 # A second member joins after the log was cut, and then remains alone.
 raft_snapshot() {
-  begin
+  begin raft-snapshot
   local flags=(--snapshot-count 5 --snapshot-catchup-entries 1 --strict-reconfig-check=false) first first_id
   ETCDCTL_ENDPOINTS=127.0.0.1:23793 KUORUM_ENDPOINTS=127.0.0.1:23793
   start "$binary" "${flags[@]}" --data-dir first --name n0 --initial-cluster n0=http://127.0.0.1:23794
@@ -263,7 +273,7 @@ raft_snapshot() {
 }
 
 takeover() {
-  begin
+  begin takeover
   start etcd
   write_early
   stop TERM
@@ -277,7 +287,7 @@ takeover() {
 
 # A copy from a garbage collection, an appended file, and a value that only the WAL vouches for. Digits compress, and base64 does not.
 value_files() {
-  begin
+  begin value-files
   start "$binary"
   await test -f data/member/store/values/converted
   for _ in 1 2 3; do head -c 1536 /dev/urandom | base64 --wrap 0 | etcdctl put copied; done
@@ -304,3 +314,10 @@ if has takeover; then takeover; fi
 
 cd "$golden"
 KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --test crash releases::
+
+# A transcript that another release has already becomes a link.
+cd "$release"
+for other in ../*/*.txt; do
+  own=${other##*/}
+  if [[ ! -L $other && ! $other -ef $own ]] && cmp --silent "$other" "$own"; then ln -sf "$other" "$own"; fi
+done

@@ -7,15 +7,14 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest, StatusRequest};
+use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
-
-use crate::block_on;
 
 /// The size of the disk.
 const DISK_MIB: u64 = 150;
@@ -72,154 +71,139 @@ impl Noise {
     }
 
     fn put(&mut self, key: impl Into<Bytes>, length: u64) -> PutRequest {
-        PutRequest { key: key.into(), value: self.bytes(length), ..PutRequest::default() }
+        kv::put(key, self.bytes(length))
     }
 }
 
-#[test]
-fn a_full_disk_is_said_and_loses_nothing() {
-    block_on(fill_and_restart(Small::DataDirectory));
+#[tokio::test]
+async fn a_full_disk_is_said_and_loses_nothing() {
+    fill_and_restart(Small::DataDirectory).await;
 }
 
-#[test]
-fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
-    block_on(fill_and_restart(Small::LogAlone));
+#[tokio::test]
+async fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
+    fill_and_restart(Small::LogAlone).await;
 }
 
-#[test]
-fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
-    block_on(async {
-        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-        let Some(disk) = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB) else { return };
-        member.start();
-        let mut client = member.ready().await;
-        // Just enough for one table.
-        for number in 0..148 {
-            client.kv.put(noise.put(format!("f{number}"), 100_000)).await.unwrap();
-        }
-        member.signal("TERM");
-        member.exited_within(ENDED_WITHIN).unwrap();
-        disk.fill(0);
-        member.start();
-        let mut client = member.ready().await;
-        for _ in 0..20 {
-            let code = client.kv.put(noise.put("f0", 100_000)).await.map(drop).map_err(|status| status.code());
-            assert_eq!(code, Err(tonic::Code::ResourceExhausted), "{}", member.log_tail());
-        }
-    });
+#[tokio::test]
+async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
+    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+    let Some(disk) = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB) else { return };
+    let mut client = member.start_ready().await;
+    // Just enough for one table.
+    for number in 0..148 {
+        client.kv.put(noise.put(format!("f{number}"), 100_000)).await.unwrap();
+    }
+    member.stop();
+    disk.fill(0);
+    let mut client = member.start_ready().await;
+    for _ in 0..20 {
+        let code = client.kv.put(noise.put("f0", 100_000)).await.map(drop).map_err(|status| status.code());
+        assert_eq!(code, Err(tonic::Code::ResourceExhausted), "{}", member.log_tail());
+    }
 }
 
 /// An operator who compacts history to free space must not lose the member by that, even if the ballast is used up.
-#[test]
-fn a_compaction_on_a_full_disk_waits_for_room() {
-    block_on(async {
-        // A flush that runs while the disk fills may free enough space for the compaction.
-        for _ in 0..10 {
-            let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-            let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
-            member.start();
-            let mut client = member.ready().await;
-            for _ in 0..50 {
-                client.kv.put(noise.put("f", 400_000)).await.unwrap();
-            }
-            disk.fill(0);
-            std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
-            client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
-            let waits = |member: &Member| member.log().contains("waits for free disk space");
-            until(&mut member, "the compaction runs", async |member| {
-                waits(member) || member.log().contains("collected garbage")
-            })
-            .await;
-            assert_eq!(count(&client, "f").await, 1);
-            disk.clear();
-            until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
-            if waits(&member) {
-                return;
-            }
+#[tokio::test]
+async fn a_compaction_on_a_full_disk_waits_for_space() {
+    // A flush that runs while the disk fills may free enough space for the compaction.
+    for _ in 0..10 {
+        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+        let mut client = member.start_ready().await;
+        for _ in 0..50 {
+            client.kv.put(noise.put("f", 400_000)).await.unwrap();
         }
-        panic!("no compaction had to wait");
-    });
+        disk.fill(0);
+        std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
+        client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
+        let waits = |member: &Member| member.log().contains("waits for free disk space");
+        until(&mut member, "the compaction runs", async |member| {
+            waits(member) || member.log().contains("collected garbage")
+        })
+        .await;
+        assert_eq!(client.count(range("f")).await, 1);
+        disk.clear();
+        until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
+        if waits(&member) {
+            return;
+        }
+    }
+    panic!("no compaction had to wait");
 }
 
-#[test]
-fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 1) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
-        let file = disk.path().join("audit");
-        member.flags.push(format!("--audit-log={}", file.display()));
-        member.start();
-        let mut client = member.ready().await;
-        let put = PutRequest { key: vec![b'k'; 1_000].into(), ..PutRequest::default() };
+#[tokio::test]
+async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 1) else {
+        return eprintln!("mounting is refused: nothing was tested");
+    };
+    let file = disk.path().join("audit");
+    member.flags.push(format!("--audit-log={}", file.display()));
+    let mut client = member.start_ready().await;
+    let put = kv::put(vec![b'k'; 1_000], "");
+    client.kv.put(put.clone()).await.unwrap();
+    disk.fill(0);
+    // The last page of the file has space for a part of these lines.
+    for _ in 0..5 {
         client.kv.put(put.clone()).await.unwrap();
-        disk.fill(0);
-        // The last page of the file has room for a part of these lines.
-        for _ in 0..5 {
-            client.kv.put(put.clone()).await.unwrap();
+    }
+    said(&mut member, "the audit log can't be written").await;
+    disk.clear();
+    client.kv.put(put).await.unwrap();
+    let deadline = Deadline::after(ENDED_WITHIN);
+    let lines = loop {
+        let lines = std::fs::read_to_string(&file).unwrap();
+        if lines.contains("\"lost\"") && lines.ends_with('\n') {
+            break lines;
         }
-        said(&mut member, "the audit log can't be written").await;
-        disk.clear();
-        client.kv.put(put).await.unwrap();
-        let deadline = Deadline::after(ENDED_WITHIN);
-        let lines = loop {
-            let lines = std::fs::read_to_string(&file).unwrap();
-            if lines.contains("\"lost\"") && lines.ends_with('\n') {
-                break lines;
-            }
-            assert!(!deadline.has_passed(), "nobody says what is lost: {lines}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        };
-        for line in lines.lines() {
-            serde_json::from_str::<serde_json::Value>(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        }
-        member.kill();
-        drop(member);
-        drop(disk);
-    });
+        assert!(!deadline.has_passed(), "nobody says what is lost: {lines}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    for line in lines.lines() {
+        serde_json::from_str::<serde_json::Value>(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    }
+    member.kill();
+    drop(member);
+    drop(disk);
 }
 
 /// The disk fits etcd's data, but at first not a converted copy as well.
-#[test]
-fn an_etcd_is_replaced_only_where_there_is_room() {
-    block_on(async {
-        let mut member = Member::new(&Subject::etcd(), &[]);
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
-        member.set_data_dir(disk.path().join("data"));
+#[tokio::test]
+async fn an_etcd_is_replaced_only_where_there_is_space() {
+    let mut member = Member::new(&Subject::etcd(), &[]);
+    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB) else {
+        return eprintln!("mounting is refused: nothing was tested");
+    };
+    member.set_data_dir(disk.path().join("data"));
+    member.start();
+    member.ready().await.kv.put(kv::put("a", "1")).await.unwrap();
+    member.kill();
+    member.subject = Subject::kuorum();
+    let refusal = |member: &mut Member| {
         member.start();
-        let put = PutRequest { key: "a".into(), value: "1".into(), ..PutRequest::default() };
-        member.ready().await.kv.put(put).await.unwrap();
-        member.kill();
-        member.subject = Subject::kuorum();
-        let refusal = |member: &mut Member| {
-            member.start();
-            let status = member.exited_within(ENDED_WITHIN).expect("it does not start");
-            assert!(!status.success() && !member.data_dir().join("member/takeover").exists(), "{}", member.log_tail());
-            let said: Vec<String> =
-                member.log().lines().filter(|line| line.starts_with("kuorum: ")).map(str::to_owned).collect();
-            said.last().expect("it says why").clone()
-        };
-        disk.fill(4 << 20);
-        let said = refusal(&mut member);
-        assert!(said.to_lowercase().contains("no space"), "{said}");
-        disk.clear();
-        disk.make_read_only();
-        let said = refusal(&mut member);
-        assert!(said.to_lowercase().contains("read-only"), "{said}");
+        let status = member.exited_within(ENDED_WITHIN).expect("it does not start");
+        assert!(!status.success() && !member.data_dir().join("member/takeover").exists(), "{}", member.log_tail());
+        let said: Vec<String> =
+            member.log().lines().filter(|line| line.starts_with("kuorum: ")).map(str::to_owned).collect();
+        said.last().expect("it says why").clone()
+    };
+    disk.fill(4 << 20);
+    let said = refusal(&mut member);
+    assert!(said.to_lowercase().contains("no space"), "{said}");
+    disk.clear();
+    disk.make_read_only();
+    let said = refusal(&mut member);
+    assert!(said.to_lowercase().contains("read-only"), "{said}");
 
-        // Such a source is good enough for a new cluster elsewhere.
-        let from = format!("--restore-from={}", member.data_dir().display());
-        let mut heir = Member::new(&Subject::kuorum(), &[&from]);
-        heir.start();
-        let range = RangeRequest { key: "a".into(), ..Default::default() };
-        assert_eq!(heir.ready().await.kv.range(range).await.unwrap().into_inner().kvs[0].value, "1");
-        drop(heir);
-        drop(member);
-        drop(disk);
-    });
+    // Such a source is good enough for a new cluster elsewhere.
+    let from = format!("--restore-from={}", member.data_dir().display());
+    let mut heir = Member::new(&Subject::kuorum(), &[&from]);
+    heir.start();
+    assert_eq!(heir.ready().await.kv.range(kv::get("a")).await.unwrap().into_inner().kvs[0].value, "1");
+    drop(heir);
+    drop(member);
+    drop(disk);
 }
 
 /// Waits until a condition holds. The member must not exit.
@@ -245,15 +229,11 @@ fn prefix_end(prefix: &str) -> Bytes {
 }
 
 fn range(prefix: &'static str) -> RangeRequest {
-    RangeRequest { key: prefix.into(), range_end: prefix_end(prefix), ..RangeRequest::default() }
-}
-
-async fn count(client: &Client, prefix: &'static str) -> i64 {
-    client.kv.clone().range(RangeRequest { count_only: true, ..range(prefix) }).await.unwrap().into_inner().count
+    kv::range(prefix, prefix_end(prefix))
 }
 
 async fn db_bytes(client: &Client) -> u64 {
-    client.maintenance.clone().status(StatusRequest {}).await.unwrap().into_inner().db_size.cast_unsigned()
+    client.status().await.db_size.cast_unsigned()
 }
 
 async fn fill_and_restart(small: Small) {
@@ -268,9 +248,8 @@ async fn fill_and_restart(small: Small) {
     eprintln!("{acknowledged} writes were acknowledged");
     // A file size limit may end the member. A full disk must not.
     if disk.is_some() && !subject.is_etcd {
-        assert_eq!(count(&member.client(), "f").await, acknowledged);
-        member.signal("TERM");
-        assert!(member.exited_within(ENDED_WITHIN).expect("it stops after SIGTERM").success());
+        assert_eq!(member.client().count(range("f")).await, acknowledged);
+        assert!(member.stop().success());
     }
     if !subject.is_etcd {
         // The line may be written after the client has its error.
@@ -288,7 +267,7 @@ async fn fill_and_restart(small: Small) {
         None => member.wrapper.clear(),
     }
     member.start();
-    let left = count(&member.ready().await, "f").await;
+    let left = member.ready().await.count(range("f")).await;
     assert!(left >= acknowledged, "{left} of {acknowledged} writes are left");
 }
 

@@ -3,7 +3,7 @@
 //! `start` has input that keeps a member from starting. `requests` has bad requests, and `connections` has bytes on
 //! the client port that are not gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
 //! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
-//! `copies` saves, copies and restores stores on small volumes, and `salvage` saves damaged ones.
+//! `copies` saves, copies and restores stores on small volumes, and `salvage` saves corrupt ones.
 //! `slow_lists` has clients that stall beside a compaction.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -28,11 +28,6 @@ use kuorum_tests::member::Member;
 
 /// A refusal that takes longer counts as a hang.
 const REFUSED_WITHIN: Duration = Duration::from_secs(60);
-
-/// Runs a test on a runtime of one thread.
-fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(test)
-}
 
 /// The result of a refused start.
 struct Refusal {

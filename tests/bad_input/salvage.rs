@@ -1,9 +1,8 @@
-//! `kuorum snapshot salvage` saves what is intact in a damaged data directory, and names the rest.
+//! `kuorum snapshot salvage` saves what is intact in a corrupt data directory, and names the rest.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::etcdctl::etcdutl;
@@ -11,35 +10,26 @@ use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, run_with};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{files, kv};
 
-use crate::block_on;
-use crate::copies::{noise, put_all};
+use crate::copies::put_all;
 
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
-
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    paths
-        .flat_map(|path| if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() })
-        .collect()
-}
 
 /// Flips a bit of these bytes, in the file below `dir` that has them.
 fn flip(dir: &Path, bytes: &[u8]) {
     let find = |(path, content): (PathBuf, Vec<u8>)| {
         Some((content.windows(bytes.len()).position(|found| found == bytes)?, path, content))
     };
-    let (at, path, mut content) = files(dir).into_iter().find_map(find).expect("the bytes are on disk");
+    let (at, path, mut content) = files::contents(dir).into_iter().find_map(find).expect("the bytes are on disk");
     content[at] ^= 1;
-    fs::write(path, content).unwrap();
+    fs::write(dir.join(path), content).unwrap();
 }
 
 /// Stops the member, which flushes its store, and starts it again.
 async fn restart(member: &mut Member) {
-    member.signal("TERM");
-    member.exited_within(Duration::from_secs(120)).unwrap();
-    member.start();
-    member.ready().await;
+    member.stop();
+    member.start_ready().await;
 }
 
 fn salvage(member: &Member) -> Printed {
@@ -48,8 +38,7 @@ fn salvage(member: &Member) -> Printed {
 }
 
 async fn pairs(member: &mut Member) -> Pairs {
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..pb::RangeRequest::default() };
-    let kvs = member.ready().await.kv.range(all).await.unwrap().into_inner().kvs;
+    let kvs = member.ready().await.kv.range(kv::range("\0", "\0")).await.unwrap().into_inner().kvs;
     kvs.into_iter().map(|kv| (kv.key.into(), kv.value.into())).collect()
 }
 
@@ -67,100 +56,90 @@ async fn restored(source: &Member) -> Pairs {
     found
 }
 
-#[test]
-fn a_damaged_value_becomes_a_deletion_and_the_wal_is_replayed() {
-    block_on(async {
-        let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(1));
-        let [old, lost, outdated, kept] = [(); 4].map(|()| noise(&mut random, 5_000));
-        for (key, value) in [("lost", &old), ("lost", &lost), ("overwritten", &outdated), ("kept", &kept)] {
-            put_all(&member.client(), [(key.into(), value.clone())]).await;
-        }
-        member.signal("TERM");
-        member.exited_within(Duration::from_secs(120)).unwrap();
-        let (store, unflushed) = (member.data_dir().join("member/store"), member.home().join("unflushed"));
-        assert!(std::process::Command::new("cp").arg("-a").args([&store, &unflushed]).status().unwrap().success());
-        member.start();
-        member.ready().await;
-        flip(&store, &outdated[100..132]);
-        let file = member.home().join("saved.db");
-        let refused = run_with(&[], &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
-        assert!(refused.refusal().contains("kuorum snapshot salvage"), "{refused:?}");
+#[tokio::test]
+async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
+    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(1));
+    let [old, lost, outdated, kept] = [(); 4].map(|()| random.bytes(5_000));
+    for (key, value) in [("lost", &old), ("lost", &lost), ("overwritten", &outdated), ("kept", &kept)] {
+        put_all(&member.client(), [(key.into(), value.clone())]).await;
+    }
+    member.stop();
+    let (store, unflushed) = (member.data_dir().join("member/store"), member.home().join("unflushed"));
+    files::copy(&store, &unflushed);
+    member.start_ready().await;
+    flip(&store, &outdated[100..132]);
+    let file = member.home().join("saved.db");
+    let refused = run_with(&[], &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
+    assert!(refused.refusal().contains("kuorum snapshot salvage"), "{refused:?}");
 
-        put_all(&member.client(), [("overwritten".into(), "new".into())]).await;
-        let compare = pb::Compare {
-            key: "lost".into(),
-            target: pb::compare::CompareTarget::Value.into(),
-            target_union: Some(pb::compare::TargetUnion::Value("other".into())),
-            ..pb::Compare::default()
-        };
-        let put = pb::PutRequest { key: "else".into(), ..pb::PutRequest::default() };
-        let failure = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
-        member.client().kv.txn(pb::TxnRequest { compare: vec![compare], success: Vec::new(), failure }).await.unwrap();
+    put_all(&member.client(), [("overwritten".into(), "new".into())]).await;
+    let compare = pb::Compare {
+        key: "lost".into(),
+        target: pb::compare::CompareTarget::Value.into(),
+        target_union: Some(pb::compare::TargetUnion::Value("other".into())),
+        ..pb::Compare::default()
+    };
+    let failure = vec![kv::op(pb::request_op::Request::RequestPut(kv::put("else", "")))];
+    member.client().kv.txn(pb::TxnRequest { compare: vec![compare], success: Vec::new(), failure }).await.unwrap();
 
-        member.kill();
-        // A lone member flushes after such a compare. This is the store of a crash just before that.
-        fs::remove_dir_all(&store).and_then(|()| fs::rename(unflushed, &store)).unwrap();
-        flip(&store, &outdated[100..132]);
-        flip(&store, &lost[100..132]);
-        fs::write(member.data_dir().join("member/damaged"), "found earlier").unwrap();
-        let before = files(member.data_dir());
-        let printed = salvage(&member);
-        assert!(before == files(member.data_dir()));
-        for line in [
-            "key lost at revision 3. The key is deleted.",
-            "key overwritten at revision 4. It is an older version.",
-            "Check the keys that it writes: else",
-            "Snapshot of revision 7",
-        ] {
-            assert!(printed.out.contains(line), "{printed:?}");
-        }
-        let expected = [("else", Vec::new()), ("kept", kept), ("overwritten", "new".into())];
-        assert!(restored(&member).await == expected.map(|(key, value)| (key.into(), value)).into());
-    });
+    member.kill();
+    // A lone member flushes after such a compare. This is the store of a crash just before that.
+    fs::remove_dir_all(&store).and_then(|()| fs::rename(unflushed, &store)).unwrap();
+    flip(&store, &outdated[100..132]);
+    flip(&store, &lost[100..132]);
+    fs::write(member.data_dir().join("member/damaged"), "found earlier").unwrap();
+    let before = files::contents(member.data_dir());
+    let printed = salvage(&member);
+    assert!(before == files::contents(member.data_dir()));
+    for line in [
+        "key lost at revision 3. The key is deleted.",
+        "key overwritten at revision 4. It is an older version.",
+        "Check the keys that it writes: else",
+        "Snapshot of revision 7",
+    ] {
+        assert!(printed.out.contains(line), "{printed:?}");
+    }
+    let expected = [("else", Vec::new()), ("kept", kept), ("overwritten", "new".into())];
+    assert!(restored(&member).await == expected.map(|(key, value)| (key.into(), value)).into());
 }
 
-#[test]
-fn a_corrupt_block_costs_only_its_own_versions() {
-    block_on(async {
-        let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
-        let mut expected = Pairs::new();
-        // The table of the last round has the newest versions, and an intact table has older ones.
-        for _ in 0..2 {
-            expected = (0..1_000).map(|key| (format!("k{key:04}").into(), noise(&mut random, 200))).collect();
-            put_all(&member.client(), expected.clone()).await;
-            restart(&mut member).await;
-        }
-        put_all(&member.client(), [("in the WAL".into(), "yes".into())]).await;
-        put_all(&member.client(), [("past the damage".into(), "unreadable entry".into())]).await;
-        put_all(&member.client(), [("last".into(), "no".into())]).await;
-        member.kill();
-        for key in ["k0000", "k0300", "k0700"] {
-            flip(&member.data_dir().join("member/store"), &expected[key.as_bytes()][100..116]);
-        }
-        flip(&member.data_dir().join("member/wal"), b"unreadable entry");
-        let printed = salvage(&member);
-        assert!(
-            printed.out.contains("All that it lost is listed") && printed.out.contains("WAL is incomplete"),
-            "{printed:?}"
-        );
-        expected.retain(|key, _| !printed.out.contains(&format!("key {} at", String::from_utf8_lossy(key))));
-        assert!((900..=997).contains(&expected.len()), "{printed:?}");
-        expected.insert("in the WAL".into(), "yes".into());
-        assert!(restored(&member).await == expected);
-    });
+#[tokio::test]
+async fn a_corrupt_block_costs_only_its_own_versions() {
+    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
+    let mut expected = Pairs::new();
+    // The table of the last round has the newest versions, and an intact table has older ones.
+    for _ in 0..2 {
+        expected = (0..1_000).map(|key| (format!("k{key:04}").into(), random.bytes(200))).collect();
+        put_all(&member.client(), expected.clone()).await;
+        restart(&mut member).await;
+    }
+    put_all(&member.client(), [("in the WAL".into(), "yes".into())]).await;
+    put_all(&member.client(), [("past the damage".into(), "unreadable entry".into())]).await;
+    put_all(&member.client(), [("last".into(), "no".into())]).await;
+    member.kill();
+    for key in ["k0000", "k0300", "k0700"] {
+        flip(&member.data_dir().join("member/store"), &expected[key.as_bytes()][100..116]);
+    }
+    flip(&member.data_dir().join("member/wal"), b"unreadable entry");
+    let printed = salvage(&member);
+    assert!(
+        printed.out.contains("All that it lost is listed") && printed.out.contains("WAL is incomplete"),
+        "{printed:?}"
+    );
+    expected.retain(|key, _| !printed.out.contains(&format!("key {} at", String::from_utf8_lossy(key))));
+    assert!((900..=997).contains(&expected.len()), "{printed:?}");
+    expected.insert("in the WAL".into(), "yes".into());
+    assert!(restored(&member).await == expected);
 }
 
-#[test]
-fn a_running_member_a_missing_wal_and_an_existing_file_are_refused() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        member.flags.push(format!("--wal-dir={}", member.home().join("wal").display()));
-        member.start();
-        member.ready().await;
-        assert!(salvage(&member).refusal().contains("stop it first"));
-        member.kill();
-        assert!(salvage(&member).refusal().contains("--wal-dir"));
-        std::fs::write(member.home().join("salvaged.db"), "a good snapshot").unwrap();
-        assert!(salvage(&member).refusal().contains("name a new file"));
-    });
+#[tokio::test]
+async fn a_running_member_a_missing_wal_and_an_existing_file_are_refused() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    member.flags.push(format!("--wal-dir={}", member.home().join("wal").display()));
+    member.start_ready().await;
+    assert!(salvage(&member).refusal().contains("stop it first"));
+    member.kill();
+    assert!(salvage(&member).refusal().contains("--wal-dir"));
+    std::fs::write(member.home().join("salvaged.db"), "a good snapshot").unwrap();
+    assert!(salvage(&member).refusal().contains("name a new file"));
 }

@@ -8,14 +8,12 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
-use kuorum_tests::raw;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{kv, raw};
 use prost::Message as _;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
-
-use crate::block_on;
 
 /// Together the values are too large for a response that is built in memory.
 const VALUES: usize = 48;
@@ -23,7 +21,7 @@ const VALUE_BYTES: usize = 512 << 10;
 const FREED_WITHIN: Duration = Duration::from_secs(60);
 
 fn all() -> pb::RangeRequest {
-    pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..pb::RangeRequest::default() }
+    kv::range("k", "l")
 }
 
 /// Puts values that do not compress, and returns them.
@@ -95,50 +93,45 @@ async fn values_are_freed(member: &Member) {
     }
 }
 
-#[test]
-fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let mut client = member.client();
-        let values = fill(&mut client).await;
-        let lists = Lists::begin(&member).await;
-        let mut snapshot = begin(&member, "/etcdserverpb.Maintenance/Snapshot", Vec::new()).await;
-        snapshot.message().await.unwrap();
-        let (key, range_end) = (all().key, all().range_end);
-        let history = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
-        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(history));
-        let watch = pb::WatchRequest { request_union }.encode_to_vec();
-        let _watch = begin(&member, "/etcdserverpb.Watch/Watch", watch).await;
+#[tokio::test]
+async fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut client = member.client();
+    let values = fill(&mut client).await;
+    let lists = Lists::begin(&member).await;
+    let mut snapshot = begin(&member, "/etcdserverpb.Maintenance/Snapshot", Vec::new()).await;
+    snapshot.message().await.unwrap();
+    let (key, range_end) = (all().key, all().range_end);
+    let history = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(history));
+    let watch = pb::WatchRequest { request_union }.encode_to_vec();
+    let _watch = begin(&member, "/etcdserverpb.Watch/Watch", watch).await;
 
-        remove_all(&mut client).await;
-        for list in lists.finish().await {
-            assert!(list.unwrap() == values, "the list has other values");
-        }
-        values_are_freed(&member).await;
-    });
+    remove_all(&mut client).await;
+    for list in lists.finish().await {
+        assert!(list.unwrap() == values, "the list has other values");
+    }
+    values_are_freed(&member).await;
 }
 
-#[test]
-fn stalled_lists_give_way_when_the_disk_fills_up() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 512) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
-        member.set_data_dir(disk.path().join("data"));
-        member.start();
-        let mut client = member.ready().await;
-        fill(&mut client).await;
-        let lists = Lists::begin(&member).await;
-        remove_all(&mut client).await;
+#[tokio::test]
+async fn stalled_lists_give_way_when_the_disk_fills_up() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 512) else {
+        return eprintln!("mounting is refused: nothing was tested");
+    };
+    member.set_data_dir(disk.path().join("data"));
+    let mut client = member.start_ready().await;
+    fill(&mut client).await;
+    let lists = Lists::begin(&member).await;
+    remove_all(&mut client).await;
 
-        disk.fill(64 << 20);
-        values_are_freed(&member).await;
-        for list in lists.finish().await {
-            let refusal = list.map(drop).unwrap_err();
-            assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
-            assert!(refusal.message().contains("low on disk space"), "{refusal}");
-        }
-        member.kill();
-    });
+    disk.fill(64 << 20);
+    values_are_freed(&member).await;
+    for list in lists.finish().await {
+        let refusal = list.map(drop).unwrap_err();
+        assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+        assert!(refusal.message().contains("low on disk space"), "{refusal}");
+    }
+    member.kill();
 }

@@ -6,12 +6,12 @@ use std::io::Write as _;
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
-use std::time::Duration;
 
+use kuorum_tests::block_on;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, refused};
+use crate::refused;
 
 /// The exit code of Go's flag package for a bad flag. etcd has it too.
 const USAGE_EXIT: i32 = 2;
@@ -84,51 +84,45 @@ fn a_port_in_use_is_named() {
 }
 
 /// A restarted member keeps its flags. Only a member without data would have to join others.
-#[test]
-fn joining_a_cluster_without_data_is_refused_and_a_restart_is_not() {
-    block_on(async {
-        let subject = Subject::kuorum();
-        let mut member = Member::new(&subject, &["--initial-cluster-state=existing"]);
-        if !subject.is_etcd {
-            refused(&member, &member.arguments()).says(&["initial-cluster-state", "existing", "names no other member"]);
-        }
-        let flags = std::mem::take(&mut member.flags);
-        member.start();
-        member.ready().await;
-        member.kill();
-        member.flags = flags;
-        member.start();
-        member.ready().await;
-    });
+#[tokio::test]
+async fn joining_a_cluster_without_data_is_refused_and_a_restart_is_not() {
+    let subject = Subject::kuorum();
+    let mut member = Member::new(&subject, &["--initial-cluster-state=existing"]);
+    if !subject.is_etcd {
+        refused(&member, &member.arguments()).says(&["initial-cluster-state", "existing", "names no other member"]);
+    }
+    let flags = std::mem::take(&mut member.flags);
+    member.start_ready().await;
+    member.kill();
+    member.flags = flags;
+    member.start_ready().await;
 }
 
-#[test]
-fn a_data_directory_of_another_cluster_is_refused() {
-    block_on(async {
-        let subject = Subject::kuorum();
-        let mut first = Member::started(&subject, &[]).await;
-        first.kill();
-        // The directory is the same, but the flags describe a member at other URLs. The cluster knows another member
-        // by that name.
-        let mut second = Member::new(&subject, &["--initial-cluster-token=another"]);
-        second.set_data_dir(first.data_dir().to_path_buf());
-        if second.subject.is_etcd {
-            // etcd ignores the initial flags once there is a data directory. Kuorum may do the same.
-            return;
+#[tokio::test]
+async fn a_data_directory_of_another_cluster_is_refused() {
+    let subject = Subject::kuorum();
+    let mut first = Member::started(&subject, &[]).await;
+    first.kill();
+    // The directory is the same, but the flags describe a member at other URLs. The cluster knows another member
+    // by that name.
+    let mut second = Member::new(&subject, &["--initial-cluster-token=another"]);
+    second.set_data_dir(first.data_dir().to_path_buf());
+    if second.subject.is_etcd {
+        // etcd ignores the initial flags once there is a data directory. Kuorum may do the same.
+        return;
+    }
+    second.start();
+    match second.ready_within(crate::REFUSED_WITHIN).await {
+        // The data directory decides, as in etcd, and the member answers under its old identity.
+        Ok(_) => {
+            let log = second.log();
+            assert!(!log.contains("panicked"), "{log}");
         }
-        second.start();
-        match second.ready_within(crate::REFUSED_WITHIN).await {
-            // The data directory decides, as in etcd, and the member answers under its old identity.
-            Ok(_) => {
-                let log = second.log();
-                assert!(!log.contains("panicked"), "{log}");
-            }
-            Err(problem) => {
-                assert!(problem.contains("ended with"), "{problem}");
-                assert!(second.log().contains("cluster"), "{}", second.log());
-            }
+        Err(problem) => {
+            assert!(problem.contains("ended with"), "{problem}");
+            assert!(second.log().contains("cluster"), "{}", second.log());
         }
-    });
+    }
 }
 
 #[test]
@@ -149,18 +143,15 @@ fn foreign_files_in_the_data_directory_are_no_log() {
     }
 }
 
-#[test]
-fn foreign_files_beside_the_data_are_left_alone() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        std::fs::create_dir_all(member.data_dir()).unwrap();
-        let note = member.data_dir().join("README");
-        std::fs::write(&note, "not ours").unwrap();
-        member.start();
-        member.ready().await;
-        member.kill();
-        assert_eq!(std::fs::read_to_string(note).unwrap(), "not ours");
-    });
+#[tokio::test]
+async fn foreign_files_beside_the_data_are_left_alone() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    std::fs::create_dir_all(member.data_dir()).unwrap();
+    let note = member.data_dir().join("README");
+    std::fs::write(&note, "not ours").unwrap();
+    member.start_ready().await;
+    member.kill();
+    assert_eq!(std::fs::read_to_string(note).unwrap(), "not ours");
 }
 
 #[test]
@@ -203,6 +194,5 @@ fn a_member_serves_and_stops_although_nobody_reads_its_log() {
     member.flags.push(format!("--log-outputs={}", path.display()));
     member.start();
     block_on(async { drop(member.ready().await) });
-    member.signal("TERM");
-    assert!(member.exited_within(Duration::from_secs(60)).unwrap().success());
+    assert!(member.stop().success());
 }

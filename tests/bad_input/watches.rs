@@ -7,13 +7,12 @@ use futures::stream::{self, StreamExt as _};
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::subject::Subject;
 use pb::watch_request::RequestUnion;
 use tonic::Streaming;
-
-use crate::block_on;
 
 /// An event normally takes a millisecond, and some hundred on a busy machine. An event that takes longer was held up.
 const IN_TIME: Duration = Duration::from_secs(2);
@@ -34,14 +33,8 @@ const STREAMS_PER_CONNECTION: usize = 10;
 const GROWTH_BYTES_MAX: u64 = 400 << 20;
 
 fn create(key: String, range_end: &str, start_revision: i64) -> pb::WatchRequest {
-    let create = pb::WatchCreateRequest {
-        key: key.into(),
-        range_end: range_end.to_owned().into(),
-        start_revision,
-        prev_kv: true,
-        ..pb::WatchCreateRequest::default()
-    };
-    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+    let create = pb::WatchCreateRequest { start_revision, prev_kv: true, ..kv::watch(key, range_end.to_owned()) };
+    kv::create_watch(create)
 }
 
 /// Opens a stream with one request and keeps it open.
@@ -57,9 +50,7 @@ async fn next(responses: &mut Streaming<pb::WatchResponse>, after: &str) -> pb::
 }
 
 async fn put(client: &Client, key: &str, value_bytes: usize) {
-    let value = vec![b'v'; value_bytes].into();
-    let put = pb::PutRequest { key: key.to_owned().into(), value, ..pb::PutRequest::default() };
-    client.kv.clone().put(put).await.expect("a put is answered");
+    client.put(key, &"v".repeat(value_bytes)).await.expect("a put is answered");
 }
 
 /// Sends all requests on one stream and reads the answers. Hangs up with the last request.
@@ -79,8 +70,8 @@ async fn flood(member: &Member, requests: Vec<pb::WatchRequest>) {
     }
 }
 
-#[test]
-fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
+#[tokio::test]
+async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
     let progress =
         || pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
     let cancel = |watch_id: usize| {
@@ -99,60 +90,56 @@ fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
         ),
         ("watches that are refused", (0..REQUESTS).map(|_| create("b".to_owned(), "a", 0)).collect()),
     ];
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let client = Client::new(&member.endpoint());
-        let mut watched = watch(&client, create("watched".to_owned(), "", 0)).await;
-        assert!(next(&mut watched, "nothing").await.created);
-        for number in 0..1_000 {
-            put(&client, &format!("history{number}"), 10).await;
-        }
-        for (name, requests) in floods {
-            eprintln!("{name}");
-            holds_up_nobody(IN_TIME, async || {
-                flood(&member, requests.clone()).await;
-                let begun = now();
-                put(&client, "watched", 10).await;
-                assert_eq!(next(&mut watched, name).await.events.len(), 1);
-                let event = now() - begun;
-                let mut new = watch(&client, create("watched".to_owned(), "", 0)).await;
-                assert!(next(&mut new, name).await.created);
-                event.max(now() - begun - event)
-            })
-            .await;
-        }
-    });
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let client = Client::new(&member.endpoint());
+    let mut watched = watch(&client, create("watched".to_owned(), "", 0)).await;
+    assert!(next(&mut watched, "nothing").await.created);
+    for number in 0..1_000 {
+        put(&client, &format!("history{number}"), 10).await;
+    }
+    for (name, requests) in floods {
+        eprintln!("{name}");
+        holds_up_nobody(IN_TIME, async || {
+            flood(&member, requests.clone()).await;
+            let begun = now();
+            put(&client, "watched", 10).await;
+            assert_eq!(next(&mut watched, name).await.events.len(), 1);
+            let event = now() - begun;
+            let mut new = watch(&client, create("watched".to_owned(), "", 0)).await;
+            assert!(next(&mut new, name).await.created);
+            event.max(now() - begun - event)
+        })
+        .await;
+    }
 }
 
-#[test]
-fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
+#[tokio::test]
+async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let client = Client::new(&member.endpoint());
+    let mut read = watch(&client, create("w".to_owned(), "x", 0)).await;
+    assert!(next(&mut read, "nothing").await.created);
+    let mut unread = Vec::new();
+    for _ in 0..CONNECTIONS {
         let client = Client::new(&member.endpoint());
-        let mut read = watch(&client, create("w".to_owned(), "x", 0)).await;
-        assert!(next(&mut read, "nothing").await.created);
-        let mut unread = Vec::new();
-        for _ in 0..CONNECTIONS {
-            let client = Client::new(&member.endpoint());
-            for _ in 0..STREAMS_PER_CONNECTION {
-                unread.push(watch(&client, create("w".to_owned(), "x", 0)).await);
-            }
+        for _ in 0..STREAMS_PER_CONNECTION {
+            unread.push(watch(&client, create("w".to_owned(), "x", 0)).await);
         }
-        let before = member.resident_bytes();
-        for number in 0..PUTS {
-            put(&client, &format!("w{}", number % 10), VALUE_BYTES).await;
-            assert_eq!(next(&mut read, "a put").await.events.len(), 1);
-        }
-        let grown = member.resident_bytes().saturating_sub(before);
-        assert!(grown < GROWTH_BYTES_MAX, "grown by {} MiB", grown >> 20);
-        // A client that begins to read late has missed nothing. The other streams of its connection have filled their
-        // shared window.
-        let mut late = unread.pop().unwrap();
-        drop(unread);
-        let mut events = 0;
-        while events < PUTS {
-            events += next(&mut late, "a pause").await.events.len();
-        }
-        assert_eq!(events, PUTS);
-    });
+    }
+    let before = member.resident_bytes();
+    for number in 0..PUTS {
+        put(&client, &format!("w{}", number % 10), VALUE_BYTES).await;
+        assert_eq!(next(&mut read, "a put").await.events.len(), 1);
+    }
+    let grown = member.resident_bytes().saturating_sub(before);
+    assert!(grown < GROWTH_BYTES_MAX, "grown by {} MiB", grown >> 20);
+    // A client that begins to read late has missed nothing. The other streams of its connection have filled their
+    // shared window.
+    let mut late = unread.pop().unwrap();
+    drop(unread);
+    let mut events = 0;
+    while events < PUTS {
+        events += next(&mut late, "a pause").await.events.len();
+    }
+    assert_eq!(events, PUTS);
 }

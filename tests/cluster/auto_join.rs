@@ -8,17 +8,17 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
+use crate::get;
 use crate::second_cluster::wipe;
-use crate::strangers::says;
-use crate::{block_on, get};
 
 const DONE_WITHIN: Duration = Duration::from_secs(120);
 
 async fn write(cluster: &Cluster) {
-    cluster.client(0).put_for_sure(pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() }).await;
+    cluster.client(0).put_for_sure(kv::put("k", "v")).await;
 }
 
 /// Waits until the first `count` members are the voters, and serve the key.
@@ -38,129 +38,117 @@ async fn settles(cluster: &Cluster, count: usize) {
     }
 }
 
-#[test]
-fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
-        write(&cluster).await;
-        let founders = cluster.ids().await;
-        wipe(&mut cluster.members[0]);
-        cluster.members[0].start();
-        settles(&cluster, 3).await;
-        cluster.members[1].kill();
-        fs::remove_dir_all(cluster.members[1].data_dir().join("member/wal")).unwrap();
-        cluster.members[1].start();
-        settles(&cluster, 3).await;
-        assert_eq!(Vec::from_iter(cluster.ids().await.iter().map(|id| founders.contains(id))), [false, false, true]);
-        assert!(!cluster.members[1].log().contains("not part of the data directory"));
+#[tokio::test]
+async fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+    write(&cluster).await;
+    let founders = cluster.ids().await;
+    wipe(&mut cluster.members[0]);
+    cluster.members[0].start();
+    settles(&cluster, 3).await;
+    cluster.members[1].kill();
+    fs::remove_dir_all(cluster.members[1].data_dir().join("member/wal")).unwrap();
+    cluster.members[1].start();
+    settles(&cluster, 3).await;
+    assert_eq!(Vec::from_iter(cluster.ids().await.iter().map(|id| founders.contains(id))), [false, false, true]);
+    assert!(!cluster.members[1].log().contains("not part of the data directory"));
 
-        let [empty @ .., last] = &mut cluster.members[..] else { unreachable!() };
-        last.kill();
-        empty.iter_mut().for_each(wipe);
-        empty.iter_mut().for_each(Member::start);
-        empty.iter().for_each(|member| says(member, "waiting for a running member"));
-        last.start();
-        empty.iter().for_each(|member| says(member, "waiting for a leader with a quorum"));
-        assert!(empty.iter().all(|member| !member.data_dir().join("member/wal").exists()));
-        last.kill();
-        last.flags.push("--force-new-cluster".to_owned());
-        last.start();
-        settles(&cluster, 3).await;
-    });
+    let [empty @ .., last] = &mut cluster.members[..] else { unreachable!() };
+    last.kill();
+    empty.iter_mut().for_each(wipe);
+    empty.iter_mut().for_each(Member::start);
+    empty.iter().for_each(|member| member.wait_for_log("waiting for a running member"));
+    last.start();
+    empty.iter().for_each(|member| member.wait_for_log("waiting for a leader with a quorum"));
+    assert!(empty.iter().all(|member| !member.data_dir().join("member/wal").exists()));
+    last.kill();
+    last.flags.push("--force-new-cluster".to_owned());
+    last.start();
+    settles(&cluster, 3).await;
 }
 
-#[test]
-fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
-        write(&cluster).await;
-        let alarm =
-            pb::AlarmRequest { action: 1, member_id: cluster.ids().await[2], alarm: pb::AlarmType::Corrupt.into() };
-        cluster.client(0).maintenance.alarm(alarm).await.unwrap();
-        cluster.members[2].exited_within(DONE_WITHIN).expect("it exits for a rebuild");
-        cluster.members[2].start();
-        settles(&cluster, 3).await;
+#[tokio::test]
+async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+    write(&cluster).await;
+    let alarm = pb::AlarmRequest { action: 1, member_id: cluster.ids().await[2], alarm: pb::AlarmType::Corrupt.into() };
+    cluster.client(0).maintenance.alarm(alarm).await.unwrap();
+    cluster.members[2].exited_within(DONE_WITHIN).expect("it exits for a rebuild");
+    cluster.members[2].start();
+    settles(&cluster, 3).await;
 
-        cluster.members.iter_mut().for_each(Member::kill);
-        let [first, second, _] = &mut cluster.members[..] else { unreachable!() };
-        first.flags.push("--force-new-cluster".to_owned());
-        first.start();
-        first.ready().await;
-        second.start();
-        says(second, "has been permanently removed");
-        assert!(!second.log().contains("the data is of no more use"));
+    cluster.kill();
+    let [first, second, _] = &mut cluster.members[..] else { unreachable!() };
+    first.flags.push("--force-new-cluster".to_owned());
+    first.start_ready().await;
+    second.start();
+    second.wait_for_log("has been permanently removed");
+    assert!(!second.log().contains("the data is of no more use"));
 
-        second.kill();
-        wipe(first);
-        first.start();
-        says(first, "has no data to go on with");
+    second.kill();
+    wipe(first);
+    first.start();
+    first.wait_for_log("has no data to go on with");
 
-        // Its list names only itself, and it founds another cluster while the others are down.
-        first.kill();
-        first.flags = vec!["--auto-join".to_owned()];
-        first.start();
-        first.ready().await;
-        fs::write(second.data_dir().join("member/damaged"), "rot").unwrap();
-        second.start();
-        says(second, "delete the data of the wrong one");
-    });
+    // Its list names only itself, and it founds another cluster while the others are down.
+    first.kill();
+    first.flags = vec!["--auto-join".to_owned()];
+    first.start_ready().await;
+    fs::write(second.data_dir().join("member/damaged"), "rot").unwrap();
+    second.start();
+    second.wait_for_log("delete the data of the wrong one");
 }
 
-#[test]
-fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
-    block_on(async {
-        let home = tempfile::tempdir().unwrap();
-        let file = home.path().join("members");
-        let mut cluster =
-            Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
-        let lines = Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}\r\n", it.name, it.peer_url())));
-        let desire =
-            |count: usize| fs::write(&file, format!("\u{feff}# the members\r\n{}", lines[..count].concat())).unwrap();
-        desire(3);
-        cluster.start().await;
-        cluster.members[2].kill();
-        cluster.members[1].signal("TERM");
-        says(&cluster.members[1], "the stop waits");
-        write(&cluster).await;
-        assert!(cluster.members[1].is_running());
+#[tokio::test]
+async fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("members");
+    let mut cluster =
+        Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
+    let lines = Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}\r\n", it.name, it.peer_url())));
+    let desire =
+        |count: usize| fs::write(&file, format!("\u{feff}# the members\r\n{}", lines[..count].concat())).unwrap();
+    desire(3);
+    cluster.start().await;
+    cluster.members[2].kill();
+    cluster.members[1].signal("TERM");
+    cluster.members[1].wait_for_log("the stop waits");
+    write(&cluster).await;
+    assert!(cluster.members[1].is_running());
 
-        desire(1);
-        assert!(cluster.members[1].exited_within(DONE_WITHIN).unwrap().success());
-        settles(&cluster, 1).await;
-        // Both still have their data, and one does not know that it was removed.
-        desire(3);
-        cluster.members[1..].iter_mut().for_each(Member::start);
-        settles(&cluster, 3).await;
+    desire(1);
+    assert!(cluster.members[1].exited_within(DONE_WITHIN).unwrap().success());
+    settles(&cluster, 1).await;
+    // Both still have their data, and one does not know that it was removed.
+    desire(3);
+    cluster.members[1..].iter_mut().for_each(Member::start);
+    settles(&cluster, 3).await;
 
-        cluster.members.iter().for_each(|member| member.signal("TERM"));
-        assert!(cluster.members.iter_mut().all(|member| member.exited_within(DONE_WITHIN).unwrap().success()));
-    });
+    cluster.members.iter().for_each(|member| member.signal("TERM"));
+    assert!(cluster.members.iter_mut().all(|member| member.exited_within(DONE_WITHIN).unwrap().success()));
 }
 
-#[test]
-fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
-    block_on(async {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().display();
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&format!("--backup-dir={dir}")]).await;
-        let back_up = async |cluster: &Cluster| {
-            write(cluster).await;
-            let mut command = Command::new(Subject::kuorum().binary);
-            let output =
-                command.args(["backup", "now", "--endpoints", &cluster.members[0].endpoint()]).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-        };
-        back_up(&cluster).await;
-        for member in &mut cluster.members {
-            wipe(member);
-            member.flags.push(format!("--restore-from={dir}"));
-        }
-        cluster.members[..2].iter_mut().for_each(Member::start);
-        cluster.members[0].ready().await;
-        back_up(&cluster).await;
-        cluster.members[2].start();
-        settles(&cluster, 3).await;
-    });
+#[tokio::test]
+async fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().display();
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&format!("--backup-dir={dir}")]).await;
+    let back_up = async |cluster: &Cluster| {
+        write(cluster).await;
+        let mut command = Command::new(Subject::kuorum().binary);
+        let output = command.args(["backup", "now", "--endpoints", &cluster.members[0].endpoint()]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    back_up(&cluster).await;
+    for member in &mut cluster.members {
+        wipe(member);
+        member.flags.push(format!("--restore-from={dir}"));
+    }
+    cluster.members[..2].iter_mut().for_each(Member::start);
+    cluster.members[0].ready().await;
+    back_up(&cluster).await;
+    cluster.members[2].start();
+    settles(&cluster, 3).await;
 }
 
 #[test]
@@ -171,7 +159,7 @@ fn systemd_is_told_to_wait_while_there_is_no_quorum() {
     systemd.set_nonblocking(true).unwrap();
     member.wrapper = vec!["env".into(), format!("NOTIFY_SOCKET={}", path.display()).into()];
     member.start();
-    says(member, "recovered the WAL");
+    member.wait_for_log("recovered the WAL");
     let (mut message, deadline) = ([0; 64], Deadline::after(DONE_WITHIN));
     while systemd.recv(&mut message).is_ok() {}
     while systemd.recv(&mut message).is_err() {

@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all};
 use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::block_on;
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::network::{Condition, Network};
@@ -19,7 +20,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
 use self::site::Site;
-use crate::{Watching, block_on, damage, repair};
+use crate::{Watching, corruption, repair};
 
 /// The drills of `make test`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,backups";
@@ -41,7 +42,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("quota-plugin", quota_plugin().boxed_local()),
         ("plugin", plugin().boxed_local()),
         ("divergence", divergence().boxed_local()),
-        ("damage", damaged_value().boxed_local()),
+        ("damage", corrupt_value().boxed_local()),
         ("certificates", expiry().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
@@ -182,8 +183,7 @@ async fn history() {
     client.maintenance.alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 7 }).await.unwrap();
     let problem = site.sees(&["alarm"]).await;
     site.follows(&problem);
-    site.cluster.members[0].signal("TERM");
-    site.cluster.members[0].exited_within(Duration::from_secs(60)).unwrap();
+    site.cluster.members[0].stop();
     let events = &site.start().await.recovers().await["events"];
     ["NOSPACE was raised for n1", "NOSPACE was cleared", "compacted to revision", "n1 was stopped"]
         .iter()
@@ -255,7 +255,7 @@ async fn watcher() {
 }
 
 async fn divergence() {
-    let (mut cluster, _home) = damage::one_differs(&["--corrupt-check-time=1s"]).await;
+    let (mut cluster, _home) = corruption::one_differs(&["--corrupt-check-time=1s"]).await;
     for member in &mut cluster.members {
         member.kill();
         member.flags.retain(|flag| !flag.starts_with("--restore-from"));
@@ -270,7 +270,7 @@ async fn divergence() {
     site.recovers().await;
 }
 
-async fn damaged_value() {
+async fn corrupt_value() {
     let mut site = Site::of(Cluster::new(&Subject::kuorum(), 3, &[]));
     repair::fill(&mut site.cluster, 3, 8_000).await;
     for member in &mut site.cluster.members[..2] {

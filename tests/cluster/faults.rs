@@ -9,15 +9,15 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::linearizability;
 use kuorum_tests::network::{Condition, Network};
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::recorder::{Load, Recorder};
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, target_dir};
-use kuorum_tests::watches;
+use kuorum_tests::{block_on, linearizability};
+use kuorum_tests::{eventually, watches};
 
-use crate::{block_on, get, put};
+use crate::get;
 
 const ROUNDS_VARIABLE: &str = "KUORUM_FAULT_ROUNDS";
 /// The number of rounds of each kind. All kinds together take about a minute.
@@ -101,8 +101,8 @@ impl Stage {
     async fn write_through_all(&mut self) {
         let deadline = Deadline::after(MENDED_WITHIN);
         for number in 0..MEMBERS {
-            let mut client = self.cluster.client(number);
-            while let Err(status) = put(&mut client, "mended", "").await {
+            let client = self.cluster.client(number);
+            while let Err(status) = client.put("mended", "").await {
                 let member = &mut self.cluster.members[number];
                 assert!(member.is_running(), "member {number} ended by itself\n{}", member.log_tail());
                 assert!(!deadline.has_passed(), "member {number} takes no write: {status}\n{}", member.log_tail());
@@ -123,7 +123,7 @@ fn run_rounds(kind: &str, prepare: impl FnOnce(&mut Stage), fault: impl AsyncFn(
             run_round(&mut stage, &format!("{kind}-{seed}-{number}"), &fault).await;
         }
         // The file systems must be idle before they can be unmounted.
-        stage.cluster.members.iter_mut().for_each(kuorum_tests::member::Member::kill);
+        stage.cluster.kill();
     });
 }
 
@@ -145,11 +145,7 @@ async fn run_round(stage: &mut Stage, name: &str, fault: &impl AsyncFn(&mut Stag
     let (before, _) = stage.cluster.aligned().await;
     let mut recorder = Recorder::start(stage.load(name, before + 1));
     tokio::time::sleep(QUIET).await;
-    let deadline = Deadline::after(MENDED_WITHIN);
-    while recorder.answered() < ANSWERED_MIN {
-        assert!(!deadline.has_passed(), "{} requests are answered", recorder.answered());
-        tokio::time::sleep(POLL).await;
-    }
+    eventually!(recorder.answered() >= ANSWERED_MIN, "{} requests are answered", recorder.answered());
     fault(stage).await;
     tokio::time::sleep(QUIET).await;
     recorder.stop().await;
@@ -172,8 +168,7 @@ fn clients_see_one_store_while_the_leader_is_killed() {
         let leader = stage.cluster.leader().await;
         stage.cluster.members[leader].kill();
         stage.last().await;
-        stage.cluster.members[leader].start();
-        stage.cluster.members[leader].ready().await;
+        stage.cluster.members[leader].start_ready().await;
     });
 }
 
@@ -283,8 +278,7 @@ fn clients_see_one_store_while_a_disk_is_full() {
                     "it ended without a reason\n{}",
                     member.log_tail()
                 );
-                member.start();
-                member.ready().await;
+                member.start_ready().await;
             }
             assert!(!deadline.has_passed(), "it does not answer\n{}", member.log_tail());
             tokio::time::sleep(POLL).await;
@@ -373,29 +367,27 @@ fn draw(random: &mut Random, below: usize) -> usize {
 }
 
 /// The checker must notice stale reads. Then the rounds above would notice a store that serves them.
-#[test]
-fn stale_reads_are_seen_by_the_checker() {
+#[tokio::test]
+async fn stale_reads_are_seen_by_the_checker() {
     let seed = seed("stale_reads_are_seen_by_the_checker");
-    block_on(async {
-        let mut stage = started(seed, as_it_is).await;
-        // On a busy machine a short load may show no stale read.
-        for round in 0..10 {
-            let (before, _) = stage.cluster.aligned().await;
-            for (from, to) in Stage::links() {
-                stage.network.set(from, to, Condition::Slow { bytes: 1 << 16, delay: Duration::from_millis(20) });
-            }
-            let load = stage.load(&format!("stale{round}"), before + 1);
-            let mut recorder = Recorder::start(Load { serializable: true, ..load });
-            tokio::time::sleep(2 * QUIET).await;
-            recorder.stop().await;
-            stage.network.heal();
-            let (revision, _) = stage.cluster.aligned().await;
-            let history = recorder.finish(revision).await;
-            if let Err(verdict) = linearizability::check(&history) {
-                assert!(verdict.contains("read a revision below that of"), "{verdict}");
-                return;
-            }
+    let mut stage = started(seed, as_it_is).await;
+    // On a busy machine a short load may show no stale read.
+    for round in 0..10 {
+        let (before, _) = stage.cluster.aligned().await;
+        for (from, to) in Stage::links() {
+            stage.network.set(from, to, Condition::Slow { bytes: 1 << 16, delay: Duration::from_millis(20) });
         }
-        panic!("no stale read was seen");
-    });
+        let load = stage.load(&format!("stale{round}"), before + 1);
+        let mut recorder = Recorder::start(Load { serializable: true, ..load });
+        tokio::time::sleep(2 * QUIET).await;
+        recorder.stop().await;
+        stage.network.heal();
+        let (revision, _) = stage.cluster.aligned().await;
+        let history = recorder.finish(revision).await;
+        if let Err(verdict) = linearizability::check(&history) {
+            assert!(verdict.contains("read a revision below that of"), "{verdict}");
+            return;
+        }
+    }
+    panic!("no stale read was seen");
 }

@@ -8,13 +8,15 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::pace::holds_up_nobody;
+use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use pb::request_op::Request;
 use tonic::Code;
 
-use crate::{block_on, get, put};
+use crate::get;
 
 const VALUES: usize = 200;
 const VALUE_BYTES: usize = 100_000;
@@ -26,10 +28,6 @@ const MEMORY_BYTES_MAX: u64 = 900 << 20;
 /// A put that takes longer was held up. On a busy machine a put waits for a fraction of a second.
 const PUT_WITHIN: Duration = Duration::from_secs(5);
 
-fn op(request: Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
-}
-
 /// The most memory that a member has held so far.
 fn peak_bytes(member: &Member) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
@@ -40,59 +38,51 @@ fn peak_bytes(member: &Member) -> u64 {
 async fn fill(client: &mut Client) {
     for number in 0..VALUES {
         // The values are random, so none share memory and none compress.
-        let mut state = number as u64 + 1;
-        let random = || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            state.to_le_bytes()[7]
-        };
-        let value = std::iter::repeat_with(random).take(VALUE_BYTES).collect::<Vec<u8>>().into();
-        let request = pb::PutRequest { key: format!("big/{number}").into(), value, ..pb::PutRequest::default() };
-        client.kv.put(request).await.unwrap();
+        let value = Random::new(number as u64 + 1).bytes(VALUE_BYTES);
+        client.kv.put(kv::put(format!("big/{number}"), value)).await.unwrap();
     }
 }
 
 /// Case 80. The request is a Raft log entry. No member may read the store a hundred times for it, on apply or on replay.
-#[test]
-fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let leader = cluster.leader().await;
-        let mut client = cluster.client(leader);
-        fill(&mut client).await;
-        let (key, range_end) = (Bytes::from("big/"), Bytes::from("big0"));
-        let all = pb::RangeRequest { key: key.clone(), range_end: range_end.clone(), ..pb::RangeRequest::default() };
-        let written = pb::PutRequest { key: "written".into(), value: "1".into(), ..pb::PutRequest::default() };
-        let mut success = vec![op(Request::RequestRange(all)); RANGES];
-        success.push(op(Request::RequestPut(written)));
-        holds_up_nobody(PUT_WITHIN, async || {
-            let (mut asking, success) = (client.clone(), success.clone());
-            let greedy = async { asking.kv.txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }).await };
-            let others = async {
-                let mut longest = Duration::ZERO;
-                for number in 0..50 {
-                    let begun = now();
-                    put(&mut client, "other", &number.to_string()).await.unwrap();
-                    longest = longest.max(now() - begun);
-                }
-                longest
-            };
-            let (refused, longest) = tokio::join!(greedy, others);
-            assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+#[tokio::test]
+async fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let leader = cluster.leader().await;
+    let mut client = cluster.client(leader);
+    fill(&mut client).await;
+    let (key, range_end) = (Bytes::from("big/"), Bytes::from("big0"));
+    let all = kv::range(key.clone(), range_end.clone());
+    let written = kv::put("written", "1");
+    let mut success = vec![kv::op(Request::RequestRange(all)); RANGES];
+    success.push(kv::op(Request::RequestPut(written)));
+    holds_up_nobody(PUT_WITHIN, async || {
+        let (mut asking, success) = (client.clone(), success.clone());
+        let greedy = async { asking.kv.txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }).await };
+        let others = async {
+            let mut longest = Duration::ZERO;
+            for number in 0..50 {
+                let begun = now();
+                client.put("other", &number.to_string()).await.unwrap();
+                longest = longest.max(now() - begun);
+            }
             longest
-        })
-        .await;
-        assert_eq!(get(&mut client, "written", false).await.unwrap(), "1");
-        let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
-        let deleted = client.kv.delete_range(delete).await.unwrap().into_inner();
-        assert_eq!((usize::try_from(deleted.deleted), deleted.prev_kvs.len()), (Ok(VALUES), VALUES));
+        };
+        let (refused, longest) = tokio::join!(greedy, others);
+        assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+        longest
+    })
+    .await;
+    assert_eq!(get(&mut client, "written", false).await.unwrap(), "1");
+    let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
+    let deleted = client.kv.delete_range(delete).await.unwrap().into_inner();
+    assert_eq!((usize::try_from(deleted.deleted), deleted.prev_kvs.len()), (Ok(VALUES), VALUES));
 
-        let before = cluster.aligned().await;
-        let peaks: Vec<u64> = cluster.members.iter().map(peak_bytes).collect();
-        assert!(peaks.iter().all(|peak| *peak < MEMORY_BYTES_MAX), "{peaks:?}");
-        cluster.members.iter_mut().for_each(Member::kill);
-        cluster.start().await;
-        assert_eq!(cluster.aligned().await, before);
-        let peaks: Vec<u64> = cluster.members.iter().map(peak_bytes).collect();
-        assert!(peaks.iter().all(|peak| *peak < MEMORY_BYTES_MAX), "after a restart: {peaks:?}");
-    });
+    let before = cluster.aligned().await;
+    let peaks: Vec<u64> = cluster.members.iter().map(peak_bytes).collect();
+    assert!(peaks.iter().all(|peak| *peak < MEMORY_BYTES_MAX), "{peaks:?}");
+    cluster.kill();
+    cluster.start().await;
+    assert_eq!(cluster.aligned().await, before);
+    let peaks: Vec<u64> = cluster.members.iter().map(peak_bytes).collect();
+    assert!(peaks.iter().all(|peak| *peak < MEMORY_BYTES_MAX), "after a restart: {peaks:?}");
 }

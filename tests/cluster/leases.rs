@@ -8,11 +8,12 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, get};
+use crate::get;
 
 /// The number of leases. Renewed several times, they need more frames than HTTP/2 lets wait until a call takes them.
 const LEASES: i64 = 4_000;
@@ -35,7 +36,7 @@ async fn grant(client: &Client, id: i64, ttl: i64) {
 async fn is_gone([granting, renewing, reading]: [Client; 3], id: i64, late: Duration) -> Option<bool> {
     let key = format!("service/{id}");
     grant(&granting, id, SHORT_TTL).await;
-    let put = pb::PutRequest { key: key.clone().into(), value: "here".into(), lease: id, ..Default::default() };
+    let put = pb::PutRequest { lease: id, ..kv::put(key.clone(), "here") };
     granting.kv.clone().put(put).await.ok()?;
     tokio::time::sleep(late).await;
     let kept = Deadline::after(Duration::from_secs(SHORT_TTL.cast_unsigned()));
@@ -62,76 +63,70 @@ async fn renewed(client: &Client, ids: impl Iterator<Item = i64> + Send + 'stati
 
 /// A client with many leases sends all renewals at once. It sends them again while it waits for answers, as if a
 /// member stood still.
-#[test]
-fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-        let granting = cluster.client(leader);
-        stream::iter(1..=LEASES).for_each_concurrent(200, |id| grant(&granting, id, TTL)).await;
-        for asked in [leader, follower] {
-            let client = cluster.client(asked);
-            // This opens the connection with another call, and the connection stays open.
-            assert!(client.has_leader().await);
-            cluster.members[asked].signal("STOP");
-            let ids = || (0..ROUNDS * LEASES).map(|number| 1 + number % LEASES);
-            let goes_on = async {
-                tokio::time::sleep(PAUSE).await;
-                cluster.members[asked].signal("CONT");
-            };
-            let (answers, ()) = tokio::join!(renewed(&client, ids()), goes_on);
-            assert!(answers.into_iter().eq(ids().map(|id| (id, TTL))), "in their order, each for its whole time");
-        }
-        let leases = granting.lease.clone().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
-        assert_eq!(leases.len(), usize::try_from(LEASES).unwrap());
-    });
+#[tokio::test]
+async fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let granting = cluster.client(leader);
+    stream::iter(1..=LEASES).for_each_concurrent(200, |id| grant(&granting, id, TTL)).await;
+    for asked in [leader, follower] {
+        let client = cluster.client(asked);
+        // This opens the connection with another call, and the connection stays open.
+        assert!(client.has_leader().await);
+        cluster.members[asked].signal("STOP");
+        let ids = || (0..ROUNDS * LEASES).map(|number| 1 + number % LEASES);
+        let goes_on = async {
+            tokio::time::sleep(PAUSE).await;
+            cluster.members[asked].signal("CONT");
+        };
+        let (answers, ()) = tokio::join!(renewed(&client, ids()), goes_on);
+        assert!(answers.into_iter().eq(ids().map(|id| (id, TTL))), "in their order, each for its whole time");
+    }
+    let leases = granting.lease.clone().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+    assert_eq!(leases.len(), usize::try_from(LEASES).unwrap());
 }
 
 /// A client that hears that its lease is gone registers again. It must not find its own old key then.
-#[test]
-fn a_lease_is_gone_only_once_its_keys_are() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 3, &["--election-timeout=1300"]).await;
-        let mut random = Random::new(seed("a_lease_is_gone_only_once_its_keys_are"));
-        for round in 0..20 {
-            let holders = (1..=90).map(|id| {
-                let clients = [0; 3].map(|_| cluster.client(usize::try_from(random.below(3)).unwrap()));
-                let late = Duration::from_millis(random.between(1_950, 2_250));
-                is_gone(clients, 100 * round + id, late)
-            });
-            if futures::future::join_all(holders).await.contains(&Some(true)) {
-                return;
-            }
+#[tokio::test]
+async fn a_lease_is_gone_only_once_its_keys_are() {
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &["--election-timeout=1300"]).await;
+    let mut random = Random::new(seed("a_lease_is_gone_only_once_its_keys_are"));
+    for round in 0..20 {
+        let holders = (1..=90).map(|id| {
+            let clients = [0; 3].map(|_| cluster.client(usize::try_from(random.below(3)).unwrap()));
+            let late = Duration::from_millis(random.between(1_950, 2_250));
+            is_gone(clients, 100 * round + id, late)
+        });
+        if futures::future::join_all(holders).await.contains(&Some(true)) {
+            return;
         }
-        panic!("none had run out");
-    });
+    }
+    panic!("none had run out");
 }
 
 /// The keys of a lease can exceed the size limit of a peer message. The leader must survive that.
-#[test]
-fn the_keys_of_a_lease_do_not_travel_between_members() {
+#[tokio::test]
+async fn the_keys_of_a_lease_do_not_travel_between_members() {
     const KEYS: usize = 200;
     const KEY_BYTES: usize = 30_000;
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-        let client = cluster.client(follower);
-        grant(&client, 7, 600).await;
-        for number in 0..KEYS {
-            let key = format!("{number:0>KEY_BYTES$}").into();
-            client.kv.clone().put(pb::PutRequest { key, lease: 7, ..pb::PutRequest::default() }).await.unwrap();
-        }
-        cluster.aligned().await;
-        let sent_bytes = || {
-            let page = metrics(&cluster.members[leader]);
-            let series = page.lines().filter(|line| line.starts_with("etcd_network_peer_sent_bytes_total{"));
-            series.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum::<usize>()
-        };
-        let before = sent_bytes();
-        let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-        let lease = client.lease.clone().lease_time_to_live(request).await.unwrap().into_inner();
-        assert_eq!((lease.keys.len(), lease.granted_ttl), (KEYS, 600));
-        let sent = sent_bytes() - before;
-        assert!(before > KEYS * KEY_BYTES && sent < KEYS * KEY_BYTES / 2, "{sent} bytes of {before}");
-    });
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let client = cluster.client(follower);
+    grant(&client, 7, 600).await;
+    for number in 0..KEYS {
+        let key = format!("{number:0>KEY_BYTES$}").into();
+        client.kv.clone().put(pb::PutRequest { key, lease: 7, ..pb::PutRequest::default() }).await.unwrap();
+    }
+    cluster.aligned().await;
+    let sent_bytes = || {
+        let page = metrics(&cluster.members[leader]);
+        let series = page.lines().filter(|line| line.starts_with("etcd_network_peer_sent_bytes_total{"));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum::<usize>()
+    };
+    let before = sent_bytes();
+    let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+    let lease = client.lease.clone().lease_time_to_live(request).await.unwrap().into_inner();
+    assert_eq!((lease.keys.len(), lease.granted_ttl), (KEYS, 600));
+    let sent = sent_bytes() - before;
+    assert!(before > KEYS * KEY_BYTES && sent < KEYS * KEY_BYTES / 2, "{sent} bytes of {before}");
 }

@@ -2,9 +2,9 @@
 //!
 //! `agreement` has a healthy cluster, and `loss` one that has lost members. `catch_up` has snapshot transfers,
 //! and `membership` membership changes. `faults` breaks members and links under load. `greedy` has clients that
-//! could harm others, and `leases` lease holders. `secured` has mTLS, and `strangers` connections that the peer URL must refuse.
-//! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place, and `follow` while it runs.
-//! `repair` has damaged values and tables, which must cost neither a request nor the quorum.
+//! could harm others, and `leases` lease holders. `secured` has mTLS, and `unknown_peers` connections that the peer URL must refuse.
+//! `corruption` has corrupt or diverged members. `takeover` migrates a real etcd cluster in place, and `follow` while it runs.
+//! `repair` has corrupt values and tables, which must cost neither a request nor the quorum.
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
@@ -16,7 +16,7 @@
 mod agreement;
 mod auto_join;
 mod catch_up;
-mod damage;
+mod corruption;
 mod discovery;
 mod drills;
 mod faults;
@@ -26,30 +26,20 @@ mod leases;
 mod loss;
 mod membership;
 mod monitoring;
-mod predecessor;
 mod repair;
 mod replacement;
 mod run_books;
 mod second_cluster;
 mod secured;
-mod strangers;
+mod takeover;
+mod unknown_peers;
 mod upgrade;
 mod users;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-
-/// Runs a test on a runtime of one thread.
-fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(test)
-}
-
-async fn put(client: &mut Client, key: &str, value: &str) -> Result<i64, tonic::Status> {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
-    let answer = client.kv.put(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await?;
-    Ok(answer.into_inner().header.map_or(0, |header| header.revision))
-}
+use kuorum_tests::kv;
 
 /// The value of a key. Empty when there is none.
 async fn get(client: &mut Client, key: &str, serializable: bool) -> Result<String, tonic::Status> {
@@ -61,25 +51,15 @@ async fn get(client: &mut Client, key: &str, serializable: bool) -> Result<Strin
 
 /// A watcher of one key through one member.
 struct Watching {
-    /// Keeps the client's half of the stream open.
-    _requests: tokio::sync::mpsc::Sender<pb::WatchRequest>,
     responses: tonic::Streaming<pb::WatchResponse>,
     waiting: std::collections::VecDeque<i64>,
 }
 
 impl Watching {
     async fn open(client: &mut Client, key: &str, start_revision: i64) -> Watching {
-        let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-        let create = pb::WatchCreateRequest {
-            key: Bytes::from(key.to_owned()),
-            start_revision,
-            ..pb::WatchCreateRequest::default()
-        };
-        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        requests.send(pb::WatchRequest { request_union }).await.expect("the receiver is here");
-        let stream = client.watch.watch(tokio_stream::wrappers::ReceiverStream::new(outgoing)).await;
-        let responses = stream.expect("a watch is taken").into_inner();
-        Watching { _requests: requests, responses, waiting: std::collections::VecDeque::new() }
+        let responses =
+            client.open_watch(pb::WatchCreateRequest { start_revision, ..kv::watch(key.to_owned(), "") }).await;
+        Watching { responses, waiting: std::collections::VecDeque::new() }
     }
 
     /// Waits for the next event and returns its revision. An event that takes a minute counts as lost.

@@ -12,14 +12,13 @@ use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::http1::Answer;
+use kuorum_tests::kv;
 use kuorum_tests::login::{add_role, add_user, enable, grant_permission, grant_role, log_in, make_all};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, run_with};
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
-
-use crate::{block_on, put};
 
 const SEEN_WITHIN: Duration = Duration::from_secs(45);
 
@@ -46,217 +45,195 @@ fn becomes(member: &Member, health: &str, problem: &str) -> (i32, Value) {
     }
 }
 
-#[test]
-fn status_names_each_fault_and_works_without_a_quorum() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (code, status) = becomes(&cluster.members[0], "ok", "no-backups");
-        let mut roles = column(&status["members"], "role");
-        roles.sort_unstable();
-        assert_eq!((code, roles), (0, vec!["follower", "follower", "leader"]));
+#[tokio::test]
+async fn status_names_each_fault_and_works_without_a_quorum() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (code, status) = becomes(&cluster.members[0], "ok", "no-backups");
+    let mut roles = column(&status["members"], "role");
+    roles.sort_unstable();
+    assert_eq!((code, roles), (0, vec!["follower", "follower", "leader"]));
 
-        let alarm = pb::AlarmRequest { action: 1, member_id: cluster.ids().await[1], alarm: 1 };
-        cluster.client(0).maintenance.alarm(alarm).await.unwrap();
-        assert_eq!(becomes(&cluster.members[0], "critical", "alarm-nospace").0, 1);
-        etcdctl(&cluster.members[0].endpoint(), &["alarm", "disarm"]);
+    let alarm = pb::AlarmRequest { action: 1, member_id: cluster.ids().await[1], alarm: 1 };
+    cluster.client(0).maintenance.alarm(alarm).await.unwrap();
+    assert_eq!(becomes(&cluster.members[0], "critical", "alarm-nospace").0, 1);
+    etcdctl(&cluster.members[0].endpoint(), &["alarm", "disarm"]);
 
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-        cluster.members[follower].kill();
-        let (code, status) = becomes(&cluster.members[leader], "warning", "member-unreachable");
-        let down = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "unreachable").unwrap();
-        assert_eq!((code, &down["name"], &down["lag"]), (1, &json!(cluster.members[follower].name), &Value::Null));
-        let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
-        assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.members[follower].kill();
+    let (code, status) = becomes(&cluster.members[leader], "warning", "member-unreachable");
+    let down = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "unreachable").unwrap();
+    assert_eq!((code, &down["name"], &down["lag"]), (1, &json!(cluster.members[follower].name), &Value::Null));
+    let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
+    assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
 
-        cluster.members[leader].kill();
-        assert_eq!(becomes(&cluster.members[3 - leader - follower], "critical", "no-quorum").0, 1);
-        assert_eq!(run(&cluster.members[leader], None, &["status"]).code, 1);
-    });
+    cluster.members[leader].kill();
+    assert_eq!(becomes(&cluster.members[3 - leader - follower], "critical", "no-quorum").0, 1);
+    assert_eq!(run(&cluster.members[leader], None, &["status"]).code, 1);
 }
 
-#[test]
-fn status_looks_at_the_backup_target() {
-    block_on(async {
-        let target = tempfile::tempdir().unwrap();
-        let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", target.path().display())]).await;
-        put(&mut member.client(), "a", "v").await.unwrap();
-        let taken = run(&member, None, &["backup", "now", "--output=json"]).json();
-        std::fs::remove_dir_all(target.path().join(taken["id"].as_str().unwrap())).unwrap();
-        let (code, status) = becomes(&member, "warning", "backup-lost");
-        assert_eq!(code, 1);
-        assert_ne!(status["last_backup"]["id"], taken["id"]);
-    });
+#[tokio::test]
+async fn status_looks_at_the_backup_target() {
+    let target = tempfile::tempdir().unwrap();
+    let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", target.path().display())]).await;
+    member.client().put("a", "v").await.unwrap();
+    let taken = run(&member, None, &["backup", "now", "--output=json"]).json();
+    std::fs::remove_dir_all(target.path().join(taken["id"].as_str().unwrap())).unwrap();
+    let (code, status) = becomes(&member, "warning", "backup-lost");
+    assert_eq!(code, 1);
+    assert_ne!(status["last_backup"]["id"], taken["id"]);
 }
 
-#[test]
-fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4"]).await;
-        for number in 0..30 {
-            put(&mut cluster.client(number % 3), &format!("/a/hot/{}", number % 2), "v").await.unwrap();
-        }
-        put(&mut cluster.client(1), "/b/\u{1b}[2J/x", &"v".repeat(1_000)).await.unwrap();
-        let top = run(&cluster.members[0], None, &["top", "--output=json"]).json();
-        assert_eq!(column(&top["largest"], "name"), ["/b/", "hex:2f622f1b5b324a2f", "/a/", "/a/hot/"]);
-        assert_eq!(column(&top["busiest"], "name")[..2], ["/a/", "/a/hot/"]);
-        assert_eq!((&top["busiest"][1]["writes"], &top["callers"][0]["writes"]), (&json!(30), &json!(31)));
-        let below = run(&cluster.members[2], None, &["top", "/a/hot/", "--limit=1", "--output=json"]).json();
-        assert_eq!((column(&below["busiest"], "name"), &below["keys"]), (vec!["/a/hot/0"], &json!(2)));
+#[tokio::test]
+async fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4"]).await;
+    for number in 0..30 {
+        cluster.client(number % 3).put(&format!("/a/hot/{}", number % 2), "v").await.unwrap();
+    }
+    cluster.client(1).put("/b/\u{1b}[2J/x", &"v".repeat(1_000)).await.unwrap();
+    let top = run(&cluster.members[0], None, &["top", "--output=json"]).json();
+    assert_eq!(column(&top["largest"], "name"), ["/b/", "hex:2f622f1b5b324a2f", "/a/", "/a/hot/"]);
+    assert_eq!(column(&top["busiest"], "name")[..2], ["/a/", "/a/hot/"]);
+    assert_eq!((&top["busiest"][1]["writes"], &top["callers"][0]["writes"]), (&json!(30), &json!(31)));
+    let below = run(&cluster.members[2], None, &["top", "/a/hot/", "--limit=1", "--output=json"]).json();
+    assert_eq!((column(&below["busiest"], "name"), &below["keys"]), (vec!["/a/hot/0"], &json!(2)));
 
-        let setup = [
-            add_user("root", "secret"),
-            grant_role("root", "root"),
-            add_user("ann", "hers"),
-            add_role("a"),
-            grant_permission("a", Type::Read, ("/a/hot/1", "")),
-            grant_role("ann", "a"),
-            enable(),
-        ];
-        make_all(&cluster.client(0).channel, &setup, None).await;
-        let own = run(&cluster.members[0], Some("ann:hers"), &["top", "--output=json"]).json();
-        assert_eq!((column(&own["largest"], "name"), &own["keys"]), (vec!["/a/", "/a/hot/"], &json!(1)));
-        assert_eq!(own["busiest"][0]["writes"], 15);
-        assert!(column(&own["callers"], "user").iter().all(|user| *user == "ann"), "{own}");
-        for (user, words) in
-            [(Some("ann:hers"), &["top", "/b/"][..]), (Some("ann:hers"), &["status"]), (None, &["top"])]
-        {
-            let refused = run(&cluster.members[0], user, words);
-            assert_eq!((refused.code, refused.out.as_str()), (1, ""), "{words:?}");
-        }
-    });
+    let setup = [
+        add_user("root", "secret"),
+        grant_role("root", "root"),
+        add_user("ann", "hers"),
+        add_role("a"),
+        grant_permission("a", Type::Read, ("/a/hot/1", "")),
+        grant_role("ann", "a"),
+        enable(),
+    ];
+    make_all(&cluster.client(0).channel, &setup, None).await;
+    let own = run(&cluster.members[0], Some("ann:hers"), &["top", "--output=json"]).json();
+    assert_eq!((column(&own["largest"], "name"), &own["keys"]), (vec!["/a/", "/a/hot/"], &json!(1)));
+    assert_eq!(own["busiest"][0]["writes"], 15);
+    assert!(column(&own["callers"], "user").iter().all(|user| *user == "ann"), "{own}");
+    for (user, words) in [(Some("ann:hers"), &["top", "/b/"][..]), (Some("ann:hers"), &["status"]), (None, &["top"])] {
+        let refused = run(&cluster.members[0], user, words);
+        assert_eq!((refused.code, refused.out.as_str()), (1, ""), "{words:?}");
+    }
 }
 
-#[test]
-fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let put = |key: &'static str, bytes| pb::PutRequest {
-            key: key.into(),
-            value: vec![0; bytes].into(),
-            ..Default::default()
-        };
-        let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
-        let (success, failure) = (vec![op(put("/a/k", 1)), op(put("/b/k", 7_000))], vec![op(put("/c/k", 500))]);
-        member.client().kv.txn(pb::TxnRequest { compare: Vec::new(), success, failure }).await.unwrap();
-        member.client().kv.put(pb::PutRequest { lease: 9, ..put("/d/k", 500) }).await.unwrap_err();
-        let top = run(&member, None, &["top", "--output=json"]).json();
-        let row = |name| top["busiest"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
-        let counts =
-            ["/a/", "/b/", "/c/", "/d/"].map(|name| ["written_bytes", "writes", "errors"].map(|it| &row(name)[it]));
-        assert_eq!(json!(counts), json!([[5, 1, 0], [7_004, 1, 0], [0, 0, 0], [0, 0, 1]]));
+#[tokio::test]
+async fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let put = |key: &'static str, bytes| kv::put(key, vec![0; bytes]);
+    let op = |put| kv::op(pb::request_op::Request::RequestPut(put));
+    let (success, failure) = (vec![op(put("/a/k", 1)), op(put("/b/k", 7_000))], vec![op(put("/c/k", 500))]);
+    member.client().kv.txn(pb::TxnRequest { compare: Vec::new(), success, failure }).await.unwrap();
+    member.client().kv.put(pb::PutRequest { lease: 9, ..put("/d/k", 500) }).await.unwrap_err();
+    let top = run(&member, None, &["top", "--output=json"]).json();
+    let row = |name| top["busiest"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
+    let counts =
+        ["/a/", "/b/", "/c/", "/d/"].map(|name| ["written_bytes", "writes", "errors"].map(|it| &row(name)[it]));
+    assert_eq!(json!(counts), json!([[5, 1, 0], [7_004, 1, 0], [0, 0, 0], [0, 0, 1]]));
+    assert!(
+        top["methods"]
+            .as_array()
+            .unwrap()
+            .contains(&json!({ "method": "KV/Put", "calls": 1, "errors": { "NotFound": 1 } }))
+    );
+}
+
+#[tokio::test]
+async fn without_a_quorum_a_user_with_a_password_is_told_so() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4"]).await;
+    make_all(&cluster.client(0).channel, &[add_user("root", "secret"), grant_role("root", "root"), enable()], None)
+        .await;
+    cluster.members[1].kill();
+    let endpoints = format!("--endpoints={},{}", cluster.members[0].endpoint(), cluster.members[1].endpoint());
+    for command in ["status", "top"] {
+        let printed = run_with(&[("KUORUM_USER", "root:secret")], &[command, &endpoints]);
+        let said = printed.out + &printed.err;
         assert!(
-            top["methods"]
-                .as_array()
-                .unwrap()
-                .contains(&json!({ "method": "KV/Put", "calls": 1, "errors": { "NotFound": 1 } }))
+            printed.code == 1 && said.contains("is up, but has no leader") && said.contains("takes no connection"),
+            "{said}"
         );
-    });
+    }
 }
 
-#[test]
-fn without_a_quorum_a_user_with_a_password_is_told_so() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4"]).await;
-        make_all(&cluster.client(0).channel, &[add_user("root", "secret"), grant_role("root", "root"), enable()], None)
-            .await;
-        cluster.members[1].kill();
-        let endpoints = format!("--endpoints={},{}", cluster.members[0].endpoint(), cluster.members[1].endpoint());
-        for command in ["status", "top"] {
-            let printed = run_with(&[("KUORUM_USER", "root:secret")], &[command, &endpoints]);
-            let said = printed.out + &printed.err;
-            assert!(
-                printed.code == 1 && said.contains("is up, but has no leader") && said.contains("takes no connection"),
-                "{said}"
-            );
-        }
+#[tokio::test]
+async fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
+    let client = member.client();
+    for number in 0..40 {
+        client.put(&format!("k{number:02}"), &format!("{}Needle", "x".repeat(100_000))).await.unwrap();
+    }
+    let setup = [
+        add_user("root", "secret"),
+        grant_role("root", "root"),
+        add_user("ann", "hers"),
+        add_role("a"),
+        grant_permission("a", Type::Read, ("k03", "k20")),
+        grant_permission("a", Type::Read, ("k25", "")),
+        grant_permission("a", Type::Write, ("k26", "k30")),
+        grant_permission("a", Type::Readwrite, ("k38", "\0")),
+        grant_role("ann", "a"),
+        enable(),
+    ];
+    make_all(&client.channel, &setup, None).await;
+    let token = log_in(&client.channel, "ann", "hers").await.unwrap();
+    let mut keys = KeysClient::with_interceptor(client.channel.clone(), move |mut request: Request<()>| {
+        request.metadata_mut().insert("token", token.parse().unwrap());
+        Ok(request)
     });
+    let expected = Vec::from_iter((3..20).chain([25, 38, 39]).map(|number| Bytes::from(format!("k{number:02}"))));
+    let (mut listed, mut level) = (Vec::new(), ChildrenRequest { limit: 3, ..Default::default() });
+    while listed.is_empty() || !level.start.is_empty() {
+        let page = keys.children(level.clone()).await.unwrap().into_inner();
+        assert_eq!(page.keys, 20);
+        listed.extend(page.children.into_iter().map(|child| child.name));
+        level.start = page.next;
+    }
+    let search = SearchRequest { text: "needle".into(), in_values: true, ignore_case: true, ..Default::default() };
+    let (mut found, mut search) = (Vec::new(), SearchRequest { limit: 9, ..search });
+    while found.is_empty() || !search.start.is_empty() {
+        let page = keys.search(search.clone()).await.unwrap().into_inner();
+        assert!(page.matches.len() <= 9 && page.matches.iter().all(|it| it.excerpt.ends_with(b"xNeedle")));
+        found.extend(page.matches.into_iter().map(|found| found.key));
+        search.start = page.next;
+    }
+    assert_eq!((&listed, &found), (&expected, &expected));
+    let history = HistoryRequest { key: "k26".into(), ..Default::default() };
+    assert_eq!(keys.history(history).await.unwrap_err().code(), Code::PermissionDenied);
+    let astray = ChildrenRequest { prefix: "k0".into(), start: "k1".into(), ..Default::default() };
+    assert_eq!(keys.children(astray).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(keys.search(SearchRequest::default()).await.unwrap_err().code(), Code::InvalidArgument);
 }
 
-#[test]
-fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
-        let mut client = member.client();
-        for number in 0..40 {
-            put(&mut client, &format!("k{number:02}"), &format!("{}Needle", "x".repeat(100_000))).await.unwrap();
+#[tokio::test]
+async fn a_history_is_paged_and_ends_at_the_compaction() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut client = member.client();
+    // Revisions 2 to 8. An empty value stands for a delete.
+    for (key, value) in [("a", "1"), ("a", "2"), ("a\0", "x"), ("a", ""), ("a", "3"), ("b", "x"), ("a", "4")] {
+        let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+        match value {
+            "" => drop(client.kv.delete_range(delete).await.unwrap()),
+            value => drop(client.put(key, value).await.unwrap()),
         }
-        let setup = [
-            add_user("root", "secret"),
-            grant_role("root", "root"),
-            add_user("ann", "hers"),
-            add_role("a"),
-            grant_permission("a", Type::Read, ("k03", "k20")),
-            grant_permission("a", Type::Read, ("k25", "")),
-            grant_permission("a", Type::Write, ("k26", "k30")),
-            grant_permission("a", Type::Readwrite, ("k38", "\0")),
-            grant_role("ann", "a"),
-            enable(),
-        ];
-        make_all(&client.channel, &setup, None).await;
-        let token = log_in(&client.channel, "ann", "hers").await.unwrap();
-        let mut keys = KeysClient::with_interceptor(client.channel.clone(), move |mut request: Request<()>| {
-            request.metadata_mut().insert("token", token.parse().unwrap());
-            Ok(request)
-        });
-        let expected = Vec::from_iter((3..20).chain([25, 38, 39]).map(|number| Bytes::from(format!("k{number:02}"))));
-        let (mut listed, mut level) = (Vec::new(), ChildrenRequest { limit: 3, ..Default::default() });
-        while listed.is_empty() || !level.start.is_empty() {
-            let page = keys.children(level.clone()).await.unwrap().into_inner();
-            assert_eq!(page.keys, 20);
-            listed.extend(page.children.into_iter().map(|child| child.name));
-            level.start = page.next;
+    }
+    let mut keys = KeysClient::new(client.channel.clone());
+    for (compaction, expected) in [(1, "8=4 6=3 5= 3=2 2=1"), (4, "8=4 6=3 5= 3=2"), (5, "8=4 6=3"), (7, "8=4 6=3")] {
+        client.kv.compact(pb::CompactionRequest { revision: compaction, physical: false }).await.unwrap();
+        let (mut versions, mut revision) = (Vec::new(), 0);
+        while versions.is_empty() || revision > 0 {
+            let page = keys.history(HistoryRequest { key: "a".into(), revision, limit: 1 }).await.unwrap().into_inner();
+            let kvs = page.events.into_iter().filter_map(|event| event.kv);
+            versions.extend(kvs.map(|kv| format!("{}={}", kv.mod_revision, kv.value.escape_ascii())));
+            revision = page.next_revision;
         }
-        let search = SearchRequest { text: "needle".into(), in_values: true, ignore_case: true, ..Default::default() };
-        let (mut found, mut search) = (Vec::new(), SearchRequest { limit: 9, ..search });
-        while found.is_empty() || !search.start.is_empty() {
-            let page = keys.search(search.clone()).await.unwrap().into_inner();
-            assert!(page.matches.len() <= 9 && page.matches.iter().all(|it| it.excerpt.ends_with(b"xNeedle")));
-            found.extend(page.matches.into_iter().map(|found| found.key));
-            search.start = page.next;
-        }
-        assert_eq!((&listed, &found), (&expected, &expected));
-        let history = HistoryRequest { key: "k26".into(), ..Default::default() };
-        assert_eq!(keys.history(history).await.unwrap_err().code(), Code::PermissionDenied);
-        let astray = ChildrenRequest { prefix: "k0".into(), start: "k1".into(), ..Default::default() };
-        assert_eq!(keys.children(astray).await.unwrap_err().code(), Code::InvalidArgument);
-        assert_eq!(keys.search(SearchRequest::default()).await.unwrap_err().code(), Code::InvalidArgument);
-    });
-}
-
-#[test]
-fn a_history_is_paged_and_ends_at_the_compaction() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let mut client = member.client();
-        // Revisions 2 to 8. An empty value stands for a delete.
-        for (key, value) in [("a", "1"), ("a", "2"), ("a\0", "x"), ("a", ""), ("a", "3"), ("b", "x"), ("a", "4")] {
-            let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
-            match value {
-                "" => drop(client.kv.delete_range(delete).await.unwrap()),
-                value => drop(put(&mut client, key, value).await.unwrap()),
-            }
-        }
-        let mut keys = KeysClient::new(client.channel.clone());
-        for (compaction, expected) in [(1, "8=4 6=3 5= 3=2 2=1"), (4, "8=4 6=3 5= 3=2"), (5, "8=4 6=3"), (7, "8=4 6=3")]
-        {
-            client.kv.compact(pb::CompactionRequest { revision: compaction, physical: false }).await.unwrap();
-            let (mut versions, mut revision) = (Vec::new(), 0);
-            while versions.is_empty() || revision > 0 {
-                let page =
-                    keys.history(HistoryRequest { key: "a".into(), revision, limit: 1 }).await.unwrap().into_inner();
-                let kvs = page.events.into_iter().filter_map(|event| event.kv);
-                versions.extend(kvs.map(|kv| format!("{}={}", kv.mod_revision, kv.value.escape_ascii())));
-                revision = page.next_revision;
-            }
-            assert_eq!(versions.join(" "), expected);
-        }
-        for revision in [6, 9] {
-            let refused = keys.history(HistoryRequest { key: "a".into(), revision, limit: 0 }).await.unwrap_err();
-            assert_eq!(refused.code(), Code::OutOfRange);
-        }
-        let off = Answer::ask(member.client_port, "POST", "/console/api/Keys/Children", "", b"{}");
-        assert!(off.status == 404 && off.text().contains("--enable-console"));
-    });
+        assert_eq!(versions.join(" "), expected);
+    }
+    for revision in [6, 9] {
+        let refused = keys.history(HistoryRequest { key: "a".into(), revision, limit: 0 }).await.unwrap_err();
+        assert_eq!(refused.code(), Code::OutOfRange);
+    }
+    let off = Answer::ask(member.client_port, "POST", "/console/api/Keys/Children", "", b"{}");
+    assert!(off.status == 404 && off.text().contains("--enable-console"));
 }
 
 #[test]

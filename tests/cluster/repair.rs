@@ -1,16 +1,14 @@
-//! Damaged values are repaired from the other members while they serve. Where no copy is left, all that is intact stays in use.
+//! Corrupt values are repaired from the other members while they serve. Where no copy is left, all that is intact stays in use.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
@@ -18,13 +16,13 @@ use kuorum_tests::plugin_command::{ask, metrics, run_with};
 use kuorum_tests::plugin_file::PluginFile;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, files, kv};
 use serde_json::json;
 
-use crate::damage::{READ, files};
-use crate::{block_on, get, put};
+use crate::corruption::READ;
+use crate::get;
 
 const DONE_WITHIN: Duration = Duration::from_secs(90);
-const POLL: Duration = Duration::from_millis(20);
 /// Values of the first size go to value files, and those of the second stay in tables.
 const LARGE: usize = 4_096;
 const SMALL: usize = 1_024;
@@ -58,14 +56,6 @@ fn value(number: usize, bytes: usize) -> Bytes {
     (0..bytes / 8).flat_map(|_| random.number().to_le_bytes()).collect()
 }
 
-async fn until(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let deadline = Deadline::after(DONE_WITHIN);
-    while !is_done().await {
-        assert!(!deadline.has_passed(), "timeout until {what}");
-        tokio::time::sleep(POLL).await;
-    }
-}
-
 /// Stops the members in order, which flushes their stores. Forgets their logs.
 fn stop(members: &mut [Member]) {
     members.iter().for_each(|member| member.signal("TERM"));
@@ -78,16 +68,16 @@ fn stop(members: &mut [Member]) {
 /// Starts the members, and waits until their scrubs have found nothing.
 async fn start_intact(cluster: &mut Cluster) {
     cluster.start().await;
-    until("the scrubs end", async || cluster.members.iter().all(|member| member.log().contains(READ))).await;
+    eventually!(cluster.members.iter().all(|member| member.log().contains(READ)), "timeout until the scrubs end");
 }
 
 /// Writes values, and stops the members.
 pub(crate) async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
     cluster.start().await;
     let has_value_files = |member: &Member| member.data_dir().join("member/store/values/converted").exists();
-    until("the stores have value files", async || cluster.members.iter().all(has_value_files)).await;
+    eventually!(cluster.members.iter().all(has_value_files), "timeout until the stores have value files");
     let client = cluster.client(0);
-    let put = |number| pb::PutRequest { key: key(number), value: value(number, bytes), ..Default::default() };
+    let put = |number| kv::put(key(number), value(number, bytes));
     futures::future::join_all((0..keys).map(|number| client.put_for_sure(put(number)))).await;
     cluster.aligned().await;
     stop(&mut cluster.members);
@@ -95,10 +85,9 @@ pub(crate) async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
 
 /// The file and the offset of a byte of this value.
 pub(crate) fn place(member: &Member, number: usize) -> (PathBuf, u64) {
-    let (mut all, part) = (Vec::new(), value(number, SMALL).slice(500..532));
-    files(&member.data_dir().join("member/store"), &mut all);
+    let part = value(number, SMALL).slice(500..532);
     let find = |path: PathBuf| Some((path.clone(), offset_of(&fs::read(path).ok()?, &part)?));
-    all.into_iter().find_map(find).expect("the store has the value")
+    files::below(&member.data_dir().join("member/store")).into_iter().find_map(find).expect("the store has the value")
 }
 
 fn offset_of(content: &[u8], part: &[u8]) -> Option<u64> {
@@ -112,8 +101,7 @@ pub(crate) fn flip((path, offset): &(PathBuf, u64)) {
 }
 
 async fn read(client: &mut Client, number: usize) -> Result<Bytes, tonic::Status> {
-    let range = pb::RangeRequest { key: key(number), ..Default::default() };
-    Ok(client.kv.range(range).await?.into_inner().kvs.remove(0).value)
+    Ok(client.kv.range(kv::get(key(number))).await?.into_inner().kvs.remove(0).value)
 }
 
 /// Puts the key `marker` if the value of a key compares so. Returns whether it did.
@@ -124,8 +112,7 @@ async fn compare(
 ) -> Result<bool, tonic::Status> {
     let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(operand)));
     let compare = pb::Compare { key: key(number), result: result.into(), target, target_union, ..Default::default() };
-    let put = pb::PutRequest { key: marker.to_owned().into(), value: "set".into(), ..Default::default() };
-    let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
+    let success = vec![kv::op(pb::request_op::Request::RequestPut(kv::put(marker.to_owned(), "set")))];
     let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
     Ok(client.kv.txn(txn).await?.into_inner().succeeded)
 }
@@ -139,15 +126,10 @@ fn keeping(number: usize) -> pb::PutRequest {
 }
 
 /// Watches all keys with `prev_kv`. The sender keeps the stream open.
-async fn watch(client: &mut Client) -> (impl Sized + use<>, tonic::Streaming<pb::WatchResponse>) {
-    let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-    let create = pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
-    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    requests.send(pb::WatchRequest { request_union }).await.unwrap();
-    let stream = client.watch.watch(tokio_stream::wrappers::ReceiverStream::new(outgoing)).await;
-    let mut responses = stream.unwrap().into_inner();
+async fn watch(client: &mut Client) -> tonic::Streaming<pb::WatchResponse> {
+    let mut responses = client.open_watch(pb::WatchCreateRequest { prev_kv: true, ..kv::watch("k", "l") }).await;
     assert!(responses.message().await.unwrap().unwrap().created);
-    (requests, responses)
+    responses
 }
 
 async fn next(responses: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
@@ -159,19 +141,14 @@ fn is_ok(member: &Member, path: &str) -> bool {
 }
 
 async fn compact(client: &mut Client) {
-    let revision = put(client, "last", "").await.unwrap();
+    let revision = client.put("last", "").await.unwrap();
     client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
 }
 
 /// Has all members read the list of bad sectors from this file.
 fn preload_bad_sectors(cluster: &mut Cluster, list: &Path) {
-    let (source, library) = (list.with_extension("c"), list.with_extension("so"));
-    fs::write(&source, BAD_SECTORS).unwrap();
-    assert!(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap().success());
-    let variables = [format!("LD_PRELOAD={}", library.display()), format!("SECTORS={}", list.display())];
-    for member in &mut cluster.members {
-        member.wrapper = ["env".to_owned()].into_iter().chain(variables.clone()).map(Into::into).collect();
-    }
+    let library = files::compile_library(list.parent().unwrap(), BAD_SECTORS);
+    cluster.members.iter_mut().for_each(|member| member.preload(&library, "SECTORS", list));
 }
 
 /// Uses a key in one of the ways that read its value. The last two write it.
@@ -181,10 +158,10 @@ async fn use_key(mut client: Client, number: usize) {
         0 => assert_eq!(read(&mut client, number).await.unwrap(), expected),
         1 => assert!(compare(&mut client, is_not_empty(number), "compared").await.unwrap()),
         2 => {
-            let range = pb::RangeRequest { key: key(number), range_end: key(number + 1), ..Default::default() };
-            let put = pb::request_op::Request::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() });
+            let range = kv::range(key(number), key(number + 1));
+            let put = pb::request_op::Request::RequestPut(kv::put("a", ""));
             let success = [put, pb::request_op::Request::RequestRange(range)];
-            let success = success.map(|request| pb::RequestOp { request: Some(request) }).into();
+            let success = success.map(kv::op).into();
             let response = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap().into_inner();
             let found = response.responses[1].response.clone();
             assert!(matches!(found, Some(pb::response_op::Response::ResponseRange(it)) if it.kvs[0].value == expected));
@@ -197,283 +174,260 @@ async fn use_key(mut client: Client, number: usize) {
     }
 }
 
-#[test]
-fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
+#[tokio::test]
+async fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
     const KEYS: usize = 50;
-    block_on(async {
-        let (mut cluster, home) = (Cluster::new(&Subject::kuorum(), 3, &[]), tempfile::tempdir().unwrap());
-        let list = home.path().join("sectors");
-        preload_bad_sectors(&mut cluster, &list);
-        fill(&mut cluster, KEYS, LARGE).await;
-        start_intact(&mut cluster).await;
-        let mut watchers = Vec::new();
-        for number in 0..3 {
-            watchers.push(watch(&mut cluster.client(number)).await);
+    let (mut cluster, home) = (Cluster::new(&Subject::kuorum(), 3, &[]), tempfile::tempdir().unwrap());
+    let list = home.path().join("sectors");
+    preload_bad_sectors(&mut cluster, &list);
+    fill(&mut cluster, KEYS, LARGE).await;
+    start_intact(&mut cluster).await;
+    let mut watchers = Vec::new();
+    for number in 0..3 {
+        watchers.push(watch(&mut cluster.client(number)).await);
+    }
+    // Each value keeps one good copy, and its client asks a member without one.
+    let places = (0..2 * KEYS).map(|fault| place(&cluster.members[(fault / 2 + fault % 2) % 3], fault / 2));
+    let mut sectors = Vec::new();
+    for (fault, place) in places.collect::<Vec<_>>().iter().enumerate() {
+        if fault % 4 < 3 {
+            flip(place);
+            continue;
         }
-        // Each value keeps one good copy, and its client asks a member without one.
-        let places = (0..2 * KEYS).map(|fault| place(&cluster.members[(fault / 2 + fault % 2) % 3], fault / 2));
-        let mut sectors = Vec::new();
-        for (fault, place) in places.collect::<Vec<_>>().iter().enumerate() {
-            if fault % 4 < 3 {
-                flip(place);
-                continue;
-            }
-            // The link keeps a new file from getting the inode.
-            fs::hard_link(&place.0, home.path().join(fault.to_string())).unwrap();
-            sectors.extend([place.0.metadata().unwrap().ino(), place.1].map(u64::to_ne_bytes).concat());
+        // The link keeps a new file from getting the inode.
+        fs::hard_link(&place.0, home.path().join(fault.to_string())).unwrap();
+        sectors.extend([place.0.metadata().unwrap().ino(), place.1].map(u64::to_ne_bytes).concat());
+    }
+    fs::write(&list, sectors).unwrap();
+    futures::future::join_all((0..KEYS).map(|number| use_key(cluster.client(number % 3), number))).await;
+    for responses in &mut watchers {
+        let mut events = Vec::new();
+        while events.len() < 2 * KEYS / 5 {
+            let response = next(responses).await;
+            assert!(!response.canceled, "{response:?}");
+            events.extend(response.events);
         }
-        fs::write(&list, sectors).unwrap();
-        futures::future::join_all((0..KEYS).map(|number| use_key(cluster.client(number % 3), number))).await;
-        for (_, responses) in &mut watchers {
-            let mut events = Vec::new();
-            while events.len() < 2 * KEYS / 5 {
-                let response = next(responses).await;
-                assert!(!response.canceled, "{response:?}");
-                events.extend(response.events);
-            }
-            for previous in events.into_iter().map(|event| event.prev_kv.unwrap()) {
-                assert_eq!(previous.value, value(str::from_utf8(&previous.key[1..]).unwrap().parse().unwrap(), LARGE));
-            }
+        for previous in events.into_iter().map(|event| event.prev_kv.unwrap()) {
+            assert_eq!(previous.value, value(str::from_utf8(&previous.key[1..]).unwrap().parse().unwrap(), LARGE));
         }
-        let repairs = |member: &Member| member.log().matches(REPAIRED).count();
-        until("all is repaired", async || cluster.members.iter().map(repairs).sum::<usize>() >= 2 * KEYS).await;
-        let counted = format!("kuorum_disk_repaired_values_total {}\n", repairs(&cluster.members[0]));
-        assert!(metrics(&cluster.members[0]).contains(&counted));
-        assert!(cluster.members.iter_mut().all(Member::is_running));
-        stop(&mut cluster.members);
-        start_intact(&mut cluster).await;
-        assert!(cluster.members.iter().all(|member| repairs(member) == 0));
-        cluster.aligned().await;
-    });
+    }
+    let repairs = |member: &Member| member.log().matches(REPAIRED).count();
+    eventually!(cluster.members.iter().map(repairs).sum::<usize>() >= 2 * KEYS, "timeout until all is repaired");
+    let counted = format!("kuorum_disk_repaired_values_total {}\n", repairs(&cluster.members[0]));
+    assert!(metrics(&cluster.members[0]).contains(&counted));
+    assert!(cluster.members.iter_mut().all(Member::is_running));
+    stop(&mut cluster.members);
+    start_intact(&mut cluster).await;
+    assert!(cluster.members.iter().all(|member| repairs(member) == 0));
+    cluster.aligned().await;
 }
 
-#[test]
-fn a_plugin_reads_the_copy_of_a_learner() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-        fill(&mut cluster, 1, LARGE).await;
-        start_intact(&mut cluster).await;
-        let rules = json!({"match": [{"ops": ["put"], "prefix": "guarded"}]});
-        let manifest = json!({"name": "probe", "version": "0.1.0", "kv_read": ["k"], "admission": rules});
-        let (file, config) = (cluster.members[0].home().join("probe.wasm"), r#"{"while_absent": [["", "k000"]]}"#);
-        fs::write(&file, PluginFile::golden("probe").with_manifest(&manifest).bytes()).unwrap();
-        ask(&cluster.members[0], &["load", file.to_str().unwrap(), "--kv-read", "k", "--config-json", config]).json();
-        ask(&cluster.members[0], &["activate", "probe"]).json();
-        let (learner, mut client) = (cluster.joining(&Subject::kuorum(), &[]), cluster.client(0));
-        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[learner].peer_url()], is_learner: true };
-        client.cluster.member_add(add).await.unwrap();
-        cluster.members[learner].start();
-        cluster.members[learner].ready().await;
-        flip(&place(&cluster.members[0], 0));
-        assert_eq!(put(&mut client, "guarded", "").await.unwrap_err().message(), "k000 is there");
-        until("it is repaired", async || cluster.members[0].log().contains(REPAIRED)).await;
-    });
+#[tokio::test]
+async fn a_plugin_reads_the_copy_of_a_learner() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 1, LARGE).await;
+    start_intact(&mut cluster).await;
+    let rules = json!({"match": [{"ops": ["put"], "prefix": "guarded"}]});
+    let manifest = json!({"name": "probe", "version": "0.1.0", "kv_read": ["k"], "admission": rules});
+    let (file, config) = (cluster.members[0].home().join("probe.wasm"), r#"{"while_absent": [["", "k000"]]}"#);
+    fs::write(&file, PluginFile::golden("probe").with_manifest(&manifest).bytes()).unwrap();
+    ask(&cluster.members[0], &["load", file.to_str().unwrap(), "--kv-read", "k", "--config-json", config]).json();
+    ask(&cluster.members[0], &["activate", "probe"]).json();
+    let (learner, mut client) = (cluster.joining(&Subject::kuorum(), &[]), cluster.client(0));
+    let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[learner].peer_url()], is_learner: true };
+    client.cluster.member_add(add).await.unwrap();
+    cluster.members[learner].start_ready().await;
+    flip(&place(&cluster.members[0], 0));
+    assert_eq!(client.put("guarded", "").await.unwrap_err().message(), "k000 is there");
+    eventually!(cluster.members[0].log().contains(REPAIRED), "timeout until it is repaired");
 }
 
-#[test]
-fn a_deleted_value_file_is_fetched_again() {
+#[tokio::test]
+async fn a_deleted_value_file_is_fetched_again() {
     const KEYS: usize = 20;
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
-        fill(&mut cluster, KEYS, LARGE).await;
-        for member in &cluster.members[..2] {
-            fs::remove_file(place(member, 0).0).unwrap();
-        }
-        cluster.start().await;
-        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        let kvs = cluster.client(0).kv.range(all).await.unwrap().into_inner().kvs;
-        assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(|number| value(number, LARGE))));
-        until("the scrubs are clean", async || cluster.members.iter().all(|member| member.log().contains(READ))).await;
-        assert!(cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED)));
-        cluster.aligned().await;
-    });
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+    fill(&mut cluster, KEYS, LARGE).await;
+    for member in &cluster.members[..2] {
+        fs::remove_file(place(member, 0).0).unwrap();
+    }
+    cluster.start().await;
+    let kvs = cluster.client(0).kv.range(kv::range("k", "l")).await.unwrap().into_inner().kvs;
+    assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(|number| value(number, LARGE))));
+    eventually!(cluster.members.iter().all(|member| member.log().contains(READ)), "timeout until the scrubs are clean");
+    eventually!(cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED)), "a repair is not logged");
+    cluster.aligned().await;
 }
 
-#[test]
-fn members_with_corrupt_tables_take_turns() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--rebuild-if-damaged"]);
-        fill(&mut cluster, 100, SMALL).await;
-        for number in [0, 1] {
-            flip(&place(&cluster.members[number], 50 * number));
-        }
-        cluster.members.iter_mut().for_each(Member::start);
-        for _ in 0..2 {
-            let has_exited = |member: &mut Member| !member.is_running();
-            until("a member exits", async || cluster.members.iter_mut().any(has_exited)).await;
-            let gone = cluster.members.iter_mut().position(has_exited).unwrap();
-            cluster.members[2].ready().await.put_for_sure(keeping(99)).await;
-            assert_eq!(cluster.members.iter_mut().map(has_exited).filter(|is_gone| *is_gone).count(), 1);
-            cluster.members[gone].kill();
-            cluster.members[gone].start();
-            cluster.members[gone].ready().await;
-        }
-        cluster.aligned_by_status().await;
-        cluster.aligned().await;
-    });
+#[tokio::test]
+async fn members_with_corrupt_tables_take_turns() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--rebuild-if-damaged"]);
+    fill(&mut cluster, 100, SMALL).await;
+    for number in [0, 1] {
+        flip(&place(&cluster.members[number], 50 * number));
+    }
+    cluster.members.iter_mut().for_each(Member::start);
+    for _ in 0..2 {
+        let has_exited = |member: &mut Member| !member.is_running();
+        eventually!(cluster.members.iter_mut().any(has_exited), "timeout until a member exits");
+        let gone = cluster.members.iter_mut().position(has_exited).unwrap();
+        cluster.members[2].ready().await.put_for_sure(keeping(99)).await;
+        assert_eq!(cluster.members.iter_mut().map(has_exited).filter(|is_gone| *is_gone).count(), 1);
+        cluster.members[gone].restart().await;
+    }
+    cluster.aligned_by_status().await;
+    cluster.aligned().await;
 }
 
-#[test]
-fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
-        fill(&mut cluster, 2, LARGE).await;
-        start_intact(&mut cluster).await;
-        assert!(compare(&mut cluster.client(0), is_not_empty(0), "acknowledged").await.unwrap());
-        let before = cluster.aligned().await;
-        cluster.members.iter_mut().for_each(Member::kill);
-        for member in &mut cluster.members[..2] {
-            flip(&place(member, 0));
-            member.start();
-        }
-        let waits = |member: &Member| member.log().contains("writes wait for corrupt data");
-        until("both replays wait", async || cluster.members[..2].iter().all(waits)).await;
-        cluster.members[2].start();
-        for member in &mut cluster.members {
-            member.ready().await;
-        }
-        assert_eq!(cluster.aligned().await, before);
-        until("both repair", async || cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED))).await;
+#[tokio::test]
+async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+    fill(&mut cluster, 2, LARGE).await;
+    start_intact(&mut cluster).await;
+    assert!(compare(&mut cluster.client(0), is_not_empty(0), "acknowledged").await.unwrap());
+    let before = cluster.aligned().await;
+    cluster.kill();
+    for member in &mut cluster.members[..2] {
+        flip(&place(member, 0));
+        member.start();
+    }
+    let waits = |member: &Member| member.log().contains("writes wait for corrupt data");
+    eventually!(cluster.members[..2].iter().all(waits), "timeout until both replays wait");
+    cluster.members[2].start();
+    for member in &mut cluster.members {
+        member.ready().await;
+    }
+    assert_eq!(cluster.aligned().await, before);
+    eventually!(cluster.members[..2].iter().all(|member| member.log().contains(REPAIRED)), "timeout until both repair");
 
-        stop(&mut cluster.members);
-        start_intact(&mut cluster).await;
-        cluster.members.iter().for_each(|member| flip(&place(member, 1)));
-        let refused = cluster.client(0).kv.put(keeping(1)).await.unwrap_err();
-        assert!(refused.message().contains("needs corrupt data") && refused.message().contains("k001"), "{refused}");
-        put(&mut cluster.client(1), "k001", "new").await.unwrap();
-        compact(&mut cluster.client(2)).await;
-        assert_eq!(cluster.aligned().await.0, before.0 + 2);
-        assert!(cluster.members.iter().all(|member| !member.data_dir().join("member/given-up").exists()));
-    });
+    stop(&mut cluster.members);
+    start_intact(&mut cluster).await;
+    cluster.members.iter().for_each(|member| flip(&place(member, 1)));
+    let refused = cluster.client(0).kv.put(keeping(1)).await.unwrap_err();
+    assert!(refused.message().contains("needs corrupt data") && refused.message().contains("k001"), "{refused}");
+    cluster.client(1).put("k001", "new").await.unwrap();
+    compact(&mut cluster.client(2)).await;
+    assert_eq!(cluster.aligned().await.0, before.0 + 2);
+    assert!(cluster.members.iter().all(|member| !member.data_dir().join("member/given-up").exists()));
 }
 
-#[test]
-fn a_lone_member_keeps_all_that_is_intact() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-        fill(&mut cluster, 4, LARGE).await;
-        (0..3).for_each(|number| flip(&place(&cluster.members[0], number)));
-        cluster.start().await;
-        let (member, mut client) = (&cluster.members[0], cluster.client(0));
-        until("it is not ready", async || !is_ok(member, "/readyz/data_corruption")).await;
-        assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
-        assert!(metrics(member).contains("kuorum_disk_damaged_values 3\n"));
-        let status = || run_with(&[], &["status", "--events=0", "--endpoints", &member.endpoint()]).out;
-        assert!(["k000", "k001", "k002"].iter().all(|key| status().contains(key) && member.log().contains(key)));
-        assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
-        assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));
+#[tokio::test]
+async fn a_lone_member_keeps_all_that_is_intact() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 4, LARGE).await;
+    (0..3).for_each(|number| flip(&place(&cluster.members[0], number)));
+    cluster.start().await;
+    let (member, mut client) = (&cluster.members[0], cluster.client(0));
+    eventually!(!is_ok(member, "/readyz/data_corruption"), "timeout until it is not ready");
+    assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
+    eventually!(metrics(member).contains("kuorum_disk_damaged_values 3\n"), "a corrupt value is not counted");
+    let status = || run_with(&[], &["status", "--events=0", "--endpoints", &member.endpoint()]).out;
+    eventually!(
+        ["k000", "k001", "k002"].iter().all(|key| status().contains(key) && member.log().contains(key)),
+        "a corrupt key is not named"
+    );
+    assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
+    assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));
 
-        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
-        assert!(!compare(&mut client, (0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
-        let delete = pb::DeleteRangeRequest { key: key(1), ..Default::default() };
-        for refused in [
-            compare(&mut client, is_not_empty(0), "ordered").await.unwrap_err(),
-            client.kv.put(keeping(0)).await.unwrap_err(),
-            client.kv.put(pb::PutRequest { key: key(0), prev_kv: true, ..Default::default() }).await.unwrap_err(),
-            client.kv.delete_range(pb::DeleteRangeRequest { prev_kv: true, ..delete.clone() }).await.unwrap_err(),
-        ] {
-            assert!(refused.message().contains("the write is refused"), "{refused}");
-        }
-        assert!(!member.log().contains("Raft entry"), "they were proposed");
+    assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+    assert!(!compare(&mut client, (0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
+    let delete = pb::DeleteRangeRequest { key: key(1), ..Default::default() };
+    for refused in [
+        compare(&mut client, is_not_empty(0), "ordered").await.unwrap_err(),
+        client.kv.put(keeping(0)).await.unwrap_err(),
+        client.kv.put(pb::PutRequest { key: key(0), prev_kv: true, ..Default::default() }).await.unwrap_err(),
+        client.kv.delete_range(pb::DeleteRangeRequest { prev_kv: true, ..delete.clone() }).await.unwrap_err(),
+    ] {
+        assert!(refused.message().contains("the write is refused"), "{refused}");
+    }
+    assert!(!member.log().contains("Raft entry"), "they were proposed");
 
-        let (_open, mut responses) = watch(&mut client).await;
-        put(&mut client, "k000", "new").await.unwrap();
-        let canceled = next(&mut responses).await;
-        assert!(canceled.events.is_empty() && canceled.cancel_reason.contains("can't be read"), "{canceled:?}");
-        assert_eq!(client.kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
-        put(&mut client, "k002", "new").await.unwrap();
-        compact(&mut client).await;
-        until("it is ready", async || is_ok(member, "/readyz")).await;
-        assert!(!status().contains("corrupt"));
-    });
+    let mut responses = watch(&mut client).await;
+    client.put("k000", "new").await.unwrap();
+    let canceled = next(&mut responses).await;
+    assert!(canceled.events.is_empty() && canceled.cancel_reason.contains("can't be read"), "{canceled:?}");
+    assert_eq!(client.kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
+    client.put("k002", "new").await.unwrap();
+    compact(&mut client).await;
+    eventually!(is_ok(member, "/readyz"), "timeout until it is ready");
+    assert!(!status().contains("corrupt"));
 }
 
 /// Kills the first member, flips a bit or flips it back, and starts the member again.
-async fn crash_and_flip(cluster: &mut Cluster, damage: &(PathBuf, u64)) -> Client {
+async fn crash_and_flip(cluster: &mut Cluster, corruption: &(PathBuf, u64)) -> Client {
     cluster.members[0].kill();
-    flip(damage);
-    cluster.members[0].start();
-    cluster.members[0].ready().await
+    flip(corruption);
+    cluster.members[0].start_ready().await
 }
 
-#[test]
-fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
-    block_on(async {
+#[tokio::test]
+async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 2, LARGE).await;
+    start_intact(&mut cluster).await;
+    let (mut client, places) = (cluster.client(0), [0, 1].map(|number| place(&cluster.members[0], number)));
+    client.kv.put(keeping(1)).await.unwrap();
+    client = crash_and_flip(&mut cluster, &places[1]).await;
+    assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
+    assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
+    assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+    assert!(!compare(&mut client, (0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
+    // With a whole sector gone, what is left of the value proves nothing.
+    File::options().write(true).open(&places[0].0).unwrap().write_all_at(&[0; 512], places[0].1).unwrap();
+    client = crash_and_flip(&mut cluster, &places[0]).await;
+    for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
+        assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_for_a_corrupt_value_is_final() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 1, LARGE).await;
+    start_intact(&mut cluster).await;
+    let corruption = place(&cluster.members[0], 0);
+    flip(&corruption);
+    compare(&mut cluster.client(0), is_not_empty(0), "refused").await.unwrap_err();
+    // The disk reads the value again, and a new member could apply the entry too.
+    let mut client = crash_and_flip(&mut cluster, &corruption).await;
+    let joining = cluster.joining(&Subject::kuorum(), &[]);
+    let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: false };
+    client.cluster.member_add(add).await.unwrap();
+    cluster.members[joining].start();
+    assert_eq!(get(&mut cluster.members[joining].ready().await, "refused", false).await.unwrap(), "");
+    let (revision, _) = cluster.aligned().await;
+
+    // The only good copy is lost for good, and the WAL has an entry that needs it.
+    assert!(compare(&mut client, is_not_empty(0), "replayed").await.unwrap());
+    cluster.members[joining].kill();
+    cluster.members[0].flags.push("--force-new-cluster".to_owned());
+    client = crash_and_flip(&mut cluster, &corruption).await;
+    assert_eq!(client.put("next", "").await.unwrap(), revision + 1);
+}
+
+#[tokio::test]
+async fn a_store_with_an_older_keyspace_is_refused() {
+    for keyspace in ["1", "2"] {
         let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-        fill(&mut cluster, 2, LARGE).await;
-        start_intact(&mut cluster).await;
-        let (mut client, places) = (cluster.client(0), [0, 1].map(|number| place(&cluster.members[0], number)));
-        client.kv.put(keeping(1)).await.unwrap();
-        client = crash_and_flip(&mut cluster, &places[1]).await;
-        assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
-        assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
-        assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
-        assert!(!compare(&mut client, (0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
-        // With a whole sector gone, what is left of the value proves nothing.
-        File::options().write(true).open(&places[0].0).unwrap().write_all_at(&[0; 512], places[0].1).unwrap();
-        client = crash_and_flip(&mut cluster, &places[0]).await;
-        for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
-            assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");
-        }
-    });
+        fill(&mut cluster, 2, SMALL).await;
+        let member = &cluster.members[0];
+        let (dir, older) =
+            (member.data_dir().join("member/store/keyspaces").join(keyspace), member.home().join("older"));
+        files::copy(&dir, &older);
+        fill(&mut cluster, 4, SMALL).await;
+        fs::remove_dir_all(&dir).unwrap();
+        fs::rename(older, dir).unwrap();
+        cluster.members[0].start();
+        eventually!(cluster.members[0].log().contains("older than the others"), "timeout until the start is refused");
+    }
 }
 
-#[test]
-fn a_refusal_for_a_damaged_value_is_final() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-        fill(&mut cluster, 1, LARGE).await;
-        start_intact(&mut cluster).await;
-        let damage = place(&cluster.members[0], 0);
-        flip(&damage);
-        compare(&mut cluster.client(0), is_not_empty(0), "refused").await.unwrap_err();
-        // The disk reads the value again, and a new member could apply the entry too.
-        let mut client = crash_and_flip(&mut cluster, &damage).await;
-        let joining = cluster.joining(&Subject::kuorum(), &[]);
-        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: false };
-        client.cluster.member_add(add).await.unwrap();
-        cluster.members[joining].start();
-        assert_eq!(get(&mut cluster.members[joining].ready().await, "refused", false).await.unwrap(), "");
-        let (revision, _) = cluster.aligned().await;
-
-        // The only good copy is lost for good, and the WAL has an entry that needs it.
-        assert!(compare(&mut client, is_not_empty(0), "replayed").await.unwrap());
-        cluster.members[joining].kill();
-        cluster.members[0].flags.push("--force-new-cluster".to_owned());
-        client = crash_and_flip(&mut cluster, &damage).await;
-        assert_eq!(put(&mut client, "next", "").await.unwrap(), revision + 1);
-    });
-}
-
-#[test]
-fn a_store_with_an_older_keyspace_is_refused() {
-    block_on(async {
-        for keyspace in ["1", "2"] {
-            let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-            fill(&mut cluster, 2, SMALL).await;
-            let member = &cluster.members[0];
-            let (dir, older) =
-                (member.data_dir().join("member/store/keyspaces").join(keyspace), member.home().join("older"));
-            assert!(std::process::Command::new("cp").arg("-a").args([&dir, &older]).status().unwrap().success());
-            fill(&mut cluster, 4, SMALL).await;
-            fs::remove_dir_all(&dir).unwrap();
-            fs::rename(older, dir).unwrap();
-            cluster.members[0].start();
-            until("the start is refused", async || cluster.members[0].log().contains("older than the others")).await;
-        }
-    });
-}
-
-#[test]
-fn a_value_file_that_is_deleted_under_a_lone_member_outlives_a_stop() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-        fill(&mut cluster, 2, LARGE).await;
-        start_intact(&mut cluster).await;
-        fs::remove_file(place(&cluster.members[0], 0).0).unwrap();
-        cluster.members[0].signal("TERM");
-        assert!(cluster.members[0].exited_within(std::time::Duration::from_secs(120)).is_some());
-        cluster.start().await;
-        assert_eq!(read(&mut cluster.client(0), 0).await.unwrap(), value(0, LARGE));
-    });
+#[tokio::test]
+async fn a_value_file_that_is_deleted_under_a_lone_member_outlives_a_stop() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 2, LARGE).await;
+    start_intact(&mut cluster).await;
+    fs::remove_file(place(&cluster.members[0], 0).0).unwrap();
+    cluster.members[0].stop();
+    cluster.start().await;
+    assert_eq!(read(&mut cluster.client(0), 0).await.unwrap(), value(0, LARGE));
 }

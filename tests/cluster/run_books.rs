@@ -6,13 +6,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::etcdctl::save;
 use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, oracle};
 
-use crate::{block_on, get, put};
+use crate::get;
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 /// A lone member need not wait a second for its election.
@@ -47,10 +47,9 @@ impl Site {
     /// Starts a server, compares the value of the key, writes the next one, and kills the server.
     async fn serves(&mut self, subject: Subject, expected: &str, next: &str) {
         self.member.subject = subject;
-        self.member.start();
-        let mut client = self.member.ready().await;
+        let mut client = self.member.start_ready().await;
         assert_eq!(get(&mut client, "k", false).await.unwrap(), expected);
-        put(&mut client, "k", next).await.unwrap();
+        client.put("k", next).await.unwrap();
         self.member.kill();
     }
 
@@ -69,8 +68,7 @@ impl Site {
     async fn save(&mut self, name: &str) -> PathBuf {
         self.member.start();
         get(&mut self.member.ready().await, "k", false).await.unwrap();
-        let file = self.member.home().join(name);
-        assert!(etcdctl(&self.member.endpoint(), &["snapshot", "save", file.to_str().unwrap()]).success);
+        let file = save(&self.member.endpoint(), self.member.home(), name);
         self.member.kill();
         file
     }
@@ -132,209 +130,186 @@ fn sites() -> [Site; 2] {
     [Site::new(), Site::with_wal_dir()]
 }
 
-#[test]
-fn each_restore_brings_its_snapshot() {
-    block_on(async {
-        let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
-        for mut site in sites() {
-            site.kuorum_serves("", "first").await;
-            let first = site.save("first.db").await;
-            site.kuorum_serves("first", "second").await;
-            let second = site.save("second.db").await;
-            for (program, snapshot, value) in [
-                (&etcdutl, &first, "first"),
-                (&etcdutl, &first, "first"),
-                (&kuorum, &second, "second"),
-                (&kuorum, &second, "second"),
-                (&etcdutl, &second, "second"),
-            ] {
-                site.restore(program, snapshot, site.wal_dir.as_deref());
-                site.kuorum_serves(value, "spoilt").await;
-            }
-        }
-    });
-}
-
-#[test]
-fn a_restore_that_leaves_the_old_wal_is_refused() {
-    block_on(async {
-        let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
-        let mut site = Site::with_wal_dir();
-        site.kuorum_serves("", "good").await;
-        let snapshot = site.save("good.db").await;
-        site.restore(&kuorum, &snapshot, site.wal_dir.as_deref());
-        site.kuorum_serves("good", "spoilt").await;
-        site.restore(&etcdutl, &snapshot, None);
-        site.refuses(Subject::kuorum(), "has the WAL of a member of Kuorum, which does not belong to this database");
-        site.restore(&kuorum, &snapshot, None);
-        site.refuses(Subject::kuorum(), "member/wal: a restore has made this WAL");
-        site.sh("rm $WAL/*; mv member/wal/* $WAL");
-        site.kuorum_serves("good", "later").await;
-    });
-}
-
-#[test]
-fn a_restored_directory_that_is_copied_over_a_used_one_is_refused() {
-    block_on(async {
-        let mut site = Site::new();
-        site.kuorum_serves("", "good").await;
-        let snapshot = site.save("good.db").await;
-        site.member.start();
-        site.member.ready().await;
-        site.member.signal("TERM");
-        site.member.exited_within(ENDED_WITHIN).expect("it stops");
-        site.sh("mv member ../used");
-        site.restore(&Subject::kuorum().binary, &snapshot, None);
-        site.sh("mv member ../restored; mv ../used member; cp -r ../restored/. member");
-        for _ in 0..2 {
-            site.refuses(Subject::kuorum(), "left from the data that a restored directory was copied over");
-        }
-        site.sh("rm -r member; cp -r ../restored member");
-        site.kuorum_serves("good", "later").await;
-        site.kuorum_serves("later", "last").await;
-    });
-}
-
-#[test]
-fn the_directory_member_has_the_only_copy() {
-    block_on(async {
-        let mut site = Site::new();
-        site.serves(Subject::etcd(), "", "of etcd").await;
-        site.kuorum_serves("of etcd", "newer").await;
-        // k3s looks for the first, and scripts copy the second.
-        assert!(site.path("member/wal").is_dir() && !site.path("member/snap/db").exists());
-        site.sh("mv member ../away");
-        site.kuorum_serves("", "of a new cluster").await;
-        site.sh("rm -r member; mv ../away member");
-        site.kuorum_serves("newer", "newest").await;
-        site.sh("rm -r member");
-        site.kuorum_serves("", "of a new cluster").await;
-    });
-}
-
-#[test]
-fn the_way_back_leads_to_the_data_that_etcd_had() {
-    block_on(async {
-        for mut site in sites() {
-            site.serves(Subject::etcd(), "", "1").await;
-            site.kuorum_serves("1", "2").await;
-            site.refuses(Subject::etcd(), "member/snap");
-            site.kuorum_serves("2", "3").await;
-            assert!(!site.member.log().contains("it is left alone"), "each file is known");
-            go_back_to_etcd(site.member.data_dir(), site.wal_dir.as_deref());
-            site.serves(Subject::etcd(), "1", "4").await;
-            site.kuorum_serves("4", "5").await;
-        }
-    });
-}
-
-#[test]
-fn data_beside_the_directory_member_moves_in() {
-    block_on(async {
-        for mut site in sites() {
-            site.serves(Subject::etcd(), "", "of etcd").await;
-            site.kuorum_serves("of etcd", "1").await;
-            site.lay_out_beside();
-            site.sh("cp -a . ../copy; rm -r kuorum member; cp -a ../copy/kuorum .; sleep 0.1; cp -a ../copy/member .");
-            site.kuorum_serves("1", "2").await;
-            assert!(!site.path("kuorum").exists() && !site.path("member/snap/db").exists());
-            site.lay_out_beside();
-            site.sh("rm -r member");
-            site.member.flags.push("--restore-from=saved.db".to_owned());
-            site.refuses(Subject::kuorum(), "this member has data here, and --restore-from names other data");
-            site.member.flags.pop();
-            site.kuorum_serves("2", "3").await;
-            assert!(site.member.log().contains("`member` has no data, but this member has some in another directory"));
-            assert!(!site.path("kuorum").exists());
-            site.kuorum_serves("3", "4").await;
-        }
-    });
-}
-
-#[test]
-fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
-    block_on(async {
-        let (mut site, etcdutl) = (Site::new(), oracle("etcdutl"));
+#[tokio::test]
+async fn each_restore_brings_its_snapshot() {
+    let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+    for mut site in sites() {
         site.kuorum_serves("", "first").await;
         let first = site.save("first.db").await;
-        site.restore(&etcdutl, &first, None);
-        site.kuorum_serves("first", "own").await;
-        site.lay_out_beside();
-        // File times count in ticks of some milliseconds.
-        site.sh("sleep 0.1");
-        site.restore(&etcdutl, &first, None);
-        for _ in 0..2 {
-            site.refuses(Subject::kuorum(), "the same snapshot was restored again");
+        site.kuorum_serves("first", "second").await;
+        let second = site.save("second.db").await;
+        for (program, snapshot, value) in [
+            (&etcdutl, &first, "first"),
+            (&etcdutl, &first, "first"),
+            (&kuorum, &second, "second"),
+            (&kuorum, &second, "second"),
+            (&etcdutl, &second, "second"),
+        ] {
+            site.restore(program, snapshot, site.wal_dir.as_deref());
+            site.kuorum_serves(value, "spoilt").await;
         }
-        site.serves(Subject::etcd(), "first", "of etcd").await;
-        site.refuses(Subject::kuorum(), "etcd has run here again since this member took its place");
-        site.sh("rm kuorum/member/predecessor");
-        site.kuorum_serves("own", "later").await;
-    });
+    }
 }
 
-#[test]
-fn directories_may_be_mount_points() {
-    block_on(async {
-        for mounted in ["member", "member/snap"] {
-            let mut site = Site::new();
-            let Some(_disk) = SmallDisk::mount(site.path(mounted), 1_024) else {
-                return eprintln!("mounting is refused: nothing was tested");
-            };
-            site.serves(Subject::etcd(), "", "1").await;
-            site.kuorum_serves("1", "2").await;
-            assert!(site.path("member/store").is_dir() && !site.path("member/snap/db").exists());
-            site.kuorum_serves("2", "3").await;
-        }
-    });
+#[tokio::test]
+async fn a_restore_that_leaves_the_old_wal_is_refused() {
+    let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+    let mut site = Site::with_wal_dir();
+    site.kuorum_serves("", "good").await;
+    let snapshot = site.save("good.db").await;
+    site.restore(&kuorum, &snapshot, site.wal_dir.as_deref());
+    site.kuorum_serves("good", "spoilt").await;
+    site.restore(&etcdutl, &snapshot, None);
+    site.refuses(Subject::kuorum(), "has the WAL of a member of Kuorum, which does not belong to this database");
+    site.restore(&kuorum, &snapshot, None);
+    site.refuses(Subject::kuorum(), "member/wal: a restore has made this WAL");
+    site.sh("rm $WAL/*; mv member/wal/* $WAL");
+    site.kuorum_serves("good", "later").await;
+}
+
+#[tokio::test]
+async fn a_restored_directory_that_is_copied_over_a_used_one_is_refused() {
+    let mut site = Site::new();
+    site.kuorum_serves("", "good").await;
+    let snapshot = site.save("good.db").await;
+    site.member.start_ready().await;
+    site.member.stop();
+    site.sh("mv member ../used");
+    site.restore(&Subject::kuorum().binary, &snapshot, None);
+    site.sh("mv member ../restored; mv ../used member; cp -r ../restored/. member");
+    for _ in 0..2 {
+        site.refuses(Subject::kuorum(), "left from the data that a restored directory was copied over");
+    }
+    site.sh("rm -r member; cp -r ../restored member");
+    site.kuorum_serves("good", "later").await;
+    site.kuorum_serves("later", "last").await;
+}
+
+#[tokio::test]
+async fn the_directory_member_has_the_only_copy() {
+    let mut site = Site::new();
+    site.serves(Subject::etcd(), "", "of etcd").await;
+    site.kuorum_serves("of etcd", "newer").await;
+    // k3s looks for the first, and scripts copy the second.
+    assert!(site.path("member/wal").is_dir() && !site.path("member/snap/db").exists());
+    site.sh("mv member ../away");
+    site.kuorum_serves("", "of a new cluster").await;
+    site.sh("rm -r member; mv ../away member");
+    site.kuorum_serves("newer", "newest").await;
+    site.sh("rm -r member");
+    site.kuorum_serves("", "of a new cluster").await;
+}
+
+#[tokio::test]
+async fn the_way_back_leads_to_the_data_that_etcd_had() {
+    for mut site in sites() {
+        site.serves(Subject::etcd(), "", "1").await;
+        site.kuorum_serves("1", "2").await;
+        site.refuses(Subject::etcd(), "member/snap");
+        site.kuorum_serves("2", "3").await;
+        assert!(!site.member.log().contains("it is left alone"), "each file is known");
+        go_back_to_etcd(site.member.data_dir(), site.wal_dir.as_deref());
+        site.serves(Subject::etcd(), "1", "4").await;
+        site.kuorum_serves("4", "5").await;
+    }
+}
+
+#[tokio::test]
+async fn data_beside_the_directory_member_moves_in() {
+    for mut site in sites() {
+        site.serves(Subject::etcd(), "", "of etcd").await;
+        site.kuorum_serves("of etcd", "1").await;
+        site.lay_out_beside();
+        site.sh("cp -a . ../copy; rm -r kuorum member; cp -a ../copy/kuorum .; sleep 0.1; cp -a ../copy/member .");
+        site.kuorum_serves("1", "2").await;
+        assert!(!site.path("kuorum").exists() && !site.path("member/snap/db").exists());
+        site.lay_out_beside();
+        site.sh("rm -r member");
+        site.member.flags.push("--restore-from=saved.db".to_owned());
+        site.refuses(Subject::kuorum(), "this member has data here, and --restore-from names other data");
+        site.member.flags.pop();
+        site.kuorum_serves("2", "3").await;
+        assert!(site.member.log().contains("`member` has no data, but this member has some in another directory"));
+        assert!(!site.path("kuorum").exists());
+        site.kuorum_serves("3", "4").await;
+    }
+}
+
+#[tokio::test]
+async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
+    let (mut site, etcdutl) = (Site::new(), oracle("etcdutl"));
+    site.kuorum_serves("", "first").await;
+    let first = site.save("first.db").await;
+    site.restore(&etcdutl, &first, None);
+    site.kuorum_serves("first", "own").await;
+    site.lay_out_beside();
+    // File times count in ticks of some milliseconds.
+    site.sh("sleep 0.1");
+    site.restore(&etcdutl, &first, None);
+    for _ in 0..2 {
+        site.refuses(Subject::kuorum(), "the same snapshot was restored again");
+    }
+    site.serves(Subject::etcd(), "first", "of etcd").await;
+    site.refuses(Subject::kuorum(), "etcd has run here again since this member took its place");
+    site.sh("rm kuorum/member/predecessor");
+    site.kuorum_serves("own", "later").await;
+}
+
+#[tokio::test]
+async fn directories_may_be_mount_points() {
+    for mounted in ["member", "member/snap"] {
+        let mut site = Site::new();
+        let Some(_disk) = SmallDisk::mount(site.path(mounted), 1_024) else {
+            return eprintln!("mounting is refused: nothing was tested");
+        };
+        site.serves(Subject::etcd(), "", "1").await;
+        site.kuorum_serves("1", "2").await;
+        assert!(site.path("member/store").is_dir() && !site.path("member/snap/db").exists());
+        site.kuorum_serves("2", "3").await;
+    }
 }
 
 /// The steps of "Roll back to etcd" in the manual, under a writer that nobody has stopped.
-#[test]
-fn the_way_back_with_the_current_data_loses_no_write() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let (mut client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::sync_channel(100_000));
-        let writer = tokio::spawn(async move {
-            for key in (0_u64..).map(|number| number.to_string()) {
-                if put(&mut client, &key, "v").await.is_ok() {
-                    acknowledge.send(key).unwrap();
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
+#[tokio::test]
+async fn the_way_back_with_the_current_data_loses_no_write() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::sync_channel(100_000));
+    let writer = tokio::spawn(async move {
+        for key in (0_u64..).map(|number| number.to_string()) {
+            if client.put(&key, "v").await.is_ok() {
+                acknowledge.send(key).unwrap();
             }
-        });
-        let mut keys = Vec::new();
-        while keys.len() < 20 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            keys.extend(acknowledged.try_iter());
-        }
-        let ports = Vec::from_iter(cluster.members.iter().map(|member| member.client_port));
-        for member in &mut cluster.members {
-            member.kill();
-            member.client_port = free_ports().0;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        cluster.start().await;
-        let file = cluster.members[0].home().join("last.db");
-        assert!(etcdctl(&cluster.members[0].endpoint(), &["snapshot", "save", file.to_str().unwrap()]).success);
-        for (member, port) in cluster.members.iter_mut().zip(ports) {
-            member.kill();
-            fs::rename(member.data_dir(), member.home().join("kuorum")).unwrap();
-            let mut restore = Command::new(oracle("etcdutl"));
-            restore.args(["snapshot", "restore"]).arg(&file).arg("--data-dir").arg(member.data_dir());
-            restore.args(["--name", &member.name, "--initial-advertise-peer-urls", &member.peer_url()]);
-            let output = restore
-                .args(member.flags.iter().filter(|flag| flag.starts_with("--initial-cluster=")))
-                .output()
-                .unwrap();
-            assert!(output.status.success(), "{output:?}");
-            (member.subject, member.client_port) = (Subject::etcd(), port);
-        }
-        cluster.start().await;
-        writer.abort();
-        let mut client = cluster.client(0);
-        for key in keys.into_iter().chain(acknowledged.try_iter()) {
-            assert_eq!(get(&mut client, &key, false).await.unwrap(), "v", "{key}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
+    let mut keys = Vec::new();
+    while keys.len() < 20 {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        keys.extend(acknowledged.try_iter());
+    }
+    let ports = Vec::from_iter(cluster.members.iter().map(|member| member.client_port));
+    for member in &mut cluster.members {
+        member.kill();
+        member.client_port = free_ports().0;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    cluster.start().await;
+    let file = save(&cluster.members[0].endpoint(), cluster.members[0].home(), "last.db");
+    for (member, port) in cluster.members.iter_mut().zip(ports) {
+        member.kill();
+        fs::rename(member.data_dir(), member.home().join("kuorum")).unwrap();
+        let mut restore = Command::new(oracle("etcdutl"));
+        restore.args(["snapshot", "restore"]).arg(&file).arg("--data-dir").arg(member.data_dir());
+        restore.args(["--name", &member.name, "--initial-advertise-peer-urls", &member.peer_url()]);
+        let output =
+            restore.args(member.flags.iter().filter(|flag| flag.starts_with("--initial-cluster="))).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        (member.subject, member.client_port) = (Subject::etcd(), port);
+    }
+    cluster.start().await;
+    writer.abort();
+    let mut client = cluster.client(0);
+    for key in keys.into_iter().chain(acknowledged.try_iter()) {
+        assert_eq!(get(&mut client, &key, false).await.unwrap(), "v", "{key}");
+    }
 }

@@ -11,83 +11,65 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, get, put};
+use crate::get;
 
 /// Clients that write while certificates change.
 const CLIENTS: usize = 8;
 /// A member polls its certificate files each second.
 const SEEN_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
-/// An untrusted member is refused at once, and again on every retry.
-const REFUSED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Waits until a log has this line.
-fn says(member: &Member, words: &str) {
-    let deadline = Deadline::after(REFUSED_WITHIN);
-    while !member.log().lines().any(|line| line.contains(words)) {
-        assert!(!deadline.has_passed(), "no line has {words:?}\n{}", member.log_tail());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-#[test]
-fn members_with_certificates_elect_fail_over_and_serve() {
+#[tokio::test]
+async fn members_with_certificates_elect_fail_over_and_serve() {
     let home = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(home.path(), "ca"));
-    block_on(async {
-        let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &secured);
-        cluster.start().await;
-        put(&mut cluster.client(0), "a", "1").await.unwrap();
-        let leader = cluster.leader().await;
-        cluster.members[leader].kill();
-        let heir = cluster.leader().await;
-        assert_ne!(heir, leader);
-        put(&mut cluster.client(heir), "a", "2").await.unwrap();
-        cluster.members[leader].start();
-        cluster.members[leader].ready().await;
-        assert_eq!(get(&mut cluster.client(leader), "a", false).await.unwrap(), "2");
-        cluster.aligned().await;
-    });
+    let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &secured);
+    cluster.start().await;
+    cluster.client(0).put("a", "1").await.unwrap();
+    let leader = cluster.leader().await;
+    cluster.members[leader].kill();
+    let heir = cluster.leader().await;
+    assert_ne!(heir, leader);
+    cluster.client(heir).put("a", "2").await.unwrap();
+    cluster.members[leader].start_ready().await;
+    assert_eq!(get(&mut cluster.client(leader), "a", false).await.unwrap(), "2");
+    cluster.aligned().await;
 }
 
-#[test]
-fn members_with_certificates_of_their_own_making_find_each_other() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--peer-auto-tls"]);
-        for member in &mut cluster.members {
-            let url = member.peer_url().replace("http://", "https://");
-            member.flags.push(format!("--listen-peer-urls={url}"));
-            member.flags.push(format!("--initial-advertise-peer-urls={url}"));
-            let list = member.flags.iter_mut().find(|flag| flag.starts_with("--initial-cluster=")).unwrap();
-            *list = list.replace("http://", "https://");
-        }
-        cluster.start().await;
-        put(&mut cluster.client(0), "a", "1").await.unwrap();
-        cluster.aligned().await;
-    });
+#[tokio::test]
+async fn members_with_certificates_of_their_own_making_find_each_other() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--peer-auto-tls"]);
+    for member in &mut cluster.members {
+        let url = member.peer_url().replace("http://", "https://");
+        member.flags.push(format!("--listen-peer-urls={url}"));
+        member.flags.push(format!("--initial-advertise-peer-urls={url}"));
+        let list = member.flags.iter_mut().find(|flag| flag.starts_with("--initial-cluster=")).unwrap();
+        *list = list.replace("http://", "https://");
+    }
+    cluster.start().await;
+    cluster.client(0).put("a", "1").await.unwrap();
+    cluster.aligned().await;
 }
 
-#[test]
-fn a_member_of_another_authority_is_kept_out_and_named() {
+#[tokio::test]
+async fn a_member_of_another_authority_is_kept_out_and_named() {
     let home = tempfile::tempdir().unwrap();
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(home.path(), name));
     let secured = Secured::by(&ours);
-    block_on(async {
-        let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &secured);
-        // This member trusts the others, but they do not trust it.
-        let stranger = Secured { member: other.sign("stranger", Holder::Member), ..secured.clone() };
-        cluster.members[2].secured = Some(stranger);
-        for member in &mut cluster.members {
-            member.start();
-        }
-        cluster.members[0].ready().await;
-        cluster.members[1].ready().await;
-        put(&mut cluster.client(0), "a", "1").await.unwrap();
-        let leader = cluster.leader().await;
-        says(&cluster.members[leader], "rejected connection on peer endpoint");
-        says(&cluster.members[leader], "CN=stranger");
-        says(&cluster.members[2], "refuses the connection: remote error: tls: unknown certificate authority");
-    });
+    let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &secured);
+    // This member trusts the others, but they do not trust it.
+    let untrusted = Secured { member: other.sign("stranger", Holder::Member), ..secured.clone() };
+    cluster.members[2].secured = Some(untrusted);
+    for member in &mut cluster.members {
+        member.start();
+    }
+    cluster.members[0].ready().await;
+    cluster.members[1].ready().await;
+    cluster.client(0).put("a", "1").await.unwrap();
+    let leader = cluster.leader().await;
+    cluster.members[leader].wait_for_log("rejected connection on peer endpoint");
+    cluster.members[leader].wait_for_log("CN=stranger");
+    cluster.members[2].wait_for_log("refuses the connection: remote error: tls: unknown certificate authority");
 }
 
 /// A client that writes without pause, over one long-lived connection and over new ones. Counts its rounds, and stops when
@@ -98,7 +80,7 @@ async fn writes(endpoint: &str, shown: &RefCell<Secured>, number: usize, rounds:
     while !ends.get() {
         let mut new = connect();
         for client in [&mut standing, &mut new] {
-            let outcome = put(client, &format!("key-{number}"), &rounds.get().to_string()).await;
+            let outcome = client.put(&format!("key-{number}"), &rounds.get().to_string()).await;
             outcome.unwrap_or_else(|status| panic!("round {} of client {number}: {status}", rounds.get()));
         }
         rounds.set(rounds.get() + 1);
@@ -128,8 +110,8 @@ async fn all_look_again(members: &[Member], shown: &Secured, lets_in: bool) {
     }
 }
 
-#[test]
-fn certificates_and_authorities_change_and_no_request_fails() {
+#[tokio::test]
+async fn certificates_and_authorities_change_and_no_request_fails() {
     let home = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| Authority::new(home.path(), name));
     let (by_old, by_new) = (Secured::by(&old), Secured::by(&new));
@@ -145,49 +127,45 @@ fn certificates_and_authorities_change_and_no_request_fails() {
     let both = home.path().join("both.pem");
     replace(&both, &[&old.file, &new.file]);
     let of_clients = |secured: &Secured| Secured { authorities: both.clone(), ..secured.clone() };
-    block_on(async {
-        let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &in_use);
-        for member in &mut cluster.members {
-            member.start();
+    let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &in_use);
+    for member in &mut cluster.members {
+        member.start();
+    }
+    let endpoints: Vec<String> = cluster.members.iter().map(Member::endpoint).collect();
+    for endpoint in &endpoints {
+        let client = Client::over(of_clients(&by_old).channel(endpoint));
+        while !client.has_leader().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let endpoints: Vec<String> = cluster.members.iter().map(Member::endpoint).collect();
-        for endpoint in &endpoints {
-            let client = Client::over(of_clients(&by_old).channel(endpoint));
-            while !client.has_leader().await {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-        let (shown, ends) = (RefCell::new(of_clients(&by_old)), Cell::new(false));
-        let rounds = [const { Cell::new(0) }; CLIENTS];
-        let clients = rounds
-            .iter()
-            .enumerate()
-            .map(|(number, rounds)| writes(&endpoints[number % endpoints.len()], &shown, number, rounds, &ends));
-        let renewal = async {
-            all_write(&rounds).await;
-            replace(&in_use.authorities, &[&old.file, &new.file]);
-            all_look_again(&cluster.members, &of_clients(&by_new), true).await;
-            all_write(&rounds).await;
-            use_member(&by_new);
-            shown.replace(of_clients(&by_new));
-            // This client trusts only the new CA.
-            all_look_again(&cluster.members, &by_new, true).await;
-            all_write(&rounds).await;
-            replace(&in_use.authorities, &[&new.file]);
-            all_look_again(&cluster.members, &of_clients(&by_old), false).await;
-            all_write(&rounds).await;
-            ends.set(true);
-        };
-        tokio::join!(futures::future::join_all(clients), renewal);
-        // The old CA is no longer accepted, and members authenticate each other with the new one.
-        assert!(put(&mut Client::over(of_clients(&by_old).channel(&endpoints[0])), "a", "1").await.is_err());
-        for member in &mut cluster.members {
-            member.secured = Some(Secured { client: by_new.client.clone(), ..in_use.clone() });
-        }
-        let leader = cluster.leader().await;
-        cluster.members[leader].kill();
-        cluster.members[leader].start();
-        cluster.members[leader].ready().await;
-        cluster.aligned().await;
-    });
+    }
+    let (shown, ends) = (RefCell::new(of_clients(&by_old)), Cell::new(false));
+    let rounds = [const { Cell::new(0) }; CLIENTS];
+    let clients = rounds
+        .iter()
+        .enumerate()
+        .map(|(number, rounds)| writes(&endpoints[number % endpoints.len()], &shown, number, rounds, &ends));
+    let renewal = async {
+        all_write(&rounds).await;
+        replace(&in_use.authorities, &[&old.file, &new.file]);
+        all_look_again(&cluster.members, &of_clients(&by_new), true).await;
+        all_write(&rounds).await;
+        use_member(&by_new);
+        shown.replace(of_clients(&by_new));
+        // This client trusts only the new CA.
+        all_look_again(&cluster.members, &by_new, true).await;
+        all_write(&rounds).await;
+        replace(&in_use.authorities, &[&new.file]);
+        all_look_again(&cluster.members, &of_clients(&by_old), false).await;
+        all_write(&rounds).await;
+        ends.set(true);
+    };
+    tokio::join!(futures::future::join_all(clients), renewal);
+    // The old CA is no longer accepted, and members authenticate each other with the new one.
+    assert!(Client::over(of_clients(&by_old).channel(&endpoints[0])).put("a", "1").await.is_err());
+    for member in &mut cluster.members {
+        member.secured = Some(Secured { client: by_new.client.clone(), ..in_use.clone() });
+    }
+    let leader = cluster.leader().await;
+    cluster.members[leader].restart().await;
+    cluster.aligned().await;
 }

@@ -16,9 +16,9 @@ use kuorum_tests::subject::Subject;
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use crate::damage::rebuild;
-use crate::strangers::{FORWARD, frame, greet, says};
-use crate::{block_on, get, put};
+use crate::corruption::rebuild;
+use crate::get;
+use crate::unknown_peers::{FORWARD, frame, greet};
 
 const OLD: &str = "--max-feature-level=0";
 /// Lets members be added and rebuilt without five seconds of good health.
@@ -67,139 +67,128 @@ fn refuses(member: &mut Member, flags: &[&str], words: &str) {
     assert!(last.contains(words) && !last.contains("corrupt"), "{last}");
 }
 
-#[test]
-fn a_new_or_restored_member_serves_at_the_highest_level_and_names_its_build() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let status = upgrade(&member, "status").json();
-        assert_eq!((&status["level"], &status["can_finalize"], is_fenced(&member)), (&json!(4), &json!(false), true));
-        assert_eq!(upgrade(&member, "finalize").json(), json!({ "previous_level": 4, "level": 4 }));
-        let commit = status["members"][0]["commit"].as_str().unwrap();
-        assert!(run_with(&[], &["--version"]).out.contains(&format!("\nGit SHA: {commit}\n")));
-        assert!(member.log().contains(&format!("\"git-sha\":\"{commit}\"")));
-        let metrics = kuorum_tests::plugin_command::metrics(&member);
-        assert!(metrics.contains(&format!("commit=\"{commit}\"")) && metrics.contains("\nkuorum_feature_level 4\n"));
+#[tokio::test]
+async fn a_new_or_restored_member_serves_at_the_highest_level_and_names_its_build() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let status = upgrade(&member, "status").json();
+    assert_eq!((&status["level"], &status["can_finalize"], is_fenced(&member)), (&json!(4), &json!(false), true));
+    assert_eq!(upgrade(&member, "finalize").json(), json!({ "previous_level": 4, "level": 4 }));
+    let commit = status["members"][0]["commit"].as_str().unwrap();
+    assert!(run_with(&[], &["--version"]).out.contains(&format!("\nGit SHA: {commit}\n")));
+    assert!(member.log().contains(&format!("\"git-sha\":\"{commit}\"")));
+    let metrics = kuorum_tests::plugin_command::metrics(&member);
+    assert!(metrics.contains(&format!("commit=\"{commit}\"")) && metrics.contains("\nkuorum_feature_level 4\n"));
 
-        let file = member.home().join("snapshot.db").display().to_string();
-        assert!(etcdctl(&member.endpoint(), &["snapshot", "save", &file]).success);
-        for (flags, level) in [(&[][..], 4), (&["--max-feature-level=1"], 1), (&[OLD], 0)] {
-            let restore = format!("--restore-from={file}");
-            let restored = Member::started(&Subject::kuorum(), &[&[restore.as_str()], flags].concat()).await;
-            assert_eq!(upgrade(&restored, "status").json()["level"], level);
-        }
-    });
+    let file = member.home().join("snapshot.db").display().to_string();
+    assert!(etcdctl(&member.endpoint(), &["snapshot", "save", &file]).success);
+    for (flags, level) in [(&[][..], 4), (&["--max-feature-level=1"], 1), (&[OLD], 0)] {
+        let restore = format!("--restore-from={file}");
+        let restored = Member::started(&Subject::kuorum(), &[&[restore.as_str()], flags].concat()).await;
+        assert_eq!(upgrade(&restored, "status").json()["level"], level);
+    }
 }
 
-#[test]
-fn a_takeover_stays_at_level_0_until_root_finalizes() {
-    block_on(async {
-        let mut member = Member::started(&Subject::etcd(), &[]).await;
-        for command in ["user add root:secret", "user add reader:secret", "user grant-role root root", "auth enable"] {
-            assert!(etcdctl(&member.endpoint(), &command.split(' ').collect::<Vec<_>>()).success);
-        }
-        // etcd logs this read.
-        assert!(etcdctl(&member.endpoint(), &["--user=root:secret", "user", "list"]).success);
-        member.subject = Subject::kuorum();
-        restart(&mut member, &[]);
-        let endpoint = member.endpoint();
-        let run = |user, command| {
-            run_with(&[("KUORUM_USER", user)], &["upgrade", command, "--endpoints", &endpoint, "--output", "json"])
-        };
-        let deadline = Deadline::after(DONE_WITHIN);
-        while run("root:secret", "status").code != 0 {
-            assert!(!deadline.has_passed(), "{}", member.log_tail());
-        }
-        assert!(run("reader:secret", "finalize").refusal().contains("permission denied"));
-        assert!(!is_fenced(&member) && !member.log().contains("not a valid command"));
-        assert_eq!(run("root:secret", "finalize").json(), json!({ "previous_level": 0, "level": 4 }));
-        assert!(is_fenced(&member));
-    });
+#[tokio::test]
+async fn a_takeover_stays_at_level_0_until_root_finalizes() {
+    let mut member = Member::started(&Subject::etcd(), &[]).await;
+    for command in ["user add root:secret", "user add reader:secret", "user grant-role root root", "auth enable"] {
+        assert!(etcdctl(&member.endpoint(), &command.split(' ').collect::<Vec<_>>()).success);
+    }
+    // etcd logs this read.
+    assert!(etcdctl(&member.endpoint(), &["--user=root:secret", "user", "list"]).success);
+    member.subject = Subject::kuorum();
+    restart(&mut member, &[]);
+    let endpoint = member.endpoint();
+    let run = |user, command| {
+        run_with(&[("KUORUM_USER", user)], &["upgrade", command, "--endpoints", &endpoint, "--output", "json"])
+    };
+    let deadline = Deadline::after(DONE_WITHIN);
+    while run("root:secret", "status").code != 0 {
+        assert!(!deadline.has_passed(), "{}", member.log_tail());
+    }
+    assert!(run("reader:secret", "finalize").refusal().contains("permission denied"));
+    assert!(!is_fenced(&member) && !member.log().contains("not a valid command"));
+    assert_eq!(run("root:secret", "finalize").json(), json!({ "previous_level": 0, "level": 4 }));
+    assert!(is_fenced(&member));
 }
 
-#[test]
-fn finalizing_waits_for_every_member_and_then_keeps_old_builds_out() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[QUICK, "--rebuild-if-damaged"]);
-        cluster.members[2].flags.push(OLD.to_owned());
-        cluster.start().await;
-        put(&mut cluster.client(2), "k", "mixed").await.unwrap();
-        assert!(upgrade(&cluster.members[0], "finalize").refusal().contains("accepts feature levels up to 0"));
-        cluster.members[2].kill();
-        let refused = upgrade(&cluster.members[0], "finalize");
-        assert!(refused.refusal().contains("member n3 (") && refused.err.contains("is unreachable"), "{refused:?}");
+#[tokio::test]
+async fn finalizing_waits_for_every_member_and_then_keeps_old_builds_out() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[QUICK, "--rebuild-if-damaged"]);
+    cluster.members[2].flags.push(OLD.to_owned());
+    cluster.start().await;
+    cluster.client(2).put("k", "mixed").await.unwrap();
+    assert!(upgrade(&cluster.members[0], "finalize").refusal().contains("accepts feature levels up to 0"));
+    cluster.members[2].kill();
+    let refused = upgrade(&cluster.members[0], "finalize");
+    assert!(refused.refusal().contains("member n3 (") && refused.err.contains("is unreachable"), "{refused:?}");
 
-        // Founders of mixed builds leave the decision to the operator.
-        restart(&mut cluster.members[2], &[]);
-        cluster.members[2].ready().await;
-        assert_eq!(reports(&cluster.members[2], &[0, 0, 0])["can_finalize"], true);
-        assert!(!cluster.members.iter().any(is_fenced));
+    // Founders of mixed builds leave the decision to the operator.
+    restart(&mut cluster.members[2], &[]);
+    cluster.members[2].ready().await;
+    assert_eq!(reports(&cluster.members[2], &[0, 0, 0])["can_finalize"], true);
+    assert!(!cluster.members.iter().any(is_fenced));
 
-        // One member can't write its fence, so the others stay between the two steps.
-        let obstacle = cluster.members[1].data_dir().join("member/lock.new");
-        std::fs::write(&obstacle, "").unwrap();
-        assert!(upgrade(&cluster.members[0], "finalize").refusal().contains("has not marked its data directory"));
-        std::fs::remove_file(obstacle).unwrap();
-        cluster.members.iter_mut().for_each(Member::kill);
-        cluster.start().await;
-        assert!(reports(&cluster.members[0], &[0, 0, 0])["next"].as_str().unwrap().contains("interrupted"));
-        assert_eq!(upgrade(&cluster.members[1], "finalize").json(), json!({ "previous_level": 0, "level": 4 }));
-        reports(&cluster.members[2], &[4, 4, 4]);
+    // One member can't write its fence, so the others stay between the two steps.
+    let obstacle = cluster.members[1].data_dir().join("member/lock.new");
+    std::fs::write(&obstacle, "").unwrap();
+    assert!(upgrade(&cluster.members[0], "finalize").refusal().contains("has not marked its data directory"));
+    std::fs::remove_file(obstacle).unwrap();
+    cluster.kill();
+    cluster.start().await;
+    assert!(reports(&cluster.members[0], &[0, 0, 0])["next"].as_str().unwrap().contains("interrupted"));
+    assert_eq!(upgrade(&cluster.members[1], "finalize").json(), json!({ "previous_level": 0, "level": 4 }));
+    reports(&cluster.members[2], &[4, 4, 4]);
 
-        refuses(&mut cluster.members[2], &[OLD], "needs feature level 4");
-        let newer = cluster.members[2].data_dir().join("member/lock/level-99");
-        std::fs::write(&newer, "").unwrap();
-        refuses(&mut cluster.members[2], &[], "needs feature level 99");
-        std::fs::remove_file(newer).unwrap();
-        restart(&mut cluster.members[2], &["--force-new-cluster"]);
-        assert_eq!(get(&mut cluster.members[2].ready().await, "k", false).await.unwrap(), "mixed");
-        reports(&cluster.members[2], &[4]);
-    });
+    refuses(&mut cluster.members[2], &[OLD], "needs feature level 4");
+    let newer = cluster.members[2].data_dir().join("member/lock/level-99");
+    std::fs::write(&newer, "").unwrap();
+    refuses(&mut cluster.members[2], &[], "needs feature level 99");
+    std::fs::remove_file(newer).unwrap();
+    restart(&mut cluster.members[2], &["--force-new-cluster"]);
+    assert_eq!(get(&mut cluster.members[2].ready().await, "k", false).await.unwrap(), "mixed");
+    reports(&cluster.members[2], &[4]);
 }
 
-#[test]
-fn the_last_founder_raises_the_level_and_later_members_are_fenced() {
-    block_on(async {
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[QUICK, LAX]);
-        cluster.members[..2].iter_mut().for_each(Member::start);
-        cluster.members[0].ready().await;
-        assert!(!is_fenced(&cluster.members[0]));
-        cluster.members[2].start();
-        reports(&cluster.members[0], &[4, 4, 4]);
+#[tokio::test]
+async fn the_last_founder_raises_the_level_and_later_members_are_fenced() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[QUICK, LAX]);
+    cluster.members[..2].iter_mut().for_each(Member::start);
+    cluster.members[0].ready().await;
+    assert!(!is_fenced(&cluster.members[0]));
+    cluster.members[2].start();
+    reports(&cluster.members[0], &[4, 4, 4]);
 
-        let joining = cluster.joining(&Subject::kuorum(), &[OLD]);
-        let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: true };
-        cluster.client(0).cluster.member_add(add).await.unwrap();
-        cluster.members[joining].start();
-        for number in [0, joining] {
-            says(&cluster.members[number], "knows feature levels up to 0, and the cluster is finalized at level 4");
-        }
-        assert!(!is_fenced(&cluster.members[joining]));
-        restart(&mut cluster.members[joining], &[]);
-        reports(&cluster.members[0], &[4, 4, 4, 4]);
-        assert!(is_fenced(&cluster.members[joining]));
+    let joining = cluster.joining(&Subject::kuorum(), &[OLD]);
+    let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: true };
+    cluster.client(0).cluster.member_add(add).await.unwrap();
+    cluster.members[joining].start();
+    for number in [0, joining] {
+        cluster.members[number].wait_for_log("knows feature levels up to 0, and the cluster is finalized at level 4");
+    }
+    assert!(!is_fenced(&cluster.members[joining]));
+    restart(&mut cluster.members[joining], &[]);
+    reports(&cluster.members[0], &[4, 4, 4, 4]);
+    assert!(is_fenced(&cluster.members[joining]));
 
-        cluster.members[joining].kill();
-        rebuild(&cluster.members[joining]);
-        let member_dir = cluster.members[joining].data_dir().join("member");
-        assert!(is_fenced(&cluster.members[joining]) && !member_dir.join("store").exists());
-    });
+    cluster.members[joining].kill();
+    rebuild(&cluster.members[joining]);
+    let member_dir = cluster.members[joining].data_dir().join("member");
+    assert!(is_fenced(&cluster.members[joining]) && !member_dir.join("store").exists());
 }
 
-#[test]
-fn no_forwarded_proposal_stops_the_cluster() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[]).await;
-        let header =
-            member.client().maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().header.unwrap();
-        let level = Some(Box::new(LevelCommand { level: 99, confirmed: vec![header.member_id] }));
-        let raise = Some(pb::RequestHeader { level, ..pb::RequestHeader::default() });
-        let raise = pb::InternalRaftRequest { header: raise, ..pb::InternalRaftRequest::default() }.encode_to_vec();
-        for (entry, words) in [(vec![12 << 3, 0], "this version does not know"), (raise, "to feature level 99")] {
-            let length = u32::try_from(entry.len()).unwrap().to_le_bytes();
-            let mut connection = greet(&member, header.cluster_id, 7, header.member_id, &member.peer_url());
-            connection.write_all(&frame(FORWARD, &[&[0; 9][..], &length, &entry].concat())).unwrap();
-            says(&member, words);
-        }
-        put(&mut member.client(), "k", "v").await.unwrap();
-    });
+#[tokio::test]
+async fn no_forwarded_proposal_stops_the_cluster() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let header = member.client().status().await.header.unwrap();
+    let level = Some(Box::new(LevelCommand { level: 99, confirmed: vec![header.member_id] }));
+    let raise = Some(pb::RequestHeader { level, ..pb::RequestHeader::default() });
+    let raise = pb::InternalRaftRequest { header: raise, ..pb::InternalRaftRequest::default() }.encode_to_vec();
+    for (entry, words) in [(vec![12 << 3, 0], "this version does not know"), (raise, "to feature level 99")] {
+        let length = u32::try_from(entry.len()).unwrap().to_le_bytes();
+        let mut connection = greet(&member, header.cluster_id, 7, header.member_id, &member.peer_url());
+        connection.write_all(&frame(FORWARD, &[&[0; 9][..], &length, &entry].concat())).unwrap();
+        member.wait_for_log(words);
+    }
+    member.client().put("k", "v").await.unwrap();
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb::{self as pb, request_op::Request};
 use kuorum_tests::clock::Stopwatch;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::etcdctl::save;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 
-use crate::block_on;
-use crate::snapshot::{done, kuorum, restore_flags, save, words};
+use crate::snapshot::{done, kuorum, restore_flags, words};
 
 /// Does some work once. Returns random times that are shorter than it took.
 async fn moments_of(work: impl AsyncFnOnce()) -> Vec<Duration> {
@@ -41,13 +42,10 @@ async fn kill_while_it_starts(moment: Duration, member: &mut Member) {
 
 /// Writes some megabytes. Returns their [`hash`].
 async fn fill(member: &Member) -> (i64, u32) {
-    let mut client = member.client();
+    let client = member.client();
     for round in 0..30 {
-        let put = |number| {
-            let (key, value) = (format!("{}/{number}", round % 20).into(), vec![round; 1_000].into());
-            pb::RequestOp { request: Some(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })) }
-        };
-        client.kv.txn(pb::TxnRequest { success: (0..100).map(put).collect(), ..Default::default() }).await.unwrap();
+        let put = |number| Request::RequestPut(kv::put(format!("{}/{number}", round % 20), vec![round; 1_000]));
+        client.commit((0..100).map(put)).await;
     }
     hash(member).await
 }
@@ -55,116 +53,107 @@ async fn fill(member: &Member) -> (i64, u32) {
 /// The newest revision, and the hash of the history.
 async fn hash(member: &Member) -> (i64, u32) {
     let mut client = member.client();
-    client.kv.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();
-    let answer = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+    client.kv.range(kv::get("a")).await.unwrap();
+    let answer = client.hash_kv(0).await;
     (answer.hash_revision, answer.hash)
 }
 
 async fn start(member: &mut Member) -> (i64, u32) {
-    member.start();
-    member.ready().await;
+    member.start_ready().await;
     hash(member).await
 }
 
-#[test]
-fn a_snapshot_is_whole_or_not_there() {
-    block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
-        let expected = fill(&member).await;
-        let (file, endpoint) = (member.home().join("saved.db"), member.endpoint());
-        let save = ["snapshot", "save", file.to_str().unwrap(), "--endpoints", &endpoint];
-        let verify = || done(kuorum(&["snapshot", "verify", file.to_str().unwrap()]));
-        for (round, moment) in moments_of(async || drop(done(kuorum(&save)))).await.into_iter().enumerate() {
-            std::fs::remove_file(&file).unwrap();
-            let mut saving = begin(&save);
-            if round % 2 == 0 {
-                tokio::time::sleep(moment).await;
-                member.kill();
-                saving.wait().unwrap();
-                assert_eq!(start(&mut member).await, expected);
-            } else {
-                kill_after(moment, saving).await;
-            }
-            if !file.exists() {
-                done(kuorum(&save));
-            }
-            verify();
-        }
-    });
-}
-
-#[test]
-fn a_restore_is_done_again() {
-    block_on(async {
-        let source = Member::started(&Subject::kuorum(), &[]).await;
-        let expected = fill(&source).await;
-        let file = save(&source.endpoint(), source.home(), "saved.db");
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let flags = restore_flags(&member, &file);
-        for moment in moments_of(async || drop(done(kuorum(&words(&flags))))).await {
-            std::fs::remove_dir_all(member.data_dir()).unwrap();
-            kill_after(moment, begin(&words(&flags))).await;
-            // The retry is refused if the first attempt completed. The member must start either way.
-            let again = kuorum(&words(&flags));
-            assert!(again.success || again.stderr.contains("not empty"), "{again:?}");
+#[tokio::test]
+async fn a_snapshot_is_whole_or_not_there() {
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let expected = fill(&member).await;
+    let (file, endpoint) = (member.home().join("saved.db"), member.endpoint());
+    let save = ["snapshot", "save", file.to_str().unwrap(), "--endpoints", &endpoint];
+    let verify = || done(kuorum(&["snapshot", "verify", file.to_str().unwrap()]));
+    for (round, moment) in moments_of(async || drop(done(kuorum(&save)))).await.into_iter().enumerate() {
+        std::fs::remove_file(&file).unwrap();
+        let mut saving = begin(&save);
+        if round % 2 == 0 {
+            tokio::time::sleep(moment).await;
+            member.kill();
+            saving.wait().unwrap();
             assert_eq!(start(&mut member).await, expected);
-            member.kill();
+        } else {
+            kill_after(moment, saving).await;
         }
-    });
+        if !file.exists() {
+            done(kuorum(&save));
+        }
+        verify();
+    }
 }
 
-#[test]
-fn the_data_of_an_etcd_is_taken_at_the_next_start() {
-    block_on(async {
-        let mut in_place = Member::started(&Subject::etcd(), &[]).await;
-        let expected = fill(&in_place).await;
+#[tokio::test]
+async fn a_restore_is_done_again() {
+    let source = Member::started(&Subject::kuorum(), &[]).await;
+    let expected = fill(&source).await;
+    let file = save(&source.endpoint(), source.home(), "saved.db");
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let flags = restore_flags(&member, &file);
+    for moment in moments_of(async || drop(done(kuorum(&words(&flags))))).await {
+        std::fs::remove_dir_all(member.data_dir()).unwrap();
+        kill_after(moment, begin(&words(&flags))).await;
+        // The retry is refused if the first attempt completed. The member must start either way.
+        let again = kuorum(&words(&flags));
+        assert!(again.success || again.stderr.contains("not empty"), "{again:?}");
+        assert_eq!(start(&mut member).await, expected);
+        member.kill();
+    }
+}
+
+#[tokio::test]
+async fn the_data_of_an_etcd_is_taken_at_the_next_start() {
+    let mut in_place = Member::started(&Subject::etcd(), &[]).await;
+    let expected = fill(&in_place).await;
+    in_place.kill();
+    in_place.subject = Subject::kuorum();
+    let from = format!("--restore-from={}", in_place.data_dir().display());
+    let mut elsewhere = Member::new(&Subject::kuorum(), &[&from]);
+    for moment in moments_of(async || assert_eq!(start(&mut elsewhere).await, expected)).await {
+        elsewhere.kill();
+        std::fs::remove_dir_all(elsewhere.data_dir().join("member")).unwrap();
+        kill_while_it_starts(moment, &mut elsewhere).await;
+        assert_eq!(start(&mut elsewhere).await, expected);
+    }
+    let (member_dir, used) = (in_place.data_dir().join("member"), in_place.home().join("used"));
+    for moment in moments_of(async || assert_eq!(start(&mut in_place).await, expected)).await {
         in_place.kill();
-        in_place.subject = Subject::kuorum();
-        let from = format!("--restore-from={}", in_place.data_dir().display());
-        let mut elsewhere = Member::new(&Subject::kuorum(), &[&from]);
-        for moment in moments_of(async || assert_eq!(start(&mut elsewhere).await, expected)).await {
-            elsewhere.kill();
-            std::fs::remove_dir_all(elsewhere.data_dir().join("member")).unwrap();
-            kill_while_it_starts(moment, &mut elsewhere).await;
-            assert_eq!(start(&mut elsewhere).await, expected);
-        }
-        let (member_dir, used) = (in_place.data_dir().join("member"), in_place.home().join("used"));
-        for moment in moments_of(async || assert_eq!(start(&mut in_place).await, expected)).await {
-            in_place.kill();
-            std::fs::rename(&member_dir, &used).unwrap();
-            std::fs::rename(used.join("before-takeover"), &member_dir).unwrap();
-            std::fs::remove_dir_all(&used).unwrap();
-            kill_while_it_starts(moment, &mut in_place).await;
-            assert_eq!(start(&mut in_place).await, expected);
-        }
-    });
+        std::fs::rename(&member_dir, &used).unwrap();
+        std::fs::rename(used.join("before-takeover"), &member_dir).unwrap();
+        std::fs::remove_dir_all(&used).unwrap();
+        kill_while_it_starts(moment, &mut in_place).await;
+        assert_eq!(start(&mut in_place).await, expected);
+    }
 }
 
-#[test]
-fn a_rebuild_goes_on() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let expected = fill(&cluster.members[0]).await;
-        let number = cluster.follower().await;
-        let member = &mut cluster.members[number];
-        let flags = member.arguments();
-        let rebuild: Vec<&str> =
-            ["member", "rebuild"].into_iter().chain(flags.iter().flat_map(|flag| flag.to_str())).collect();
+#[tokio::test]
+async fn a_rebuild_goes_on() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let expected = fill(&cluster.members[0]).await;
+    let number = cluster.follower().await;
+    let member = &mut cluster.members[number];
+    let flags = member.arguments();
+    let rebuild: Vec<&str> =
+        ["member", "rebuild"].into_iter().chain(flags.iter().flat_map(|flag| flag.to_str())).collect();
+    member.kill();
+    // The first one may wait for a cluster that has only just begun.
+    done(kuorum(&rebuild));
+    let of_start = moments_of(async || assert_eq!(start(member).await, expected)).await;
+    member.kill();
+    let of_command = moments_of(async || drop(done(kuorum(&rebuild)))).await;
+    start(member).await;
+    for (in_command, in_start) in of_command.into_iter().zip(of_start) {
         member.kill();
-        // The first one may wait for a cluster that has only just begun.
+        kill_after(in_command, begin(&rebuild)).await;
         done(kuorum(&rebuild));
-        let of_start = moments_of(async || assert_eq!(start(member).await, expected)).await;
-        member.kill();
-        let of_command = moments_of(async || drop(done(kuorum(&rebuild)))).await;
-        start(member).await;
-        for (in_command, in_start) in of_command.into_iter().zip(of_start) {
-            member.kill();
-            kill_after(in_command, begin(&rebuild)).await;
-            done(kuorum(&rebuild));
-            kill_while_it_starts(in_start, member).await;
-            assert_eq!(start(member).await, expected);
-            let listed = member.client().cluster.member_list(pb::MemberListRequest { linearizable: true }).await;
-            assert_eq!(listed.unwrap().into_inner().members.len(), 3);
-        }
-    });
+        kill_while_it_starts(in_start, member).await;
+        assert_eq!(start(member).await, expected);
+        let listed = member.client().cluster.member_list(pb::MemberListRequest { linearizable: true }).await;
+        assert_eq!(listed.unwrap().into_inner().members.len(), 3);
+    }
 }

@@ -12,12 +12,11 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_tests::client::Client;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 use pb::request_op::Request;
-
-use crate::block_on;
 
 const ROUNDS_VARIABLE: &str = "KUORUM_KILL_ROUNDS";
 const ROUNDS: u64 = 20;
@@ -56,16 +55,8 @@ async fn write(mut client: Client, writer: u64, promises: Promises, mut number: 
                 promises.entry(key.clone()).or_default().sent = number;
             }
         }
-        let success = keys
-            .iter()
-            .map(|key| pb::RequestOp {
-                request: Some(Request::RequestPut(pb::PutRequest {
-                    key: Bytes::from(key.clone()),
-                    value: Bytes::from(number.to_string()),
-                    ..pb::PutRequest::default()
-                })),
-            })
-            .collect();
+        let success =
+            keys.iter().map(|key| kv::op(Request::RequestPut(kv::put(key.clone(), number.to_string())))).collect();
         let txn = pb::TxnRequest { success, ..pb::TxnRequest::default() };
         let Ok(answer) = client.kv.txn(txn).await else {
             return;
@@ -79,20 +70,9 @@ async fn write(mut client: Client, writer: u64, promises: Promises, mut number: 
 }
 
 async fn read_all(client: &mut Client) -> (i64, BTreeMap<String, KeyValue>) {
-    let range = pb::RangeRequest {
-        key: Bytes::from_static(b"w"),
-        range_end: Bytes::from_static(b"x"),
-        ..pb::RangeRequest::default()
-    };
-    let answer = client.kv.range(range).await.expect("a ready member reads").into_inner();
+    let answer = client.kv.range(kv::range("w", "x")).await.expect("a ready member reads").into_inner();
     let kvs = answer.kvs.into_iter().map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv)).collect();
     (answer.header.map_or(0, |header| header.revision), kvs)
-}
-
-async fn hash_at(client: &mut Client, revision: i64) -> u32 {
-    let query = pb::HashKvRequest { revision };
-    let answer = client.maintenance.hash_kv(query).await;
-    answer.expect("a kept revision has a hash").into_inner().hash
 }
 
 /// Describes every promise that the state does not keep.
@@ -136,7 +116,7 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
         let compaction = pb::CompactionRequest { revision: before - 1, physical: random.one_in(2) };
         client.kv.compact(compaction).await.unwrap();
     }
-    let hash = hash_at(client, before).await;
+    let hash = client.hash_kv(before).await.hash;
     let highest = {
         let promises = promises.lock().unwrap();
         promises.values().map(|promise| promise.sent).max().unwrap_or(0)
@@ -157,7 +137,7 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
     let (revision, state) = read_all(client).await;
     let problems = broken(&promises.lock().unwrap(), revision, &state);
     assert!(problems.is_empty(), "round {round}: {}", problems.join("\n"));
-    assert_eq!(hash_at(client, before).await, hash, "round {round}: hash at {before}");
+    assert_eq!(client.hash_kv(before).await.hash, hash, "round {round}: hash at {before}");
     // The fate of the last writes is decided now. They have happened, or never will.
     for (key, promise) in promises.lock().unwrap().iter_mut() {
         promise.acknowledged = state.get(key).map(|kv| {
@@ -167,43 +147,34 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
     }
 }
 
-#[test]
-fn acknowledged_writes_survive_kill_9_under_load() {
+#[tokio::test]
+async fn acknowledged_writes_survive_kill_9_under_load() {
     let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut random = Random::new(seed("acknowledged_writes_survive_kill_9_under_load"));
-    block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
-        let mut client = member.ready().await;
-        let promises = Promises::default();
-        for number in 0..rounds {
-            run_round(&mut member, &mut client, &promises, &mut random, number).await;
-        }
-        let written = promises.lock().unwrap().values().map(|promise| promise.sent).max();
-        eprintln!("{rounds} kills, about {} writes by each of {WRITERS} writers", written.unwrap_or(0));
-    });
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut client = member.ready().await;
+    let promises = Promises::default();
+    for number in 0..rounds {
+        run_round(&mut member, &mut client, &promises, &mut random, number).await;
+    }
+    let written = promises.lock().unwrap().values().map(|promise| promise.sent).max();
+    eprintln!("{rounds} kills, about {} writes by each of {WRITERS} writers", written.unwrap_or(0));
 }
 
 /// Case 41. The kill comes right after the answer.
-#[test]
-fn a_write_survives_a_kill_right_after_its_answer() {
-    block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
-        for number in 0..10_u64 {
-            let mut client = member.ready().await;
-            let put = pb::PutRequest {
-                key: Bytes::from_static(b"w"),
-                value: Bytes::from(number.to_string()),
-                ..pb::PutRequest::default()
-            };
-            let answer = client.kv.put(put).await.unwrap().into_inner();
-            member.kill();
-            member.start();
-            let mut client = member.ready_within(READY_WITHIN).await.unwrap();
-            let (revision, state) = read_all(&mut client).await;
-            assert_eq!(state["w"].value, number.to_string());
-            assert!(revision >= answer.header.unwrap().revision);
-        }
-    });
+#[tokio::test]
+async fn a_write_survives_a_kill_right_after_its_answer() {
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    for number in 0..10_u64 {
+        let mut client = member.ready().await;
+        let answer = client.kv.put(kv::put("w", number.to_string())).await.unwrap().into_inner();
+        member.kill();
+        member.start();
+        let mut client = member.ready_within(READY_WITHIN).await.unwrap();
+        let (revision, state) = read_all(&mut client).await;
+        assert_eq!(state["w"].value, number.to_string());
+        assert!(revision >= answer.header.unwrap().revision);
+    }
 }
 
 #[test]
@@ -215,17 +186,17 @@ fn a_broken_promise_is_seen() {
         ..KeyValue::default()
     };
     let promises = BTreeMap::from([("w0/1".to_owned(), promise(5, 50, 6))]);
-    let judge = |kv: Option<KeyValue>, revision| {
+    let violations = |kv: Option<KeyValue>, revision| {
         let state = kv.map(|kv| ("w0/1".to_owned(), kv)).into_iter().collect();
         broken(&promises, revision, &state).len()
     };
-    assert_eq!(judge(Some(found("5", 50)), 60), 0, "kept");
-    assert_eq!(judge(Some(found("6", 55)), 60), 0, "a write on its way");
-    assert_eq!(judge(None, 60), 1, "lost");
-    assert_eq!(judge(Some(found("4", 40)), 60), 1, "older");
-    assert_eq!(judge(Some(found("7", 55)), 60), 1, "never sent");
-    assert_eq!(judge(Some(found("5", 51)), 60), 1, "another revision");
-    assert_eq!(judge(Some(found("5", 50)), 49), 1, "the store is behind");
+    assert_eq!(violations(Some(found("5", 50)), 60), 0, "kept");
+    assert_eq!(violations(Some(found("6", 55)), 60), 0, "a write on its way");
+    assert_eq!(violations(None, 60), 1, "lost");
+    assert_eq!(violations(Some(found("4", 40)), 60), 1, "older");
+    assert_eq!(violations(Some(found("7", 55)), 60), 1, "never sent");
+    assert_eq!(violations(Some(found("5", 51)), 60), 1, "another revision");
+    assert_eq!(violations(Some(found("5", 50)), 49), 1, "the store is behind");
     let torn = BTreeMap::from([("w0/left".to_owned(), found("1", 3)), ("w0/right".to_owned(), found("0", 2))]);
     assert_eq!(broken(&BTreeMap::new(), 9, &torn).len(), 1, "a torn txn");
 }

@@ -3,26 +3,25 @@
 //! `KUORUM_KILL_ROUNDS` and `KUORUM_FLIPS` say how many there are.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, files, kv};
 
-use crate::block_on;
 use crate::snapshot::{done, kuorum};
 
 const VALUE_BYTES: usize = 15_000;
 const WRITERS: usize = 4;
 const PAGE_KEYS: usize = 100;
 const DONE_WITHIN: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(10);
 
 /// The last acknowledged version of each key. The next one may have been written too.
 struct Versions(Vec<AtomicU64>);
@@ -54,7 +53,7 @@ impl Versions {
 
     async fn put(&self, client: &mut Client, number: usize) -> Result<i64, tonic::Status> {
         let version = self.0[number].load(Ordering::Relaxed) + 1;
-        let put = pb::PutRequest { key: key(number), value: value(number, version), ..pb::PutRequest::default() };
+        let put = kv::put(key(number), value(number, version));
         let revision = client.kv.put(put).await?.into_inner().header.unwrap().revision;
         self.0[number].store(version, Ordering::Relaxed);
         Ok(revision)
@@ -76,8 +75,7 @@ impl Versions {
     /// Reads all keys. Returns an error of the member, and panics on a wrong answer.
     async fn check(&self, client: &mut Client) -> Result<(), tonic::Status> {
         for (first, page) in (0..).step_by(PAGE_KEYS).zip(self.0.chunks(PAGE_KEYS)) {
-            let range = pb::RangeRequest { key: key(first), range_end: key(first + PAGE_KEYS), ..Default::default() };
-            let kvs = client.kv.range(range).await?.into_inner().kvs;
+            let kvs = client.kv.range(kv::range(key(first), key(first + PAGE_KEYS))).await?.into_inner().kvs;
             assert_eq!(kvs.len(), page.len(), "keys from {first} on");
             for (number, (kv, acknowledged)) in (first..).zip(kvs.iter().zip(page)) {
                 let version = kv.version.cast_unsigned();
@@ -100,87 +98,81 @@ fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
     found
 }
 
-async fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Deadline::after(DONE_WITHIN);
-    while !is_done() {
-        assert!(!deadline.has_passed(), "timeout until {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-#[test]
-fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
+#[tokio::test]
+async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
     const KEYS: usize = 600;
     let mut random = Random::new(seed("an_older_store_is_converted_after_finalizing_and_kills_lose_nothing"));
-    block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &["--max-feature-level=2"]).await;
-        let (versions, store) = (Versions::filled(&member, KEYS).await, member.data_dir().join("member/store"));
-        member.kill();
-        member.flags.clear();
+    let mut member = Member::started(&Subject::kuorum(), &["--max-feature-level=2"]).await;
+    let (versions, store) = (Versions::filled(&member, KEYS).await, member.data_dir().join("member/store"));
+    member.kill();
+    member.flags.clear();
+    member.start_ready().await;
+    assert!(!store.join("values").exists(), "the last release must still be able to open the store");
+    done(kuorum(&["upgrade", "finalize", "--endpoints", &member.endpoint()]));
+    eventually!(every = POLL, member.log().contains("moving large values"), "timeout until the conversion begins");
+    for _ in 0..count("KUORUM_KILL_ROUNDS", 6) {
+        let churn = |writer| versions.churn(member.client(), writer, Random::new(random.number()));
+        let churn = futures::future::join_all((0..WRITERS).map(churn));
+        let kill = async {
+            tokio::time::sleep(Duration::from_millis(random.below(600))).await;
+            member.kill();
+        };
+        tokio::join!(churn, kill);
         member.start();
-        member.ready().await;
-        assert!(!store.join("values").exists(), "the last release must still be able to open the store");
-        done(kuorum(&["upgrade", "finalize", "--endpoints", &member.endpoint()]));
-        wait_until("the conversion begins", || member.log().contains("moving large values")).await;
-        for _ in 0..count("KUORUM_KILL_ROUNDS", 6) {
-            let churn = |writer| versions.churn(member.client(), writer, Random::new(random.number()));
-            let churn = futures::future::join_all((0..WRITERS).map(churn));
-            let kill = async {
-                tokio::time::sleep(Duration::from_millis(random.below(600))).await;
-                member.kill();
-            };
-            tokio::join!(churn, kill);
-            member.start();
-            versions.check(&mut member.ready().await).await.unwrap();
-        }
-        wait_until("the conversion ends", || store.join("values/converted").exists()).await;
-        let mut client = member.client();
-        let revision = versions.put(&mut client, 0).await.unwrap();
-        client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-        client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
-        versions.check(&mut client).await.unwrap();
-        let bytes = |dir: &str| files(&store.join(dir)).iter().map(|(_, bytes)| bytes).sum::<u64>();
-        let live_bytes = (KEYS * VALUE_BYTES) as u64;
-        assert!(bytes("keyspaces/1") < live_bytes / 20 && (live_bytes / 2..live_bytes).contains(&bytes("values")));
-        assert!(!member.log().contains("\"level\":\"error\""), "{}", member.log());
-    });
+        versions.check(&mut member.ready().await).await.unwrap();
+    }
+    eventually!(every = POLL, store.join("values/converted").exists(), "timeout until the conversion ends");
+    let mut client = member.client();
+    let revision = versions.put(&mut client, 0).await.unwrap();
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+    versions.check(&mut client).await.unwrap();
+    let bytes = |dir: &str| files(&store.join(dir)).iter().map(|(_, bytes)| bytes).sum::<u64>();
+    let live_bytes = (KEYS * VALUE_BYTES) as u64;
+    assert!(bytes("keyspaces/1") < live_bytes / 20 && (live_bytes / 2..live_bytes).contains(&bytes("values")));
+    assert!(!member.log().contains("\"level\":\"error\""), "{}", member.log());
 }
 
-#[test]
-fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
+#[tokio::test]
+async fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
     let mut random = Random::new(seed("a_flipped_byte_in_the_store_is_reported_and_never_served"));
-    block_on(async {
-        let mut member = Member::started(&Subject::kuorum(), &[]).await;
-        let (data, intact) = (member.data_dir().to_owned(), member.home().join("intact"));
-        wait_until("values are stored apart", || data.join("member/store/values/converted").exists()).await;
-        let versions = Versions::filled(&member, PAGE_KEYS).await;
-        member.signal("TERM");
-        member.exited_within(DONE_WITHIN).unwrap();
-        std::fs::rename(&data, &intact).unwrap();
-        for round in 0..count("KUORUM_FLIPS", 4) {
-            assert!(Command::new("cp").arg("-a").args([&intact, &data]).status().unwrap().success());
-            let (is_value, store) = (round % 2 == 0, data.join("member/store"));
-            let mut files = files(&if is_value { store.join("values") } else { store });
-            files.retain(|(_, bytes)| *bytes > 0);
-            let (path, bytes) = random.pick(&files);
-            let mut content = std::fs::read(path).unwrap();
-            content[usize::try_from(random.below(*bytes)).unwrap()] ^= 0xff;
-            std::fs::write(path, content).unwrap();
-            std::fs::remove_file(member.log_path()).unwrap();
-            member.start();
-            let is_whole = match member.ready_within(DONE_WITHIN).await {
-                Ok(mut client) => versions.check(&mut client).await.is_ok(),
-                Err(_) => false,
-            };
-            let name = if is_value { path.to_str().unwrap() } else { "member/store" };
-            wait_until(&format!("the log tells of {}", path.display()), || is_whole || member.log().contains(name))
-                .await;
-            if is_value && !is_whole && member.is_running() {
-                let status = run_with(&[], &["status", "--endpoints", &member.endpoint()]);
-                assert!(status.code == 1 && status.out.contains("has corrupt data"), "{status:?}");
-            }
-            member.kill();
-            std::fs::remove_dir_all(&data).unwrap();
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let (data, intact) = (member.data_dir().to_owned(), member.home().join("intact"));
+    eventually!(
+        every = POLL,
+        data.join("member/store/values/converted").exists(),
+        "timeout until values are stored apart"
+    );
+    let versions = Versions::filled(&member, PAGE_KEYS).await;
+    member.stop();
+    std::fs::rename(&data, &intact).unwrap();
+    for round in 0..count("KUORUM_FLIPS", 4) {
+        files::copy(&intact, &data);
+        let (is_value, store) = (round % 2 == 0, data.join("member/store"));
+        let mut files = files(&if is_value { store.join("values") } else { store });
+        files.retain(|(_, bytes)| *bytes > 0);
+        let (path, bytes) = random.pick(&files);
+        let mut content = std::fs::read(path).unwrap();
+        content[usize::try_from(random.below(*bytes)).unwrap()] ^= 0xff;
+        std::fs::write(path, content).unwrap();
+        std::fs::remove_file(member.log_path()).unwrap();
+        member.start();
+        let is_whole = match member.ready_within(DONE_WITHIN).await {
+            Ok(mut client) => versions.check(&mut client).await.is_ok(),
+            Err(_) => false,
+        };
+        let name = if is_value { path.to_str().unwrap() } else { "member/store" };
+        eventually!(
+            every = POLL,
+            is_whole || member.log().contains(name),
+            "timeout until the log tells of {}",
+            path.display()
+        );
+        if is_value && !is_whole && member.is_running() {
+            let status = run_with(&[], &["status", "--endpoints", &member.endpoint()]);
+            assert!(status.code == 1 && status.out.contains("has corrupt data"), "{status:?}");
         }
-    });
+        member.kill();
+        std::fs::remove_dir_all(&data).unwrap();
+    }
 }

@@ -1,7 +1,7 @@
 //! Crashes. Acknowledged writes must survive, corruption must be detected, and a hanging restart must be reported as such.
 //!
 //! `backup` has automatic backups, and `restore_points` what they must never lose.
-//! `kill` kills members under load. `damage` has torn and corrupt WALs. `restart` compares a member before and after,
+//! `kill` kills members under load. `corruption` has torn and corrupt WALs. `restart` compares a member before and after,
 //! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
 //! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
 //! `releases` opens the data that earlier releases wrote. `large_values` has kills and corruption of value files.
@@ -9,7 +9,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod backup;
-mod damage;
+mod corruption;
 mod interrupted;
 mod kill;
 mod large_values;
@@ -20,7 +20,4 @@ mod restore_points;
 mod ring;
 mod snapshot;
 
-/// Runs a test on a runtime of one thread.
-fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(test)
-}
+use kuorum_tests::block_on;

@@ -1,13 +1,12 @@
 //! A small quota is enforced as in etcd, and compaction and defragmentation free space under it again.
 
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
-use kuorum_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest, StatusRequest};
+use kuorum_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest};
 use kuorum_tests::client::Client;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
-
-use crate::block_on;
 
 const VALUE_BYTES: usize = 32 << 10;
 /// Keys that are written over and over.
@@ -35,8 +34,8 @@ async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
 }
 
 /// Compacts, defragments and disarms the alarm, as an operator would.
-async fn make_room(client: &mut Client) {
-    let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+async fn free_space(client: &mut Client) {
+    let status = client.status().await;
     let revision = status.header.unwrap().revision;
     client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
     client.maintenance.defragment(DefragmentRequest {}).await.unwrap();
@@ -54,47 +53,42 @@ async fn puts_under(subject: &Subject, quota_bytes: usize) -> [usize; 2] {
     let first = puts_until_full(&mut client, quota_bytes).await;
     // The quota may see the new size a moment after defragmentation. Until then a small put would fit, but not a usual one.
     for _ in 0..10 {
-        make_room(&mut client).await;
-        let put = PutRequest { key: "k0".into(), value: vec![0; VALUE_BYTES].into(), ..PutRequest::default() };
-        if client.kv.put(put).await.is_ok() {
+        free_space(&mut client).await;
+        if client.kv.put(kv::put("k0", vec![0; VALUE_BYTES])).await.is_ok() {
             break;
         }
     }
     [first, puts_until_full(&mut client, quota_bytes).await]
 }
 
-#[test]
-fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_upkeep() {
-    block_on(async {
-        for quota_mib in [2, 16, 64] {
-            let etcd = puts_under(&Subject::etcd(), quota_mib << 20).await;
-            let kuorum = puts_under(&Subject::kuorum(), quota_mib << 20).await;
-            // etcd checks its size ten times a second, and so takes more than the quota from a quick client. On a busy
-            // machine it may take a good deal less.
-            let whole = (quota_mib << 20) / VALUE_BYTES;
-            for (kuorum, etcd) in kuorum.into_iter().zip(etcd) {
-                let [least, most] = [whole.min(etcd) * (100 - TOLERANCE), whole.max(etcd) * (100 + TOLERANCE)]
-                    .map(|percent| percent / 100);
-                assert!((least..=most + 2).contains(&kuorum), "{quota_mib} MiB: {kuorum} puts, etcd takes {etcd}");
-            }
+#[tokio::test]
+async fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_maintenance() {
+    for quota_mib in [2, 16, 64] {
+        let etcd = puts_under(&Subject::etcd(), quota_mib << 20).await;
+        let kuorum = puts_under(&Subject::kuorum(), quota_mib << 20).await;
+        // etcd checks its size ten times a second, and so takes more than the quota from a quick client. On a busy
+        // machine it may take a good deal less.
+        let whole = (quota_mib << 20) / VALUE_BYTES;
+        for (kuorum, etcd) in kuorum.into_iter().zip(etcd) {
+            let [least, most] =
+                [whole.min(etcd) * (100 - TOLERANCE), whole.max(etcd) * (100 + TOLERANCE)].map(|percent| percent / 100);
+            assert!((least..=most + 2).contains(&kuorum), "{quota_mib} MiB: {kuorum} puts, etcd takes {etcd}");
         }
-    });
+    }
 }
 
-#[test]
-fn room_that_compactions_free_is_used_again_without_a_defragmentation() {
+#[tokio::test]
+async fn space_that_compactions_free_is_used_again_without_a_defragmentation() {
     const QUOTA_BYTES: usize = 16 << 20;
     const PUTS_UNDER_QUOTA: usize = QUOTA_BYTES / VALUE_BYTES;
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &[&format!("--quota-backend-bytes={QUOTA_BYTES}")]).await;
-        let mut client = Client::new(&member.endpoint());
-        let mut random = Random::new(7);
-        for number in 1..=4 * PUTS_UNDER_QUOTA {
-            let put = PutRequest { key: "k".into(), value: value(&mut random).into(), ..PutRequest::default() };
-            let revision = client.kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
-            if number % (PUTS_UNDER_QUOTA / 4) == 0 {
-                client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
-            }
+    let member = Member::started(&Subject::kuorum(), &[&format!("--quota-backend-bytes={QUOTA_BYTES}")]).await;
+    let mut client = Client::new(&member.endpoint());
+    let mut random = Random::new(7);
+    for number in 1..=4 * PUTS_UNDER_QUOTA {
+        let put = kv::put("k", value(&mut random));
+        let revision = client.kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
+        if number % (PUTS_UNDER_QUOTA / 4) == 0 {
+            client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
         }
-    });
+    }
 }

@@ -5,11 +5,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
+use kuorum_tests::eventually;
 use kuorum_tests::member::Member;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
-
-use crate::block_on;
 
 /// A stop that takes longer counts as a hang.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
@@ -20,11 +19,11 @@ const POLL: Duration = Duration::from_millis(20);
 /// How many puts must fill a quota of 8 MiB at the latest, whatever the store adds to each byte.
 const QUOTA_PUTS: usize = 60;
 
-/// Answers to `questions`, one a line.
-async fn answers(side: &mut Side, questions: &[&str]) -> Vec<String> {
+/// Answers to `queries`, one a line.
+async fn answers(side: &mut Side, queries: &[&str]) -> Vec<String> {
     let mut answers = Vec::new();
-    for question in questions {
-        answers.push(format!("{question}: {}", side.answer(question).await));
+    for query in queries {
+        answers.push(format!("{query}: {}", side.answer(query).await));
     }
     answers
 }
@@ -38,189 +37,171 @@ async fn prepare(side: &mut Side, lines: &[&str]) {
 
 /// Waits until the watchers of a stream were told this at the end.
 async fn told(side: &mut Side, stream: &str, end: &str) {
-    let deadline = Deadline::after(DONE_WITHIN);
-    while !side.events(stream).ends_with(end) {
-        assert!(!deadline.has_passed(), "{stream} was told {}, not {end}", side.events(stream));
-        tokio::time::sleep(POLL).await;
-    }
+    eventually!(side.events(stream).ends_with(end), "{stream} was told {}, not {end}", side.events(stream));
 }
 
-/// Asks the questions before and after a kill. The answers must be the same.
-async fn same_after_restart(side: &mut Side, questions: &[&str]) {
-    let before = answers(side, questions).await;
+/// Runs the queries before and after a kill. The answers must be the same.
+async fn same_after_restart(side: &mut Side, queries: &[&str]) {
+    let before = answers(side, queries).await;
     side.restart().await;
-    let after = answers(side, questions).await;
+    let after = answers(side, queries).await;
     for (before, after) in before.iter().zip(&after) {
         assert_eq!(before, after, "before and after a restart");
     }
 }
 
-#[test]
-fn leases_survive_with_their_keys() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &[]).await;
-        prepare(
-            &mut side,
-            &[
-                "grant L1 ttl=600",
-                "grant L2 ttl=700",
-                "put a 1 lease=L1",
-                "put b 1 lease=L1",
-                "put c 1 lease=L2",
-                "put b 2",
-            ],
-        )
-        .await;
-        let questions = ["leases", "ttl L1 keys", "ttl L2 keys", "ttl L3 keys", "range a..d", "keepalive L1"];
-        same_after_restart(&mut side, &questions).await;
-        assert_eq!(side.answer("revoke L1").await, "revoke rev=r5");
-        assert_eq!(side.answer("range a").await, "range rev=r5 count=0 []");
-    });
+#[tokio::test]
+async fn leases_survive_with_their_keys() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    prepare(
+        &mut side,
+        &[
+            "grant L1 ttl=600",
+            "grant L2 ttl=700",
+            "put a 1 lease=L1",
+            "put b 1 lease=L1",
+            "put c 1 lease=L2",
+            "put b 2",
+        ],
+    )
+    .await;
+    let queries = ["leases", "ttl L1 keys", "ttl L2 keys", "ttl L3 keys", "range a..d", "keepalive L1"];
+    same_after_restart(&mut side, &queries).await;
+    assert_eq!(side.answer("revoke L1").await, "revoke rev=r5");
+    assert_eq!(side.answer("range a").await, "range rev=r5 count=0 []");
 }
 
-#[test]
-fn a_lease_still_expires_after_a_restart() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &[]).await;
-        // On a busy machine the lease may run out before it has a key.
-        let deadline = Deadline::after(DONE_WITHIN);
-        loop {
-            side.answer("grant L1 ttl=3").await;
-            let answer = side.answer("put a 1 lease=L1").await;
-            if answer == "put rev=r1" {
-                break;
-            }
-            assert!(!deadline.has_passed(), "{answer}");
+#[tokio::test]
+async fn a_lease_still_expires_after_a_restart() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    // On a busy machine the lease may run out before it has a key.
+    let deadline = Deadline::after(DONE_WITHIN);
+    loop {
+        side.answer("grant L1 ttl=3").await;
+        let answer = side.answer("put a 1 lease=L1").await;
+        if answer == "put rev=r1" {
+            break;
         }
-        side.restart().await;
-        prepare(&mut side, &["watch S1 a rev=r2"]).await;
-        told(&mut side, "S1", "watch 0 DELETE a m=r2").await;
-        assert_eq!(side.events("S1"), "watch 0 DELETE a m=r2");
-    });
+        assert!(!deadline.has_passed(), "{answer}");
+    }
+    side.restart().await;
+    prepare(&mut side, &["watch S1 a rev=r2"]).await;
+    told(&mut side, "S1", "watch 0 DELETE a m=r2").await;
+    assert_eq!(side.events("S1"), "watch 0 DELETE a m=r2");
 }
 
-#[test]
-fn alarms_survive_and_still_refuse() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &[]).await;
-        prepare(&mut side, &["put a 1", "alarm activate nospace own"]).await;
-        let questions = ["alarm get none 0", "put b 1", "range a", "grant L1 ttl=60", "status"];
-        same_after_restart(&mut side, &questions).await;
-        prepare(&mut side, &["alarm deactivate nospace own", "put b 1"]).await;
-        same_after_restart(&mut side, &["alarm get none 0", "range a..c"]).await;
-    });
+#[tokio::test]
+async fn alarms_survive_and_still_refuse() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    prepare(&mut side, &["put a 1", "alarm activate nospace own"]).await;
+    let queries = ["alarm get none 0", "put b 1", "range a", "grant L1 ttl=60", "status"];
+    same_after_restart(&mut side, &queries).await;
+    prepare(&mut side, &["alarm deactivate nospace own", "put b 1"]).await;
+    same_after_restart(&mut side, &["alarm get none 0", "range a..c"]).await;
 }
 
-#[test]
-fn compactions_survive() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &[]).await;
-        prepare(&mut side, &["put a 1", "put b 1", "put a 2", "delete b", "put a 3", "compact r4 physical"]).await;
-        let questions = [
-            "range a rev=r3",
-            "range a..c rev=r4",
-            "compact r4",
-            "compact r2",
-            "compact r99",
-            "hashkv",
-            "hashkv r4",
-            "hashkv r3",
-            "range a..c",
-        ];
-        // Only the process that compacted remembers the hash of the compacted revision itself, in etcd too.
-        let kept: Vec<&str> = questions.iter().copied().filter(|line| *line != "hashkv r4").collect();
-        same_after_restart(&mut side, &kept).await;
-        assert_eq!(side.answer("watch S1 b rev=r4").await, "watch 0 rev=r5 created");
-        told(&mut side, "S1", "watch 0 DELETE b m=r4").await;
-        assert_eq!(side.events("S1"), "watch 0 DELETE b m=r4");
-        assert_eq!(side.answer("watch S1 b rev=r3").await, "watch 1 rev=r5 created");
-        told(&mut side, "S1", "watch 1 watch 1 rev=0 canceled compacted=r4").await;
-    });
+#[tokio::test]
+async fn compactions_survive() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    prepare(&mut side, &["put a 1", "put b 1", "put a 2", "delete b", "put a 3", "compact r4 physical"]).await;
+    let queries = [
+        "range a rev=r3",
+        "range a..c rev=r4",
+        "compact r4",
+        "compact r2",
+        "compact r99",
+        "hashkv",
+        "hashkv r4",
+        "hashkv r3",
+        "range a..c",
+    ];
+    // Only the process that compacted remembers the hash of the compacted revision itself, in etcd too.
+    let kept: Vec<&str> = queries.iter().copied().filter(|line| *line != "hashkv r4").collect();
+    same_after_restart(&mut side, &kept).await;
+    assert_eq!(side.answer("watch S1 b rev=r4").await, "watch 0 rev=r5 created");
+    told(&mut side, "S1", "watch 0 DELETE b m=r4").await;
+    assert_eq!(side.events("S1"), "watch 0 DELETE b m=r4");
+    assert_eq!(side.answer("watch S1 b rev=r3").await, "watch 1 rev=r5 created");
+    told(&mut side, "S1", "watch 1 watch 1 rev=0 canceled compacted=r4").await;
 }
 
 /// Case 42. The full quota raises the alarm, the alarm stays, and only disarming frees the store.
-#[test]
-fn a_full_quota_raises_an_alarm_that_only_disarming_clears() {
+#[tokio::test]
+async fn a_full_quota_raises_an_alarm_that_only_disarming_clears() {
     const REFUSED: &str = "error ResourceExhausted \"etcdserver: mvcc: database space exceeded\"";
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &["--quota-backend-bytes", "8388608"]).await;
-        prepare(&mut side, &["grant L1 ttl=600", "put small s", "put leased x lease=L1"]).await;
-        let mut last = String::new();
-        for number in 0..QUOTA_PUTS {
-            last = side.answer(&format!("put big{} z*400000", number % 4)).await;
-            if last.starts_with("error") {
+    let mut side = Side::started(&Subject::kuorum(), &["--quota-backend-bytes", "8388608"]).await;
+    prepare(&mut side, &["grant L1 ttl=600", "put small s", "put leased x lease=L1"]).await;
+    let mut last = String::new();
+    for number in 0..QUOTA_PUTS {
+        last = side.answer(&format!("put big{} z*400000", number % 4)).await;
+        if last.starts_with("error") {
+            break;
+        }
+    }
+    assert_eq!(last, REFUSED, "after {QUOTA_PUTS} puts at most");
+    assert!(side.answer("alarm get none 0").await.ends_with("[nospace own]"));
+    for refused in ["put t 1", "txn then [put q 1]", "txn then [txn then [put q 1]]", "grant L2 ttl=60"] {
+        assert_eq!(side.answer(refused).await, REFUSED, "{refused}");
+    }
+    prepare(
+        &mut side,
+        &[
+            "range small",
+            "txn then [range small]",
+            "delete small",
+            "txn if [version leased > 0] then [delete big3]",
+            "keepalive L1",
+            "revoke L1",
+            "watch S1 a",
+            "compact h physical",
+            "defragment",
+        ],
+    )
+    .await;
+    assert_eq!(side.answer("put t 1").await, REFUSED, "the alarm sticks");
+    same_after_restart(&mut side, &["alarm get none 0", "put t 1"]).await;
+    prepare(&mut side, &["alarm deactivate nospace own", "put t 1"]).await;
+}
+
+#[tokio::test]
+async fn a_full_quota_is_free_again_without_a_restart() {
+    let mut side = Side::started(&Subject::kuorum(), &["--quota-backend-bytes", "8388608"]).await;
+    // The test repeats this, so it uses the freed space again.
+    for _ in 0..3 {
+        let mut number = 0;
+        while !side.answer("put big z*400000").await.starts_with("error") {
+            number += 1;
+            assert!(number <= QUOTA_PUTS, "no alarm");
+        }
+        assert!(number > 5, "{number} puts");
+        prepare(&mut side, &["compact h physical", "defragment"]).await;
+        // The quota sees the new size a moment later.
+        let deadline = Deadline::after(DONE_WITHIN);
+        loop {
+            prepare(&mut side, &["alarm deactivate nospace own"]).await;
+            let answer = side.answer("put t 1").await;
+            if !answer.starts_with("error") {
                 break;
             }
+            assert!(!deadline.has_passed(), "{answer}");
+            tokio::time::sleep(POLL).await;
         }
-        assert_eq!(last, REFUSED, "after {QUOTA_PUTS} puts at most");
-        assert!(side.answer("alarm get none 0").await.ends_with("[nospace own]"));
-        for refused in ["put t 1", "txn then [put q 1]", "txn then [txn then [put q 1]]", "grant L2 ttl=60"] {
-            assert_eq!(side.answer(refused).await, REFUSED, "{refused}");
-        }
-        prepare(
-            &mut side,
-            &[
-                "range small",
-                "txn then [range small]",
-                "delete small",
-                "txn if [version leased > 0] then [delete big3]",
-                "keepalive L1",
-                "revoke L1",
-                "watch S1 a",
-                "compact h physical",
-                "defragment",
-            ],
-        )
-        .await;
-        assert_eq!(side.answer("put t 1").await, REFUSED, "the alarm sticks");
-        same_after_restart(&mut side, &["alarm get none 0", "put t 1"]).await;
-        prepare(&mut side, &["alarm deactivate nospace own", "put t 1"]).await;
-    });
+    }
 }
 
-#[test]
-fn a_full_quota_is_free_again_without_a_restart() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &["--quota-backend-bytes", "8388608"]).await;
-        // The test repeats this, so it uses the freed space again.
-        for _ in 0..3 {
-            let mut number = 0;
-            while !side.answer("put big z*400000").await.starts_with("error") {
-                number += 1;
-                assert!(number <= QUOTA_PUTS, "no alarm");
-            }
-            assert!(number > 5, "{number} puts");
-            prepare(&mut side, &["compact h physical", "defragment"]).await;
-            // The quota sees the new size a moment later.
-            let deadline = Deadline::after(DONE_WITHIN);
-            loop {
-                prepare(&mut side, &["alarm deactivate nospace own"]).await;
-                let answer = side.answer("put t 1").await;
-                if !answer.starts_with("error") {
-                    break;
-                }
-                assert!(!deadline.has_passed(), "{answer}");
-                tokio::time::sleep(POLL).await;
-            }
-        }
-    });
-}
-
-#[test]
-fn sigterm_stops_cleanly() {
-    block_on(async {
-        let mut side = Side::started(&Subject::kuorum(), &[]).await;
-        prepare(&mut side, &["put a 1", "watch S1 a"]).await;
-        let is_etcd = side.member.subject.is_etcd;
-        side.member.signal("TERM");
-        let status = side.member.exited_within(STOPPED_WITHIN);
-        let status = status.unwrap_or_else(|| panic!("hangs after SIGTERM\n{}", side.member.log_tail()));
-        // etcd ends itself with the signal after it has stopped.
-        let is_clean = status.success() || (is_etcd && status.signal() == Some(SIGTERM));
-        assert!(is_clean, "SIGTERM ended with {status}");
-        side.restart().await;
-        assert_eq!(side.answer("range a").await, "range rev=r1 count=1 [a=1 c=r1 m=r1 v=1]");
-    });
+#[tokio::test]
+async fn sigterm_stops_cleanly() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    prepare(&mut side, &["put a 1", "watch S1 a"]).await;
+    let is_etcd = side.member.subject.is_etcd;
+    side.member.signal("TERM");
+    let status = side.member.exited_within(STOPPED_WITHIN);
+    let status = status.unwrap_or_else(|| panic!("hangs after SIGTERM\n{}", side.member.log_tail()));
+    // etcd ends itself with the signal after it has stopped.
+    let is_clean = status.success() || (is_etcd && status.signal() == Some(SIGTERM));
+    assert!(is_clean, "SIGTERM ended with {status}");
+    side.restart().await;
+    assert_eq!(side.answer("range a").await, "range rev=r1 count=1 [a=1 c=r1 m=r1 v=1]");
 }
 
 #[test]
@@ -233,61 +214,53 @@ fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
             assert!(!deadline.has_passed());
             std::thread::sleep(Duration::from_millis(1));
         }
-        member.signal("TERM");
-        assert!(member.exited_within(Duration::from_secs(60)).expect("it stops").success());
+        assert!(member.stop().success());
     }
 }
 
-#[test]
-fn signals_that_etcd_lives_on_at_end_no_member() {
-    block_on(async {
-        for subject in [Subject::etcd(), Subject::kuorum()] {
-            let mut side = Side::started(&subject, &[]).await;
-            for signal in ["USR1", "USR2", "ALRM"] {
-                side.member.signal(signal);
-            }
-            prepare(&mut side, &["put a 1"]).await;
-            assert!(side.member.is_running(), "{}", side.member.log_tail());
+#[tokio::test]
+async fn signals_that_etcd_lives_on_at_end_no_member() {
+    for subject in [Subject::etcd(), Subject::kuorum()] {
+        let mut side = Side::started(&subject, &[]).await;
+        for signal in ["USR1", "USR2", "ALRM"] {
+            side.member.signal(signal);
         }
-    });
+        prepare(&mut side, &["put a 1"]).await;
+        assert!(side.member.is_running(), "{}", side.member.log_tail());
+    }
 }
 
-#[test]
-fn a_member_killed_before_its_first_write_starts_again() {
-    block_on(async {
-        for round in 0..20 {
-            let mut member = Member::new(&Subject::kuorum(), &[]);
-            // Each round kills the member at another moment while it makes its directory.
-            for kill in 0..3 {
-                member.start();
-                tokio::time::sleep(Duration::from_millis(3 * round + 10 * kill)).await;
-                member.kill();
-            }
+#[tokio::test]
+async fn a_member_killed_before_its_first_write_starts_again() {
+    for round in 0..20 {
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        // Each round kills the member at another moment while it makes its directory.
+        for kill in 0..3 {
             member.start();
-            member.ready().await;
+            tokio::time::sleep(Duration::from_millis(3 * round + 10 * kill)).await;
+            member.kill();
         }
-    });
+        member.start_ready().await;
+    }
 }
 
 /// Case 57 failed once in twenty runs. The process that had chosen the port still held it.
-#[test]
-fn a_port_is_waited_for_while_its_last_owner_ends() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        for _ in 0..20 {
-            let taken = std::net::TcpListener::bind(member.endpoint()).unwrap();
-            // The member retries for a second. The test is inconclusive if it stalled for most of that itself.
-            let fair = Deadline::after(Duration::from_millis(700));
-            member.start();
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            drop(taken);
-            let is_fair = !fair.has_passed();
-            match member.ready_within(DONE_WITHIN).await {
-                Ok(_) => return,
-                Err(problem) => assert!(!is_fair, "{problem}\n{}", member.log_tail()),
-            }
-            member.kill();
+#[tokio::test]
+async fn a_port_is_waited_for_while_its_last_owner_ends() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    for _ in 0..20 {
+        let taken = std::net::TcpListener::bind(member.endpoint()).unwrap();
+        // The member retries for a second. The test is inconclusive if it stalled for most of that itself.
+        let fair = Deadline::after(Duration::from_millis(700));
+        member.start();
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        drop(taken);
+        let is_fair = !fair.has_passed();
+        match member.ready_within(DONE_WITHIN).await {
+            Ok(_) => return,
+            Err(problem) => assert!(!is_fair, "{problem}\n{}", member.log_tail()),
         }
-        panic!("this machine is too busy for this test");
-    });
+        member.kill();
+    }
+    panic!("this machine is too busy for this test");
 }

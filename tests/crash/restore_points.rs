@@ -1,7 +1,7 @@
 //! Backups are what they claim: no restore point is lost silently, and no two histories are mixed up.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,22 +11,21 @@ use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::auth_client::AuthClient;
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthUserListRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
+    LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest, request_op,
 };
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::Printed;
-use kuorum_tests::login::{self, Call, told};
+use kuorum_tests::login::{self, make_all};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, files, kv};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::backup::{DONE_WITHIN, hash_at, restored};
-use crate::block_on;
+use crate::backup::{hash_at, restored};
 use crate::snapshot::{done, kuorum, restore_flags, words};
 
 /// Kills of a run; a full run takes 30.
@@ -69,7 +68,7 @@ impl Target {
     /// The value of `key` at a moment.
     async fn value(&self, moment: &[&str]) -> String {
         let (_member, mut client) = restored(&self.dir, moment).await;
-        let found = client.kv.range(RangeRequest { key: "key".into(), ..Default::default() }).await.unwrap();
+        let found = client.kv.range(kv::get("key")).await.unwrap();
         String::from_utf8(found.into_inner().kvs[0].value.to_vec()).unwrap()
     }
 }
@@ -86,19 +85,11 @@ fn has_metric(member: &Member, line: &str) -> bool {
     metrics(member).lines().any(|found| found == line)
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Deadline::after(DONE_WITHIN);
-    while !holds() {
-        assert!(!deadline.has_passed(), "{what}");
-        tokio::time::sleep(POLL).await;
-    }
-}
-
 /// Puts `key`, and returns the revision.
 async fn put(member: &Member, value: &str) -> i64 {
     let mut client = member.client();
-    client.put_for_sure(PutRequest { key: "key".into(), value: value.to_owned().into(), ..Default::default() }).await;
-    let read = client.kv.range(RangeRequest { key: "key".into(), ..Default::default() }).await.unwrap();
+    client.put_for_sure(kv::put("key", value.to_owned())).await;
+    let read = client.kv.range(kv::get("key")).await.unwrap();
     read.into_inner().header.unwrap().revision
 }
 
@@ -107,84 +98,70 @@ fn refused_put() -> PutRequest {
     PutRequest { key: "refused".into(), lease: 0xdead, ..Default::default() }
 }
 
-async fn call(member: &Member, call: Call) {
-    let said = told(&member.client().channel, &call, None).await;
-    assert!(said.starts_with("ok"), "{}: {said}", call.method);
-}
-
 async fn users(client: &Client) -> BTreeSet<String> {
     let listed = AuthClient::new(client.channel.clone()).user_list(AuthUserListRequest {}).await.unwrap();
     listed.into_inner().users.into_iter().collect()
 }
 
-async fn restart(member: &mut Member) {
-    member.kill();
-    member.start();
-    member.ready().await;
-}
+#[tokio::test]
+async fn a_revision_comes_back_with_all_that_happened_before_the_next() {
+    let target = Target::new();
+    let member = target.member().await;
+    let mut client = member.client();
+    let revision = put(&member, "wanted").await.to_string();
+    // The revision spans a full backup and two increments, with writes that change no key.
+    now(&member, &["--full"]);
+    make_all(&member.client().channel, &[login::add_user("early", "")], None).await;
+    now(&member, &[]);
+    let nothing = DeleteRangeRequest { key: "none".into(), range_end: "nonf".into(), ..Default::default() };
+    let in_txn = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    client.kv.delete_range(nothing.clone()).await.unwrap();
+    client.kv.txn(in_txn(request_op::Request::RequestDeleteRange(nothing))).await.unwrap();
+    for id in [1, 2] {
+        client.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+    }
+    client.lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
+    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    client.maintenance.alarm(AlarmRequest { action, member_id: 7, alarm }).await.unwrap();
+    let key = DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    client.kv.txn(in_txn(request_op::Request::RequestDeleteRange(key))).await.unwrap();
+    make_all(&member.client().channel, &[login::add_user("root", "secret")], None).await;
+    for change in [login::add_role("root"), login::grant_role("root", "root"), login::enable()] {
+        make_all(&member.client().channel, &[change], None).await;
+    }
+    let mut take = Command::new(Subject::kuorum().binary);
+    take.args(["backup", "now", "--endpoints", &member.endpoint()]).env("KUORUM_USER", "root:secret");
+    assert!(take.output().unwrap().status.success());
 
-#[test]
-fn a_revision_comes_back_with_all_that_happened_before_the_next() {
-    block_on(async {
-        let target = Target::new();
-        let member = target.member().await;
-        let mut client = member.client();
-        let revision = put(&member, "wanted").await.to_string();
-        // The revision spans a full backup and two increments, with writes that change no key.
-        now(&member, &["--full"]);
-        call(&member, login::add_user("early", "")).await;
-        now(&member, &[]);
-        let nothing = DeleteRangeRequest { key: "none".into(), range_end: "nonf".into(), ..Default::default() };
-        let in_txn = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
-        client.kv.delete_range(nothing.clone()).await.unwrap();
-        client.kv.txn(in_txn(request_op::Request::RequestDeleteRange(nothing))).await.unwrap();
-        for id in [1, 2] {
-            client.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
-        }
-        client.lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
-        let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
-        client.maintenance.alarm(AlarmRequest { action, member_id: 7, alarm }).await.unwrap();
-        let key = DeleteRangeRequest { key: "key".into(), ..Default::default() };
-        client.kv.txn(in_txn(request_op::Request::RequestDeleteRange(key))).await.unwrap();
-        call(&member, login::add_user("root", "secret")).await;
-        for change in [login::add_role("root"), login::grant_role("root", "root"), login::enable()] {
-            call(&member, change).await;
-        }
-        let mut take = Command::new(Subject::kuorum().binary);
-        take.args(["backup", "now", "--endpoints", &member.endpoint()]).env("KUORUM_USER", "root:secret");
-        assert!(take.output().unwrap().status.success());
+    let (_restored, mut client) = restored(&target.dir, &["--revision", &revision]).await;
+    let leases = client.lease.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
+    let ids: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
+    assert_eq!((leases.header.unwrap().revision.to_string(), ids), (revision.clone(), vec![2]));
+    assert_eq!(client.maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms.len(), 1);
+    assert_eq!(users(&client).await, ["early".to_owned()].into());
 
-        let (_restored, mut client) = restored(&target.dir, &["--revision", &revision]).await;
-        let leases = client.lease.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
-        let ids: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
-        assert_eq!((leases.header.unwrap().revision.to_string(), ids), (revision.clone(), vec![2]));
-        assert_eq!(client.maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms.len(), 1);
-        assert_eq!(users(&client).await, ["early".to_owned()].into());
-
-        let next = (revision.parse::<i64>().unwrap() + 1).to_string();
-        let mut other = Member::new(&Subject::kuorum(), &[]);
-        for (revision, auth) in [(&revision, "off"), (&next, "on")] {
-            let said = target.restore(&other, &["--revision", revision]).stderr;
-            assert!(said.starts_with(&format!("Restored revision {revision} as of 2")), "{said}");
-            assert!(said.contains(&format!("Z. Authentication is {auth}.")) && !said.contains("missing"), "{said}");
-        }
-        for backup in target.list()["backups"].as_array().unwrap() {
-            let at = done(target.restore(&other, &["--time", backup["taken"].as_str().unwrap(), "-w", "json"]));
-            assert_eq!(serde_json::from_str::<Value>(&at).unwrap()["revision"], backup["revision"], "{backup}");
-        }
-        std::fs::remove_dir_all(other.data_dir()).unwrap();
-        other.flags = vec![format!("--restore-from={}", target.dir.display()), format!("--restore-revision={next}")];
-        other.start();
-        let refused = other.ready().await.kv.range(RangeRequest { key: "key".into(), ..Default::default() }).await;
-        assert!(refused.unwrap_err().message().ends_with("user name is empty"));
-        assert!(other.log().contains(r#"Z","auth-enabled":true"#), "{}", other.log_tail());
-    });
+    let next = (revision.parse::<i64>().unwrap() + 1).to_string();
+    let mut other = Member::new(&Subject::kuorum(), &[]);
+    for (revision, auth) in [(&revision, "off"), (&next, "on")] {
+        let said = target.restore(&other, &["--revision", revision]).stderr;
+        assert!(said.starts_with(&format!("Restored revision {revision} as of 2")), "{said}");
+        assert!(said.contains(&format!("Z. Authentication is {auth}.")) && !said.contains("missing"), "{said}");
+    }
+    for backup in target.list()["backups"].as_array().unwrap() {
+        let at = done(target.restore(&other, &["--time", backup["taken"].as_str().unwrap(), "-w", "json"]));
+        assert_eq!(serde_json::from_str::<Value>(&at).unwrap()["revision"], backup["revision"], "{backup}");
+    }
+    std::fs::remove_dir_all(other.data_dir()).unwrap();
+    other.flags = vec![format!("--restore-from={}", target.dir.display()), format!("--restore-revision={next}")];
+    let refused = other.start_ready().await.kv.range(kv::get("key")).await;
+    assert!(refused.unwrap_err().message().ends_with("user name is empty"));
+    assert!(other.log().contains(r#"Z","auth-enabled":true"#), "{}", other.log_tail());
 }
 
 /// Writes until it is stopped. Apply refuses each fifth put.
 async fn load(mut client: Client, key: String, stop: Arc<AtomicBool>) {
     for number in (0_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-        let put = PutRequest { key: key.clone().into(), value: number.to_string().into(), ..Default::default() };
+        let put = kv::put(key.clone(), number.to_string());
         let put = if number % 5 == 0 { refused_put() } else { put };
         // The member may be down.
         if !matches!(tokio::time::timeout(Duration::from_secs(1), client.kv.put(put)).await, Ok(Ok(_))) {
@@ -202,13 +179,13 @@ async fn kill_under_load(cluster: &mut Cluster, random: &mut Random, has_burst: 
     tokio::time::sleep(Duration::from_millis(random.between(100, 400))).await;
     let large = |number: usize| {
         let mut client = cluster.client(number % count);
-        let put = PutRequest { key: "large".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+        let put = kv::put("large", vec![7; 1 << 20]);
         async move { client.kv.put(put).await.is_ok() }
     };
     futures::future::join_all((0..if has_burst { 24 } else { 0 }).map(large)).await;
     let victim = usize::try_from(random.below(count as u64)).unwrap();
     let revision = put(&cluster.members[victim], "before the kill").await;
-    restart(&mut cluster.members[victim]).await;
+    cluster.members[victim].restart().await;
     stop.store(true, Ordering::Relaxed);
     futures::future::join_all(writers).await;
     revision
@@ -231,12 +208,12 @@ async fn every_revision_outlives_kills_and_bursts(count: usize) {
         put(member, "after the kill").await;
         moments.push((hash_at(&mut client, killed_at).await, known.clone()));
         let user = format!("user{round}");
-        call(member, login::add_user(&user, "")).await;
+        make_all(&member.client().channel, &[login::add_user(&user, "")], None).await;
         known.insert(user);
         moments.push((hash_at(&mut client, 0).await, known.clone()));
         let next = put(member, "next").await;
         now(member, &[]);
-        until("a gap stays", || list(member)["gaps"] == json!([])).await;
+        eventually!(every = POLL, list(member)["gaps"] == json!([]), "a gap stays");
         if has_burst {
             // Keeps the restores short.
             client.kv.compact(CompactionRequest { revision: next, physical: true }).await.unwrap();
@@ -251,14 +228,14 @@ async fn every_revision_outlives_kills_and_bursts(count: usize) {
     }
 }
 
-#[test]
-fn every_revision_of_one_member_outlives_kills_and_bursts() {
-    block_on(every_revision_outlives_kills_and_bursts(1));
+#[tokio::test]
+async fn every_revision_of_one_member_outlives_kills_and_bursts() {
+    every_revision_outlives_kills_and_bursts(1).await;
 }
 
-#[test]
-fn every_revision_of_three_members_outlives_kills_and_bursts() {
-    block_on(every_revision_outlives_kills_and_bursts(3));
+#[tokio::test]
+async fn every_revision_of_three_members_outlives_kills_and_bursts() {
+    every_revision_outlives_kills_and_bursts(3).await;
 }
 
 /// The files of a member's spool, the oldest first, and its list of refused entries.
@@ -269,128 +246,118 @@ fn spool(member: &Member) -> (Vec<PathBuf>, PathBuf) {
     (files.into_iter().filter(|file| *file != refused).collect(), refused)
 }
 
-async fn stop(member: &mut Member) {
-    member.signal("TERM");
-    assert!(member.exited_within(DONE_WITHIN).is_some());
-    member.kill();
-}
-
 /// Writes `before`, and then `lost`. Takes the second from the spool, as a power cut does. Returns both revisions.
 async fn lose_the_end_of_the_spool(member: &mut Member) -> [String; 2] {
     let before = put(member, "before").await;
-    stop(member).await;
+    member.stop();
     let files = spool(member).0;
-    restart(member).await;
+    member.restart().await;
     member.client().kv.put(refused_put()).await.unwrap_err();
     let lost = put(member, "lost").await;
     put(member, "lost too").await;
-    stop(member).await;
+    member.stop();
     spool(member).0.iter().filter(|file| !files.contains(file)).for_each(|file| std::fs::remove_file(file).unwrap());
     [before, lost].map(|revision| revision.to_string())
 }
 
-#[test]
-fn a_gap_is_filled_from_the_wal_or_else_reported() {
-    block_on(async {
-        let target = Target::new();
-        let mut member = target.member().await;
-        let [_, lost] = lose_the_end_of_the_spool(&mut member).await;
-        restart(&mut member).await;
-        assert!(now(&member, &[]).contains("-increment"), "{}", member.log_tail());
-        assert_eq!(target.value(&["--revision", &lost]).await, "lost");
-        assert!(has_metric(&member, "kuorum_backup_gaps_total 0"));
+#[tokio::test]
+async fn a_gap_is_filled_from_the_wal_or_else_reported() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let [_, lost] = lose_the_end_of_the_spool(&mut member).await;
+    member.restart().await;
+    assert!(now(&member, &[]).contains("-increment"), "{}", member.log_tail());
+    assert_eq!(target.value(&["--revision", &lost]).await, "lost");
+    assert!(has_metric(&member, "kuorum_backup_gaps_total 0"));
 
-        let [before, lost] = lose_the_end_of_the_spool(&mut member).await;
-        std::fs::remove_file(spool(&member).1).unwrap();
-        restart(&mut member).await;
-        // Long before the interval is over.
-        until("no gap is counted", || has_metric(&member, "kuorum_backup_gaps_total 1")).await;
-        until("no gap is logged", || member.log().contains("there is a gap in the backups")).await;
-        let said = kuorum(&["backup", "list", "--endpoints", &member.endpoint()]).stderr;
-        assert!(said.starts_with(&format!("There is a gap: no moment between revision {before} at ")), "{said}");
-        assert_eq!(target.value(&["--revision", &before]).await, "before");
-        assert!(!target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]).success);
-    });
+    let [before, lost] = lose_the_end_of_the_spool(&mut member).await;
+    std::fs::remove_file(spool(&member).1).unwrap();
+    member.restart().await;
+    // Long before the interval is over.
+    eventually!(every = POLL, has_metric(&member, "kuorum_backup_gaps_total 1"), "no gap is counted");
+    eventually!(every = POLL, member.log().contains("there is a gap in the backups"), "no gap is logged");
+    let said = kuorum(&["backup", "list", "--endpoints", &member.endpoint()]).stderr;
+    assert!(said.starts_with(&format!("There is a gap: no moment between revision {before} at ")), "{said}");
+    assert_eq!(target.value(&["--revision", &before]).await, "before");
+    assert!(!target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]).success);
 }
 
-#[test]
-fn other_members_fill_a_gap_or_show_it() {
-    block_on(async {
-        let target = Target::new();
-        let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
-        // The third takes no backups.
-        cluster.members[..2].iter_mut().for_each(|member| member.flags.push(target.flag.clone()));
-        cluster.start().await;
-        now(&cluster.members[0], &[]);
-        for (forgetful, gaps) in [(1, 0), (2, 1)] {
-            let lost = put(&cluster.members[0], "lost").await.to_string();
-            put(&cluster.members[0], "later").await;
-            cluster.aligned().await;
-            for member in &mut cluster.members[..forgetful] {
-                stop(member).await;
-                std::fs::remove_dir_all(member.data_dir().join("member/backup/spool")).unwrap();
-                restart(member).await;
-            }
-            put(&cluster.members[0], "last").await;
-            now(&cluster.members[0], &[]);
-            for member in &cluster.members {
-                until("the gaps are others", || list(member)["gaps"].as_array().unwrap().len() == gaps).await;
-                assert_ne!(list(member)["backups"], json!([]));
-            }
-            let restored = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]);
-            assert_eq!(restored.success, gaps == 0, "{restored:?}");
+#[tokio::test]
+async fn other_members_fill_a_gap_or_show_it() {
+    let target = Target::new();
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+    // The third takes no backups.
+    cluster.members[..2].iter_mut().for_each(|member| member.flags.push(target.flag.clone()));
+    cluster.start().await;
+    now(&cluster.members[0], &[]);
+    for (forgetful, gaps) in [(1, 0), (2, 1)] {
+        let lost = put(&cluster.members[0], "lost").await.to_string();
+        put(&cluster.members[0], "later").await;
+        cluster.aligned().await;
+        for member in &mut cluster.members[..forgetful] {
+            member.stop();
+            std::fs::remove_dir_all(member.data_dir().join("member/backup/spool")).unwrap();
+            member.restart().await;
         }
-        until("no gap is counted", || has_metric(&cluster.members[1], "kuorum_backup_gaps_total 1")).await;
-        std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
-        until("no trouble", || list(&cluster.members[2])["trouble"].to_string().contains("member n1: ")).await;
-    });
+        put(&cluster.members[0], "last").await;
+        now(&cluster.members[0], &[]);
+        for member in &cluster.members {
+            eventually!(every = POLL, list(member)["gaps"].as_array().unwrap().len() == gaps, "the gaps are others");
+            assert_ne!(list(member)["backups"], json!([]));
+        }
+        let restored = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]);
+        assert_eq!(restored.success, gaps == 0, "{restored:?}");
+    }
+    eventually!(every = POLL, has_metric(&cluster.members[1], "kuorum_backup_gaps_total 1"), "no gap is counted");
+    std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
+    eventually!(every = POLL, list(&cluster.members[2])["trouble"].to_string().contains("member n1: "), "no trouble");
 }
 
-#[test]
-fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
-    block_on(async {
-        let target = Target::new();
-        let (mut member, away) = (target.member().await, target.home.path().join("away"));
-        let is_lost = async |member: &Member, is_lost: bool| {
-            until("the list says otherwise", || list(member)["targetLost"] == is_lost).await;
-            assert!(has_metric(member, &format!("kuorum_backup_target_lost {}", u8::from(is_lost))));
-        };
-        let unmount = || std::fs::rename(&target.dir, &away).and_then(|()| std::fs::create_dir(&target.dir)).unwrap();
-        is_lost(&member, false).await;
-        member.kill();
-        unmount();
-        restart(&mut member).await;
-        is_lost(&member, true).await;
-        let is_error = |line: &str| line.contains(r#""level":"error""#) && line.contains("the target has lost backups");
-        until("no error is logged", || member.log().lines().any(is_error)).await;
-        // Neither a new backup nor a restart ends it.
-        now(&member, &["--full"]);
-        restart(&mut member).await;
-        is_lost(&member, true).await;
-        member.kill();
-        std::fs::remove_dir_all(&target.dir).and_then(|()| std::fs::rename(&away, &target.dir)).unwrap();
-        restart(&mut member).await;
-        now(&member, &[]);
-        is_lost(&member, false).await;
-        unmount();
-        is_lost(&member, true).await;
-        now(&member, &["--accept-loss"]);
-        is_lost(&member, false).await;
-    });
+#[tokio::test]
+async fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
+    let target = Target::new();
+    let (mut member, away) = (target.member().await, target.home.path().join("away"));
+    let is_lost = async |member: &Member, is_lost: bool| {
+        eventually!(every = POLL, list(member)["targetLost"] == is_lost, "the list says otherwise");
+        assert!(has_metric(member, &format!("kuorum_backup_target_lost {}", u8::from(is_lost))));
+    };
+    let unmount = || std::fs::rename(&target.dir, &away).and_then(|()| std::fs::create_dir(&target.dir)).unwrap();
+    is_lost(&member, false).await;
+    member.kill();
+    unmount();
+    member.restart().await;
+    is_lost(&member, true).await;
+    let is_error = |line: &str| line.contains(r#""level":"error""#) && line.contains("the target has lost backups");
+    eventually!(every = POLL, member.log().lines().any(is_error), "no error is logged");
+    // Neither a new backup nor a restart ends it.
+    now(&member, &["--full"]);
+    member.restart().await;
+    is_lost(&member, true).await;
+    member.kill();
+    std::fs::remove_dir_all(&target.dir).and_then(|()| std::fs::rename(&away, &target.dir)).unwrap();
+    member.restart().await;
+    now(&member, &[]);
+    is_lost(&member, false).await;
+    unmount();
+    is_lost(&member, true).await;
+    now(&member, &["--accept-loss"]);
+    is_lost(&member, false).await;
 }
 
-#[test]
-fn lost_backups_are_reported_without_a_quorum() {
-    block_on(async {
-        let target = Target::new();
-        let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[&target.flag]).await;
-        put(&cluster.members[0], "value").await;
-        now(&cluster.members[0], &["--full"]);
-        cluster.members[1].kill();
-        std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
-        std::fs::create_dir(&target.dir).unwrap();
-        until("the loss is not reported", || has_metric(&cluster.members[0], "kuorum_backup_target_lost 1")).await;
-    });
+#[tokio::test]
+async fn lost_backups_are_reported_without_a_quorum() {
+    let target = Target::new();
+    let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[&target.flag]).await;
+    put(&cluster.members[0], "value").await;
+    now(&cluster.members[0], &["--full"]);
+    cluster.members[1].kill();
+    std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
+    std::fs::create_dir(&target.dir).unwrap();
+    eventually!(
+        every = POLL,
+        has_metric(&cluster.members[0], "kuorum_backup_target_lost 1"),
+        "the loss is not reported"
+    );
 }
 
 /// Checks that a revision is refused, and that each name in the refusal leads to one of these values.
@@ -414,86 +381,74 @@ async fn live(member: &Member, value: &str, times: usize) -> i64 {
     revision
 }
 
-#[test]
-fn two_restores_of_one_revision_are_two_histories() {
-    block_on(async {
-        let target = Target::new();
-        let mut member = target.member().await;
-        let first = live(&member, "first", 1).await;
-        let cluster = target.list()["backups"][0]["cluster"].as_str().unwrap().to_owned();
-        for (value, times) in [("second", 2), ("third", 4)] {
-            member.kill();
-            done(target.restore(&member, &["--revision", &first.to_string(), "--cluster", &cluster]));
-            restart(&mut member).await;
-            now(&member, &[]);
-            live(&member, value, times).await;
-        }
-        let listed = target.list();
-        let distinct = |field: &'static str| {
-            listed["backups"].as_array().unwrap().iter().map(move |backup| backup[field].to_string())
-        };
-        assert_eq!(["cluster", "history"].map(|field| distinct(field).collect::<BTreeSet<_>>().len()), [2, 3]);
-        check_two_histories(&target, first + 2, ["second", "third"]).await;
-        assert_eq!(target.value(&[]).await, "third");
-        let said = |flags| target.restore(&Member::new(&Subject::kuorum(), &[]), flags).stderr;
-        assert!(said(&[]).contains("there are backups of several clusters; name another one by --cluster"));
-        assert!(said(&["--cluster", "abc"]).contains("no backup is of cluster abc"));
-    });
-}
-
-#[test]
-fn a_damaged_full_backup_is_named_with_the_revision_before_it() {
-    block_on(async {
-        let target = Target::new();
-        let mut member = target.member().await;
-        let before = live(&member, "before", 1).await;
-        put(&member, "behind").await;
-        now(&member, &["--full"]);
+#[tokio::test]
+async fn two_restores_of_one_revision_are_two_histories() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let first = live(&member, "first", 1).await;
+    let cluster = target.list()["backups"][0]["cluster"].as_str().unwrap().to_owned();
+    for (value, times) in [("second", 2), ("third", 4)] {
         member.kill();
+        done(target.restore(&member, &["--revision", &first.to_string(), "--cluster", &cluster]));
+        member.restart().await;
+        now(&member, &[]);
+        live(&member, value, times).await;
+    }
+    let listed = target.list();
+    let distinct =
+        |field: &'static str| listed["backups"].as_array().unwrap().iter().map(move |backup| backup[field].to_string());
+    assert_eq!(["cluster", "history"].map(|field| distinct(field).collect::<BTreeSet<_>>().len()), [2, 3]);
+    check_two_histories(&target, first + 2, ["second", "third"]).await;
+    assert_eq!(target.value(&[]).await, "third");
+    let said = |flags| target.restore(&Member::new(&Subject::kuorum(), &[]), flags).stderr;
+    assert!(said(&[]).contains("there are backups of several clusters; name another one by --cluster"));
+    assert!(said(&["--cluster", "abc"]).contains("no backup is of cluster abc"));
+}
+
+#[tokio::test]
+async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let before = live(&member, "before", 1).await;
+    put(&member, "behind").await;
+    now(&member, &["--full"]);
+    member.kill();
+    let listed = target.list();
+    let ids = listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap());
+    let full = ids.filter(|id| id.ends_with("-full")).max().unwrap();
+    let file = target.dir.join(full).join("backup");
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[9_000] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    let revision = (before + 1).to_string();
+    let said = target.restore(&member, &["--revision", &revision]).stderr;
+    assert!(said.contains(full) && said.contains(&format!("add --revision {before}")), "{said}");
+    assert_eq!(target.value(&["--revision", &before.to_string()]).await, "before");
+}
+
+#[tokio::test]
+async fn a_copied_data_directory_is_another_history() {
+    // The copy is behind the original's backup when it looks, or has come further.
+    for (flags, times) in [(&[][..], 2), (&[][..], 9), (&["--force-new-cluster"][..], 9)] {
+        let target = Target::new();
+        let mut member = target.member().await;
+        let shared = live(&member, "shared", 1).await;
+        member.kill();
+        let copied = target.home.path().join("copy");
+        files::copy(member.data_dir(), &copied);
+        member.restart().await;
+        live(&member, "original", 4).await;
+        member.kill();
+        member.set_data_dir(copied);
+        member.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        member.restart().await;
+        live(&member, "copy", times).await;
         let listed = target.list();
-        let ids = listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap());
-        let full = ids.filter(|id| id.ends_with("-full")).max().unwrap();
-        let file = target.dir.join(full).join("backup");
-        let mut bytes = std::fs::read(&file).unwrap();
-        bytes[9_000] ^= 1;
-        std::fs::write(&file, bytes).unwrap();
-        let revision = (before + 1).to_string();
-        let said = target.restore(&member, &["--revision", &revision]).stderr;
-        assert!(said.contains(full) && said.contains(&format!("add --revision {before}")), "{said}");
-        assert_eq!(target.value(&["--revision", &before.to_string()]).await, "before");
-    });
-}
-
-fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
-}
-
-#[test]
-fn a_copied_data_directory_is_another_history() {
-    block_on(async {
-        // The copy is behind the original's backup when it looks, or has come further.
-        for (flags, times) in [(&[][..], 2), (&[][..], 9), (&["--force-new-cluster"][..], 9)] {
-            let target = Target::new();
-            let mut member = target.member().await;
-            let shared = live(&member, "shared", 1).await;
-            member.kill();
-            let copied = target.home.path().join("copy");
-            copy(member.data_dir(), &copied);
-            restart(&mut member).await;
-            live(&member, "original", 4).await;
-            member.kill();
-            member.set_data_dir(copied);
-            member.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
-            restart(&mut member).await;
-            live(&member, "copy", times).await;
-            let listed = target.list();
-            let last = listed["backups"].as_array().unwrap().last().unwrap();
-            assert_ne!(last["history"], listed["backups"][0]["history"], "{listed}");
-            let refused =
-                target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &(shared + 2).to_string()]);
-            assert!(refused.stderr.contains("several clusters"), "{refused:?}");
-        }
-    });
+        let last = listed["backups"].as_array().unwrap().last().unwrap();
+        assert_ne!(last["history"], listed["backups"][0]["history"], "{listed}");
+        let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &(shared + 2).to_string()]);
+        assert!(refused.stderr.contains("several clusters"), "{refused:?}");
+    }
 }
 
 /// Moves the time of day ahead by half an hour while the file in the variable AHEAD exists.
@@ -509,32 +464,25 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return failed;
 }";
 
-#[test]
-fn backups_go_on_after_the_clock_was_set_back() {
-    block_on(async {
-        let target = Target::new();
-        let [source, library, ahead] = ["clock.c", "clock.so", "ahead"].map(|name| target.home.path().join(name));
-        std::fs::write(&source, CLOCK).unwrap();
-        assert!(
-            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap().success()
-        );
-        let mut member = Member::new(&Subject::kuorum(), &[&target.flag, "--backup-interval=1s"]);
-        let variables = [format!("LD_PRELOAD={}", library.display()), format!("AHEAD={}", ahead.display())];
-        member.wrapper = ["env".to_owned()].into_iter().chain(variables).map(Into::into).collect();
-        restart(&mut member).await;
-        now(&member, &[]);
-        std::fs::write(&ahead, "").unwrap();
-        put(&member, "ahead").await;
-        now(&member, &["--full"]);
-        std::fs::remove_file(&ahead).unwrap();
-        let between = put(&member, "between").await;
-        for value in ["right", "last"] {
-            let revision = put(&member, value).await;
-            let has_it =
-                || target.list()["backups"].as_array().unwrap().iter().any(|backup| backup["revision"] == revision);
-            until("backups have stopped", has_it).await;
-        }
-        assert_eq!(target.value(&[]).await, "last");
-        assert_eq!(target.value(&["--revision", &between.to_string()]).await, "between");
-    });
+#[tokio::test]
+async fn backups_go_on_after_the_clock_was_set_back() {
+    let target = Target::new();
+    let ahead = target.home.path().join("ahead");
+    let mut member = Member::new(&Subject::kuorum(), &[&target.flag, "--backup-interval=1s"]);
+    member.preload(&files::compile_library(target.home.path(), CLOCK), "AHEAD", &ahead);
+    member.restart().await;
+    now(&member, &[]);
+    std::fs::write(&ahead, "").unwrap();
+    put(&member, "ahead").await;
+    now(&member, &["--full"]);
+    std::fs::remove_file(&ahead).unwrap();
+    let between = put(&member, "between").await;
+    for value in ["right", "last"] {
+        let revision = put(&member, value).await;
+        let has_it =
+            || target.list()["backups"].as_array().unwrap().iter().any(|backup| backup["revision"] == revision);
+        eventually!(every = POLL, has_it(), "backups have stopped");
+    }
+    assert_eq!(target.value(&[]).await, "last");
+    assert_eq!(target.value(&["--revision", &between.to_string()]).await, "between");
 }

@@ -3,19 +3,17 @@
 //! `KUORUM_RING_KEYS=2000000` takes a large store. The test prints what each step took.
 
 use bytes::Bytes;
-use kuorum_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
+use kuorum_proto::etcdserverpb::{self as pb, request_op::Request};
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Stopwatch;
-use kuorum_tests::etcdctl::{Printed, etcdutl};
+use kuorum_tests::etcdctl::{Printed, etcdutl, save};
 use kuorum_tests::member::Member;
 use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 use prost::Message;
-use tokio_stream::StreamExt as _;
 
-use crate::block_on;
-use crate::snapshot::{done, kuorum, restore_flags, save, words};
+use crate::snapshot::{done, kuorum, restore_flags, words};
 
 const FLAGS: [&str; 1] = ["--quota-backend-bytes=8000000000"];
 /// Transactions after all keys are there. The first quarter of them is compacted.
@@ -42,25 +40,19 @@ fn put(number: u64, random: &mut Random) -> Request {
     Request::RequestPut(pb::PutRequest { key: key(number), value, lease, ..Default::default() })
 }
 
-async fn commit(client: &mut Client, requests: impl IntoIterator<Item = Request>) -> i64 {
-    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
-    let answer = client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
-    answer.into_inner().header.unwrap().revision
-}
-
 async fn fill(mut client: Client, keys: u64, random: &mut Random) -> History {
     for id in 1..=LEASES.cast_signed() {
         client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 10_000 + id }).await.unwrap();
     }
     let mut newest = 0;
     for first in (0..keys).step_by(128) {
-        commit(&mut client, (first..keys.min(first + 128)).map(|number| put(number, random))).await;
+        client.commit((first..keys.min(first + 128)).map(|number| put(number, random))).await;
     }
     for _ in 0..CHANGES {
         let number = any_key(keys, random);
         let (key, range_end) = (key(number + 1), key(number + 1 + random.below(4)));
         let delete = Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
-        newest = commit(&mut client, [delete, put(number, random)]).await;
+        newest = client.commit([delete, put(number, random)]).await;
     }
     let compacted = newest - CHANGES / 4 * 3;
     client.kv.compact(pb::CompactionRequest { revision: compacted, physical: true }).await.unwrap();
@@ -73,13 +65,13 @@ fn any_key(keys: u64, random: &mut Random) -> u64 {
     random.below(among)
 }
 
-/// Asks for hashes, old versions, events and leases. Returns each question with its answer.
+/// Asks for hashes, old versions, events and leases. Returns each query with its answer.
 async fn told(mut client: Client, history: History, mut random: Random) -> Vec<(String, Vec<u8>)> {
     let History { keys, compacted, newest } = history;
     let any_revision = |random: &mut Random| compacted + random.between(1, newest.abs_diff(compacted)).cast_signed();
     let mut told = Vec::new();
     for revision in (compacted + 10..=newest).step_by(10) {
-        let answer = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner();
+        let answer = client.hash_kv(revision).await;
         told.push((format!("hash at {revision}"), pb::HashKvResponse { header: None, ..answer }.encode_to_vec()));
     }
     for _ in 0..READS {
@@ -105,9 +97,7 @@ async fn told(mut client: Client, history: History, mut random: Random) -> Vec<(
 async fn events(client: &mut Client, start_revision: i64, last: i64) -> Vec<u8> {
     let (key, range_end) = (key(0), "\0".into());
     let create = pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let mut responses = client.watch.watch(requests).await.unwrap().into_inner();
+    let mut responses = client.open_watch(create).await;
     let (mut seen, mut revision) = (Vec::new(), 0);
     while revision < last {
         let response = responses.message().await.unwrap().unwrap();
@@ -131,26 +121,23 @@ async fn hand_on(from: Member, to: &Subject, restore: impl FnOnce(&Member, &[&st
     let mut member = Member::new(to, &FLAGS);
     done(restore(&member, &words(&restore_flags(&member, &file))));
     say("restored".to_owned());
-    member.start();
-    member.ready().await;
+    member.start_ready().await;
     say(format!("started; {}", memory(&member)));
     member
 }
 
-#[test]
-fn a_random_history_is_the_same_after_each_move() {
-    block_on(async {
-        let mut random = Random::new(seed("ring"));
-        let etcd = Member::started(&Subject::etcd(), &FLAGS).await;
-        let history = fill(etcd.client(), count("KUORUM_RING_KEYS", 1_000), &mut random).await;
-        let expected = told(etcd.client(), history, random.clone()).await;
-        let check = async |member: &Member| {
-            for (found, expected) in told(member.client(), history, random.clone()).await.iter().zip(&expected) {
-                assert!(found == expected, "{} differs: {}", member.subject.name, expected.0);
-            }
-        };
-        let ours = hand_on(etcd, &Subject::kuorum(), |_, flags| kuorum(flags)).await;
-        check(&ours).await;
-        check(&hand_on(ours, &Subject::etcd(), |member, flags| etcdutl(member.home(), flags)).await).await;
-    });
+#[tokio::test]
+async fn a_random_history_is_the_same_after_each_move() {
+    let mut random = Random::new(seed("ring"));
+    let etcd = Member::started(&Subject::etcd(), &FLAGS).await;
+    let history = fill(etcd.client(), count("KUORUM_RING_KEYS", 1_000), &mut random).await;
+    let expected = told(etcd.client(), history, random.clone()).await;
+    let check = async |member: &Member| {
+        for (found, expected) in told(member.client(), history, random.clone()).await.iter().zip(&expected) {
+            assert!(found == expected, "{} differs: {}", member.subject.name, expected.0);
+        }
+    };
+    let ours = hand_on(etcd, &Subject::kuorum(), |_, flags| kuorum(flags)).await;
+    check(&ours).await;
+    check(&hand_on(ours, &Subject::etcd(), |member, flags| etcdutl(member.home(), flags)).await).await;
 }

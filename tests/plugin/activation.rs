@@ -11,10 +11,11 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::plugin_command::{Printed, ask, plugin};
 use kuorum_tests::plugin_file::PluginFile;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 use serde_json::json;
 use tonic::Code;
 
-use crate::{block_on, load, write_file};
+use crate::{load, write_file};
 
 /// The number of rounds. A release runs 50. A round takes some three seconds.
 const ROUNDS_VARIABLE: &str = "KUORUM_FAULT_ROUNDS";
@@ -37,11 +38,8 @@ struct Counts {
 
 /// Waits until the writers have counted more of something. So the policy was off for a while, or on.
 async fn more(of: &AtomicU64) {
-    let (deadline, before) = (Deadline::after(AGAIN_WITHIN), of.load(Ordering::Acquire));
-    while of.load(Ordering::Acquire) < before + 5 {
-        assert!(!deadline.has_passed(), "the policy is always off, or always on");
-        tokio::time::sleep(PAUSE).await;
-    }
+    let before = of.load(Ordering::Acquire);
+    eventually!(of.load(Ordering::Acquire) >= before + 5, "the policy is always off, or always on");
 }
 
 /// Writes long and short values in turn until told to stop. Accepts only the policy's own refusal, and errors from the
@@ -53,12 +51,7 @@ async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, counts: Arc
             return;
         }
         let value = if turn % 2 == 0 { LONG } else { SHORT };
-        let request = pb::PutRequest {
-            key: format!("{PREFIX}{number}").into(),
-            value: value.into(),
-            ..pb::PutRequest::default()
-        };
-        match client.kv.put(request).await {
+        match client.kv.put(kv::put(format!("{PREFIX}{number}"), value)).await {
             Ok(_) if value == LONG => drop(counts.long_taken.fetch_add(1, Ordering::AcqRel)),
             Ok(_) => drop(counts.short_taken.fetch_add(1, Ordering::AcqRel)),
             Err(status) if status.message() == "the value is too long" => {
@@ -101,8 +94,7 @@ async fn revision(cluster: &Cluster) -> i64 {
     let deadline = Deadline::after(AGAIN_WITHIN);
     loop {
         for asked in 0..cluster.members.len() {
-            let request = pb::RangeRequest { key: "k".into(), ..pb::RangeRequest::default() };
-            if let Ok(response) = cluster.client(asked).kv.range(request).await {
+            if let Ok(response) = cluster.client(asked).kv.range(kv::get("k")).await {
                 return response.into_inner().header.unwrap().revision;
             }
         }
@@ -113,13 +105,8 @@ async fn revision(cluster: &Cluster) -> i64 {
 
 /// Counts the puts of long values with revisions above `above`, up to `to`.
 async fn long_between(cluster: &Cluster, asked: usize, above: i64, to: i64) -> usize {
-    let create = pb::WatchCreateRequest {
-        key: PREFIX.into(),
-        range_end: "/guarded0".into(),
-        start_revision: above + 1,
-        progress_notify: true,
-        ..pb::WatchCreateRequest::default()
-    };
+    let create =
+        pb::WatchCreateRequest { start_revision: above + 1, progress_notify: true, ..kv::watch(PREFIX, "/guarded0") };
     let request = |union| pb::WatchRequest { request_union: Some(union) };
     let (send, requests) = tokio::sync::mpsc::channel(4);
     send.send(request(pb::watch_request::RequestUnion::CreateRequest(create))).await.unwrap();
@@ -151,53 +138,49 @@ async fn long_between(cluster: &Cluster, asked: usize, above: i64, to: i64) -> u
     }
 }
 
-#[test]
-fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
+#[tokio::test]
+async fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
     let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let manifest = json!({
-            "name": "guard", "version": "0.1.0",
-            "admission": {"match": [{"ops": ["put"], "prefix": PREFIX}]},
-        });
-        let file = write_file(&cluster, "guard", &PluginFile::golden("probe").with_manifest(&manifest));
-        load(&cluster, 0, &file, &["--config-json", "{\"value_bytes_max\":4}"]).json();
-
-        let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
-        let writers: Vec<_> = (0..WRITERS)
-            .map(|number| tokio::spawn(write(cluster.client(number % 3), number, stop.clone(), counts.clone())))
-            .collect();
-        let count = |of: &AtomicU64| of.load(Ordering::Acquire);
-        for round in 0..rounds {
-            more(&counts.long_taken).await;
-            let leader = cluster.leader().await;
-            // The leader dies somewhere between the request's arrival and its answer, or just before or after.
-            let (epoch, ()) = tokio::join!(change(&cluster, &["activate", "guard"]), async {
-                // Spread over the time that the command takes.
-                let killed_ms = (round * 60 + 30) / rounds;
-                tokio::time::sleep(Duration::from_millis(killed_ms.try_into().unwrap())).await;
-                cluster.members[leader].signal("KILL");
-            });
-            let above = revision(&cluster).await;
-            cluster.members[leader].kill();
-            cluster.members[leader].start();
-            cluster.members[leader].ready().await;
-            tokio::time::sleep(PAUSE * 10).await;
-            let to = revision(&cluster).await;
-            let long = long_between(&cluster, leader, above, to).await;
-            assert_eq!(long, 0, "round {round}: long values between {above} and {to}, under policy epoch {epoch}");
-            more(&counts.long_denied).await;
-            change(&cluster, &["off", "guard"]).await;
-        }
-        stop.store(true, Ordering::Release);
-        for writer in writers {
-            writer.await.unwrap();
-        }
-        let (taken, denied) = (count(&counts.long_taken), count(&counts.long_denied));
-        println!("{rounds} rounds: {taken} long values taken, {denied} denied, {} short", count(&counts.short_taken));
-        cluster.aligned().await;
-        let epoch = |member| ask(member, &["list"]).json()["policy_epoch"].as_u64().unwrap();
-        let epochs: Vec<u64> = cluster.members.iter().map(epoch).collect();
-        assert!(epochs.iter().all(|epoch| *epoch == epochs[0]), "{epochs:?}");
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let manifest = json!({
+        "name": "guard", "version": "0.1.0",
+        "admission": {"match": [{"ops": ["put"], "prefix": PREFIX}]},
     });
+    let file = write_file(&cluster, "guard", &PluginFile::golden("probe").with_manifest(&manifest));
+    load(&cluster, 0, &file, &["--config-json", "{\"value_bytes_max\":4}"]).json();
+
+    let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
+    let writers: Vec<_> = (0..WRITERS)
+        .map(|number| tokio::spawn(write(cluster.client(number % 3), number, stop.clone(), counts.clone())))
+        .collect();
+    let count = |of: &AtomicU64| of.load(Ordering::Acquire);
+    for round in 0..rounds {
+        more(&counts.long_taken).await;
+        let leader = cluster.leader().await;
+        // The leader dies somewhere between the request's arrival and its answer, or just before or after.
+        let (epoch, ()) = tokio::join!(change(&cluster, &["activate", "guard"]), async {
+            // Spread over the time that the command takes.
+            let killed_ms = (round * 60 + 30) / rounds;
+            tokio::time::sleep(Duration::from_millis(killed_ms.try_into().unwrap())).await;
+            cluster.members[leader].signal("KILL");
+        });
+        let above = revision(&cluster).await;
+        cluster.members[leader].restart().await;
+        tokio::time::sleep(PAUSE * 10).await;
+        let to = revision(&cluster).await;
+        let long = long_between(&cluster, leader, above, to).await;
+        assert_eq!(long, 0, "round {round}: long values between {above} and {to}, under policy epoch {epoch}");
+        more(&counts.long_denied).await;
+        change(&cluster, &["off", "guard"]).await;
+    }
+    stop.store(true, Ordering::Release);
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    let (taken, denied) = (count(&counts.long_taken), count(&counts.long_denied));
+    println!("{rounds} rounds: {taken} long values taken, {denied} denied, {} short", count(&counts.short_taken));
+    cluster.aligned().await;
+    let epoch = |member| ask(member, &["list"]).json()["policy_epoch"].as_u64().unwrap();
+    let epochs: Vec<u64> = cluster.members.iter().map(epoch).collect();
+    assert!(epochs.iter().all(|epoch| *epoch == epochs[0]), "{epochs:?}");
 }

@@ -4,99 +4,87 @@ use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::ask;
+use kuorum_tests::eventually;
+use kuorum_tests::plugin_command::{ask, kuorum};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 
-use crate::outside::kuorum;
-use crate::{POLL, block_on, load, put};
+use crate::{POLL, load, put};
 
 /// The time for the backup thread to call a plugin that was just activated.
 const ASKED_WITHIN: Duration = Duration::from_secs(60);
 
-#[test]
-fn a_plugin_in_force_decides_when_to_back_up() {
-    block_on(async {
-        let home = tempfile::tempdir().unwrap();
-        let flag = format!("--backup-dir={}", home.path().display());
-        // The native schedule would take a backup at once, and an increment every tenth of a second.
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag, "--backup-interval=100ms"]).await;
-        let file = golden_path("tiny-backup-schedule");
-        let config = ["--name", "tiny-backup-schedule", "--config-json", r#"{"hours":1,"keep":3}"#];
-        load(&cluster, 0, &file, &config).json();
-        ask(&cluster.members[0], &["activate", "tiny-backup-schedule"]).json();
-        let deadline = Deadline::after(ASKED_WITHIN);
-        while !cluster.members[0].log().contains("a plugin plans backups") {
-            assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
-            tokio::time::sleep(POLL).await;
-        }
-        // Backups that were taken before are still verified, which leaves note files.
-        let is_backup = |name: &str| name.ends_with("-full") || name.ends_with("-increment");
-        let backups = || {
-            let entries = std::fs::read_dir(home.path()).unwrap();
-            entries.filter(|entry| is_backup(&entry.as_ref().unwrap().file_name().to_string_lossy())).count()
-        };
-        let before = backups();
-        for _ in 0..20 {
-            put(&cluster, 0, "key", "value").await.unwrap();
-            tokio::time::sleep(Duration::from_millis(150)).await;
-        }
-        // Perhaps one that was under way, and with a full one the end of those before it.
-        assert!(backups() <= before + 2, "{before} backups, and then {}", backups());
-        assert!(
-            ask(&cluster.members[0], &["off", "tiny-backup-schedule"]).err.contains("older than their --backup-keep")
-        );
-    });
+#[tokio::test]
+async fn a_plugin_in_force_decides_when_to_back_up() {
+    let home = tempfile::tempdir().unwrap();
+    let flag = format!("--backup-dir={}", home.path().display());
+    // The native schedule would take a backup at once, and an increment every tenth of a second.
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag, "--backup-interval=100ms"]).await;
+    let file = golden_path("tiny-backup-schedule");
+    let config = ["--name", "tiny-backup-schedule", "--config-json", r#"{"hours":1,"keep":3}"#];
+    load(&cluster, 0, &file, &config).json();
+    ask(&cluster.members[0], &["activate", "tiny-backup-schedule"]).json();
+    eventually!(cluster.members[0].log().contains("a plugin plans backups"), "{}", cluster.members[0].log_tail());
+    // Backups that were taken before are still verified, which leaves note files.
+    let is_backup = |name: &str| name.ends_with("-full") || name.ends_with("-increment");
+    let backups = || {
+        let entries = std::fs::read_dir(home.path()).unwrap();
+        entries.filter(|entry| is_backup(&entry.as_ref().unwrap().file_name().to_string_lossy())).count()
+    };
+    let before = backups();
+    for _ in 0..20 {
+        put(&cluster, 0, "key", "value").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(150)).await;
+    }
+    // Perhaps one that was under way, and with a full one the end of those before it.
+    assert!(backups() <= before + 2, "{before} backups, and then {}", backups());
+    assert!(ask(&cluster.members[0], &["off", "tiny-backup-schedule"]).err.contains("older than their --backup-keep"));
 }
 
-#[test]
-fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
-    block_on(async {
-        let archive = tempfile::tempdir().unwrap();
-        let flag = format!("--plugin-dirs=archive={}", archive.path().display());
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
-        load(&cluster, 0, &golden_path("backup-dir"), &["--files", "backups=archive"]).json();
-        ask(&cluster.members[0], &["activate", "backup-dir"]).json();
-        put(&cluster, 0, "key", "1").await.unwrap();
-        let endpoint = cluster.members[0].endpoint();
-        kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
-        cluster.members[0].kill();
-        cluster.start().await;
-        put(&cluster, 0, "key", "2").await.unwrap();
-        // The plugin needs a while until it is ready.
-        let deadline = Deadline::after(ASKED_WITHIN);
-        let taken = loop {
-            let taken = kuorum_tests::plugin_command::backup(&["now", "-o", "json", "--endpoints", &endpoint]);
-            if taken.code == 0 {
-                break taken.json();
-            }
-            assert!(taken.err.contains("is not ready on this member") && !deadline.has_passed(), "{taken:?}");
-            tokio::time::sleep(POLL).await;
-        };
-        assert!(taken["id"].as_str().unwrap().ends_with("-increment"), "{taken}");
-    });
+#[tokio::test]
+async fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
+    let archive = tempfile::tempdir().unwrap();
+    let flag = format!("--plugin-dirs=archive={}", archive.path().display());
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
+    load(&cluster, 0, &golden_path("backup-dir"), &["--files", "backups=archive"]).json();
+    ask(&cluster.members[0], &["activate", "backup-dir"]).json();
+    put(&cluster, 0, "key", "1").await.unwrap();
+    let endpoint = cluster.members[0].endpoint();
+    kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
+    cluster.members[0].kill();
+    cluster.start().await;
+    put(&cluster, 0, "key", "2").await.unwrap();
+    // The plugin needs a while until it is ready.
+    let deadline = Deadline::after(ASKED_WITHIN);
+    let taken = loop {
+        let taken = kuorum_tests::plugin_command::backup(&["now", "-o", "json", "--endpoints", &endpoint]);
+        if taken.code == 0 {
+            break taken.json();
+        }
+        assert!(taken.err.contains("is not ready on this member") && !deadline.has_passed(), "{taken:?}");
+        tokio::time::sleep(POLL).await;
+    };
+    assert!(taken["id"].as_str().unwrap().ends_with("-increment"), "{taken}");
 }
 
-#[test]
-fn decisions_about_the_quota_hinder_no_restore() {
-    block_on(async {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().to_str().unwrap();
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={dir}")]).await;
-        let endpoint = cluster.members[0].endpoint();
-        kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
-        let config = r#"{"limits":[{"prefix":"a/","max_keys":1}]}"#;
-        load(&cluster, 0, &golden_path("quota-forecast"), &["--config-json", config]).json();
-        ask(&cluster.members[0], &["activate", "quota-forecast"]).json();
-        // Each write is admitted under a policy, and the plugin's decision refuses the last one.
-        let (deadline, mut written) = (Deadline::after(ASKED_WITHIN), 0);
-        while put(&cluster, 0, &format!("a/{written}"), "value").await.is_ok() {
-            assert!(!deadline.has_passed(), "there is no limit after {written} writes");
-            written += 1;
-            tokio::time::sleep(POLL).await;
-        }
-        kuorum(&["backup", "now", "--endpoints", &endpoint]);
-        let verified = kuorum(&["backup", "verify", dir]);
-        assert!(verified.contains(&format!("is intact: {written} keys")), "{verified}");
-    });
+#[tokio::test]
+async fn decisions_about_the_quota_hinder_no_restore() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().to_str().unwrap();
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={dir}")]).await;
+    let endpoint = cluster.members[0].endpoint();
+    kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
+    let config = r#"{"limits":[{"prefix":"a/","max_keys":1}]}"#;
+    load(&cluster, 0, &golden_path("quota-forecast"), &["--config-json", config]).json();
+    ask(&cluster.members[0], &["activate", "quota-forecast"]).json();
+    // Each write is admitted under a policy, and the plugin's decision refuses the last one.
+    let (deadline, mut written) = (Deadline::after(ASKED_WITHIN), 0);
+    while put(&cluster, 0, &format!("a/{written}"), "value").await.is_ok() {
+        assert!(!deadline.has_passed(), "there is no limit after {written} writes");
+        written += 1;
+        tokio::time::sleep(POLL).await;
+    }
+    kuorum(&["backup", "now", "--endpoints", &endpoint]);
+    let verified = kuorum(&["backup", "verify", dir]).out;
+    assert!(verified.contains(&format!("is intact: {written} keys")), "{verified}");
 }

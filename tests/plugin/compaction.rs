@@ -10,8 +10,9 @@ use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 
-use crate::{block_on, load};
+use crate::load;
 
 const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.
@@ -30,21 +31,18 @@ async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
     let client = cluster.client(asked);
     let mut revision = 0;
     for number in 0..count {
-        let put = pb::PutRequest { key: format!("k{}", number % 7).into(), ..pb::PutRequest::default() };
-        let answer = client.kv.clone().put(put).await.expect("a cluster with a quorum takes writes");
-        revision = answer.into_inner().header.expect("every answer has a header").revision;
+        revision = client.put(&format!("k{}", number % 7), "").await.expect("a cluster with a quorum takes writes");
     }
     revision
 }
 
 /// The compacted revision of a member. -1 before the first compaction.
 async fn compacted(cluster: &Cluster, asked: usize) -> i64 {
-    let hash = cluster.client(asked).maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await;
-    hash.expect("a running member has a hash").into_inner().compact_revision
+    cluster.client(asked).hash_kv(0).await.compact_revision
 }
 
-async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, patience: Duration) {
-    let deadline = Deadline::after(patience);
+async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, timeout: Duration) {
+    let deadline = Deadline::after(timeout);
     loop {
         let now = compacted(cluster, asked).await;
         if now == revision {
@@ -78,75 +76,73 @@ async fn reads_at(cluster: &Cluster, asked: usize, revision: i64) -> bool {
     cluster.client(asked).kv.range(range).await.is_ok()
 }
 
-#[test]
-fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &NATIVE).await;
-        let leader = cluster.leader().await;
-        let keeps_20 = r#"{"keep":{"minutes":0,"revisions":20},"check_seconds":1}"#;
-        load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", keeps_20]).json();
-        ask(&cluster.members[leader], &["activate", KEEPS]).json();
-        load(
-            &cluster,
-            leader,
-            &golden_path("tiny-compaction"),
-            &["--name", "tiny-compaction", "--config-json", r#"{"revisions":5}"#],
-        )
-        .json();
-        ask(&cluster.members[leader], &["shadow", "tiny-compaction"]).json();
+#[tokio::test]
+async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &NATIVE).await;
+    let leader = cluster.leader().await;
+    let keeps_20 = r#"{"keep":{"minutes":0,"revisions":20},"check_seconds":1}"#;
+    load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", keeps_20]).json();
+    ask(&cluster.members[leader], &["activate", KEEPS]).json();
+    load(
+        &cluster,
+        leader,
+        &golden_path("tiny-compaction"),
+        &["--name", "tiny-compaction", "--config-json", r#"{"revisions":5}"#],
+    )
+    .json();
+    ask(&cluster.members[leader], &["shadow", "tiny-compaction"]).json();
 
-        // Neither the native schedule nor the plugin takes what was written just now.
-        write(&cluster, leader, 100).await;
-        keeps_everything(&cluster, leader).await;
+    // Neither the native schedule nor the plugin takes what was written just now.
+    write(&cluster, leader, 100).await;
+    keeps_everything(&cluster, leader).await;
 
-        // The next leader goes on by the same timeline. It compacts nothing by the native schedule before the plugin
-        // was called.
-        cluster.members[leader].kill();
-        let next = cluster.leader().await;
-        let revision = write(&cluster, next, 50).await;
-        keeps_everything(&cluster, next).await;
-        is_compacted_to(&cluster, next, revision - 20, OLD_WITHIN).await;
-        assert!(reads_at(&cluster, next, revision - 20).await && !reads_at(&cluster, next, revision - 21).await);
-        stays_compacted_to(&cluster, next, revision - 20).await;
-        assert!(says(&cluster, "a plugin in shadow would plan"), "the plugin in shadow is asked too");
-        assert!(says(&cluster, "the history of the last minute"), "the guard rail is told");
+    // The next leader goes on by the same timeline. It compacts nothing by the native schedule before the plugin
+    // was called.
+    cluster.members[leader].kill();
+    let next = cluster.leader().await;
+    let revision = write(&cluster, next, 50).await;
+    keeps_everything(&cluster, next).await;
+    is_compacted_to(&cluster, next, revision - 20, OLD_WITHIN).await;
+    assert!(reads_at(&cluster, next, revision - 20).await && !reads_at(&cluster, next, revision - 21).await);
+    stays_compacted_to(&cluster, next, revision - 20).await;
+    eventually!(says(&cluster, "a plugin in shadow would plan"), "the plugin in shadow is asked too");
+    eventually!(says(&cluster, "the history of the last minute"), "the guard rail is told");
 
-        // If two plugins are enforced, the first by name decides. Once it is off, the other one does.
-        cluster.members[leader].start();
-        cluster.members[leader].ready().await;
-        ask(&cluster.members[next], &["activate", "tiny-compaction"]).json();
-        stays_compacted_to(&cluster, next, revision - 20).await;
-        assert!(says(&cluster, "another plugin of compaction comes before it and decides alone"));
-        ask(&cluster.members[next], &["off", KEEPS]).json();
-        // If a mark fell among the writes, the plan reaches into the last minute, and the plugin plans again later.
-        is_compacted_to(&cluster, next, revision - 5, OLD_WITHIN).await;
-        stays_compacted_to(&cluster, next, revision - 5).await;
+    // If two plugins are enforced, the first by name decides. Once it is off, the other one does.
+    cluster.members[leader].start_ready().await;
+    ask(&cluster.members[next], &["activate", "tiny-compaction"]).json();
+    stays_compacted_to(&cluster, next, revision - 20).await;
+    eventually!(
+        says(&cluster, "another plugin of compaction comes before it and decides alone"),
+        "the second plugin is never called"
+    );
+    ask(&cluster.members[next], &["off", KEEPS]).json();
+    // If a mark fell among the writes, the plan reaches into the last minute, and the plugin plans again later.
+    is_compacted_to(&cluster, next, revision - 5, OLD_WITHIN).await;
+    stays_compacted_to(&cluster, next, revision - 5).await;
 
-        ask(&cluster.members[next], &["off", "tiny-compaction"]).json();
-        is_compacted_to(&cluster, next, revision, DONE_WITHIN).await;
-        cluster.aligned().await;
-    });
+    ask(&cluster.members[next], &["off", "tiny-compaction"]).json();
+    is_compacted_to(&cluster, next, revision, DONE_WITHIN).await;
+    cluster.aligned().await;
 }
 
 /// Writes values that no compression makes smaller. All but the last of each key are history. They are too small for value files,
 /// whose space a compaction frees by itself.
 async fn fill(cluster: &Cluster, asked: usize) -> i64 {
-    let (mut random, mut client, mut revision) = (Random::new(1), cluster.client(asked), 0);
+    let (mut random, client, mut revision) = (Random::new(1), cluster.client(asked), 0);
     let mut put = |key: usize| {
-        let value = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_be_bytes()).collect();
-        let put = pb::PutRequest { key: key.to_string().into(), value, ..pb::PutRequest::default() };
-        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_be_bytes()).collect();
+        pb::request_op::Request::RequestPut(kv::put(key.to_string(), value))
     };
     for _ in 0..VALUES / KEYS {
-        let txn = pb::TxnRequest { success: (0..KEYS).map(&mut put).collect(), ..pb::TxnRequest::default() };
-        revision = client.kv.txn(txn).await.unwrap().into_inner().header.unwrap().revision;
+        revision = client.commit((0..KEYS).map(&mut put)).await;
     }
     revision
 }
 
 /// Bytes that a member's store takes, and those of them that are in use.
 async fn sizes(cluster: &Cluster, asked: usize) -> (i64, i64) {
-    let status = cluster.client(asked).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status = cluster.client(asked).status().await;
     (status.db_size, status.db_size_in_use)
 }
 
@@ -161,56 +157,54 @@ fn defragmented_at(cluster: &Cluster) -> Vec<Option<String>> {
     cluster.members.iter().map(done).collect()
 }
 
-#[test]
-fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let revision = fill(&cluster, 0).await;
-        let compact = pb::CompactionRequest { revision, physical: true };
-        cluster.client(0).kv.compact(compact).await.unwrap();
-        for asked in 0..3 {
-            let deadline = Deadline::after(DONE_WITHIN);
-            loop {
-                let (allocated, in_use) = sizes(&cluster, asked).await;
-                if in_use < allocated / 2 {
-                    break;
-                }
-                assert!(!deadline.has_passed(), "{in_use} bytes of {allocated} stay in use");
-                tokio::time::sleep(POLL).await;
+#[tokio::test]
+async fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let revision = fill(&cluster, 0).await;
+    let compact = pb::CompactionRequest { revision, physical: true };
+    cluster.client(0).kv.compact(compact).await.unwrap();
+    for asked in 0..3 {
+        let deadline = Deadline::after(DONE_WITHIN);
+        loop {
+            let (allocated, in_use) = sizes(&cluster, asked).await;
+            if in_use < allocated / 2 {
+                break;
+            }
+            assert!(!deadline.has_passed(), "{in_use} bytes of {allocated} stay in use");
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    let leader = cluster.leader().await;
+    let config = r#"{"keep":{"minutes":60,"revisions":1000},"defragment_free_percent":50,"check_seconds":1}"#;
+    let member = &cluster.members[leader];
+    load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", config]).json();
+    let tail = Tail::of(member, KEEPS);
+    let plans = |what: &str| {
+        let deadline = Deadline::after(DONE_WITHIN);
+        let mut last = serde_json::Value::Null;
+        loop {
+            assert!(!deadline.has_passed(), "no plan to {what}: {last}");
+            let Some(line) = tail.next_within(DONE_WITHIN) else { continue };
+            last = line.clone();
+            assert_eq!((&line["what"], &line["kind"]), (&"plan".into(), &"compaction".into()), "{line}");
+            if line["text"].as_str().unwrap().starts_with(&format!("compact nothing; {what}")) {
+                return line;
             }
         }
+    };
+    ask(member, &["shadow", KEEPS]).json();
+    assert_eq!(plans("defragment 3 members")["mode"], "shadow");
+    assert_eq!(plans("defragment 3 members")["mode"], "shadow");
+    assert_eq!(defragmented_at(&cluster), [None, None, None], "a plugin in shadow has nothing done");
 
-        let leader = cluster.leader().await;
-        let config = r#"{"keep":{"minutes":60,"revisions":1000},"defragment_free_percent":50,"check_seconds":1}"#;
-        let member = &cluster.members[leader];
-        load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", config]).json();
-        let tail = Tail::of(member, KEEPS);
-        let plans = |what: &str| {
-            let deadline = Deadline::after(DONE_WITHIN);
-            let mut last = serde_json::Value::Null;
-            loop {
-                assert!(!deadline.has_passed(), "no plan to {what}: {last}");
-                let Some(line) = tail.next_within(DONE_WITHIN) else { continue };
-                last = line.clone();
-                assert_eq!((&line["what"], &line["kind"]), (&"plan".into(), &"compaction".into()), "{line}");
-                if line["text"].as_str().unwrap().starts_with(&format!("compact nothing; {what}")) {
-                    return line;
-                }
-            }
-        };
-        ask(member, &["shadow", KEEPS]).json();
-        assert_eq!(plans("defragment 3 members")["mode"], "shadow");
-        assert_eq!(plans("defragment 3 members")["mode"], "shadow");
-        assert_eq!(defragmented_at(&cluster), [None, None, None], "a plugin in shadow has nothing done");
-
-        ask(member, &["activate", KEEPS]).json();
-        assert_eq!(plans("defragment 0 members")["mode"], "enforce");
-        let done = defragmented_at(&cluster);
-        assert!(done.iter().all(Option::is_some) && done.iter().max() == Some(&done[leader]), "{leader}: {done:?}");
-        for asked in 0..3 {
-            let (allocated, _) = sizes(&cluster, asked).await;
-            assert!(allocated < (VALUES * VALUE_BYTES / 2) as i64, "{allocated} bytes");
-        }
-        cluster.aligned().await;
-    });
+    ask(member, &["activate", KEEPS]).json();
+    assert_eq!(plans("defragment 0 members")["mode"], "enforce");
+    let done = defragmented_at(&cluster);
+    assert!(done.iter().all(Option::is_some) && done.iter().max() == Some(&done[leader]), "{leader}: {done:?}");
+    for asked in 0..3 {
+        let (allocated, _) = sizes(&cluster, asked).await;
+        assert!(allocated < (VALUES * VALUE_BYTES / 2) as i64, "{allocated} bytes");
+    }
+    cluster.aligned().await;
 }

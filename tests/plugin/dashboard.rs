@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::plugin_command::{ask, metrics};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
-use crate::{POLL, block_on, component, load, put};
+use crate::{POLL, component, load, put};
 
 /// A compaction plugin.
 const KEEPER: &str = "compaction-load-aware";
@@ -92,8 +92,8 @@ fn missing(target: &Value, known: &BTreeMap<&str, BTreeSet<(&str, &str)>>) -> Op
     Some(format!("no metric has the label {label} {value:?}: {query}"))
 }
 
-#[test]
-fn every_metric_and_label_that_is_asked_for_is_there() {
+#[tokio::test]
+async fn every_metric_and_label_that_is_asked_for_is_there() {
     let read = |name| std::fs::read_to_string(workspace().join("node/docs/grafana").join(name)).unwrap();
     let dashboard: Value = serde_json::from_str(&read("kuorum.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
@@ -109,29 +109,27 @@ fn every_metric_and_label_that_is_asked_for_is_there() {
     }
     targets.extend(&conditions);
     let home = tempfile::tempdir().unwrap();
-    block_on(async {
-        let backups = format!("--backup-dir={}", home.path().display());
-        let cluster = Cluster::started(&Subject::kuorum(), 3, &["--metrics=extensive", &backups]).await;
-        let guard = component(&cluster, "one", 0);
-        load(&cluster, 0, &guard, &[]).json();
-        load(&cluster, 0, &golden_path(KEEPER), &["--config-json", KEPT]).json();
-        for plugin in ["guard", KEEPER] {
-            ask(&cluster.members[0], &["activate", plugin]).json();
-        }
-        put(&cluster, 0, "/guarded/a", "v").await.unwrap();
-        cluster.client(0).kv.range(RangeRequest { key: "/guarded/a".into(), ..Default::default() }).await.unwrap();
-        // Some come only with the first plan, which the leader alone makes.
-        let deadline = Deadline::after(PLANNED_WITHIN);
-        loop {
-            let pages: String = cluster.members.iter().map(metrics).collect();
-            let mut known = on_page(&pages);
-            // Prometheus makes this one.
-            known.insert("up", BTreeSet::new());
-            let Some(missing) = targets.iter().find_map(|target| missing(target, &known)) else { return };
-            assert!(!deadline.has_passed(), "{missing}");
-            tokio::time::sleep(POLL).await;
-        }
-    });
+    let backups = format!("--backup-dir={}", home.path().display());
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &["--metrics=extensive", &backups]).await;
+    let guard = component(&cluster, "one", 0);
+    load(&cluster, 0, &guard, &[]).json();
+    load(&cluster, 0, &golden_path(KEEPER), &["--config-json", KEPT]).json();
+    for plugin in ["guard", KEEPER] {
+        ask(&cluster.members[0], &["activate", plugin]).json();
+    }
+    put(&cluster, 0, "/guarded/a", "v").await.unwrap();
+    cluster.client(0).kv.range(kv::get("/guarded/a")).await.unwrap();
+    // Some come only with the first plan, which the leader alone makes.
+    let deadline = Deadline::after(PLANNED_WITHIN);
+    loop {
+        let pages: String = cluster.members.iter().map(metrics).collect();
+        let mut known = on_page(&pages);
+        // Prometheus makes this one.
+        known.insert("up", BTreeSet::new());
+        let Some(missing) = targets.iter().find_map(|target| missing(target, &known)) else { return };
+        assert!(!deadline.has_passed(), "{missing}");
+        tokio::time::sleep(POLL).await;
+    }
 }
 
 #[test]

@@ -7,21 +7,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use kuorum_tests::block_on;
 use kuorum_tests::clock::{Deadline, date_before};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Asked, Mock, Reply};
-use kuorum_tests::plugin_command::{Printed, ask, run_with};
+use kuorum_tests::plugin_command::{Printed, ask, kuorum, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::s3::write_private;
 use kuorum_tests::subject::Subject;
 use rustls::pki_types::PrivateKeyDer;
 
-use crate::outside::kuorum;
-use crate::{POLL, block_on, load, put};
+use crate::{POLL, load, put};
 
 pub(super) const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
 /// Keys in the environment that no entry asks for.
-const UNASKED: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "UNASKED"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
+const AMBIENT_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "UNASKED"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
 
 /// Decodes the `%XX` of a URL whose characters are ASCII.
 fn unescaped(url: &str) -> String {
@@ -143,7 +143,7 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
         ("AWS_ENDPOINT_URL_STS", &sts.url()),
         ("AWS_DEFAULT_REGION", "r"),
     ];
-    let variables = variables.iter().chain(&UNASKED).map(|(name, value)| format!("{name}={value}").into());
+    let variables = variables.iter().chain(&AMBIENT_KEYS).map(|(name, value)| format!("{name}={value}").into());
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[&format!("--plugin-credentials={}", file.display())]);
     cluster.members[0].wrapper = std::iter::once("env".into()).chain(variables).collect();
     block_on(async {
@@ -181,8 +181,8 @@ fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
     let (url, token) = (format!("{}/v1/credentials", agent.url()), dir.path().join("token"));
     write_private(&token, "s3cret-pod\r\n");
     let variables = [
-        UNASKED[0],
-        UNASKED[1],
+        AMBIENT_KEYS[0],
+        AMBIENT_KEYS[1],
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &url),
         ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "s3cret-old"),
         ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.to_str().unwrap()),
@@ -204,7 +204,7 @@ fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
 fn plain_http_goes_to_the_proxy_with_whole_urls() {
     let proxy = Mock::start(bucket());
     let url = format!("http://ann:s3cret%21@{}", proxy.address);
-    let variables = [("http_proxy", &*url), ("NO_PROXY", "other.localhost"), UNASKED[0], UNASKED[1]];
+    let variables = [("http_proxy", &*url), ("NO_PROXY", "other.localhost"), AMBIENT_KEYS[0], AMBIENT_KEYS[1]];
     let kept = keep("http://s3.localhost:9000", "", &variables);
     assert_eq!(kept.code, 0, "{kept:?}");
     for asked in proxy.asked() {

@@ -9,7 +9,7 @@ use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
-use crate::{block_on, component, inspected, load, metrics, put};
+use crate::{component, inspected, load, metrics, put};
 
 const COMES_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
@@ -61,98 +61,91 @@ async fn told_of_many(cluster: &Cluster, tail: &Tail) -> (u64, u64) {
     }
 }
 
-#[test]
-fn verdicts_are_told_as_they_happen() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let path = component(&cluster, "one", 0);
-        load(&cluster, 0, &path, &[]).json();
-        ask(&cluster.members[0], &["shadow", "guard"]).json();
-        let tail = Tail::of(&cluster.members[0], "guard");
-        let allowed = first_line(&cluster, 0, &tail).await;
-        assert_eq!(allowed["plugin"], "guard");
-        assert_eq!((&allowed["what"], &allowed["verdict"]), (&"verdict".into(), &"allow".into()), "{allowed}");
-        assert_eq!((&allowed["kind"], &allowed["mode"]), (&"admission".into(), &"shadow".into()), "{allowed}");
-        assert!(allowed["unix_ms"].as_i64().unwrap() > 0 && allowed["fuel"].as_u64().unwrap() > 0, "{allowed}");
+#[tokio::test]
+async fn verdicts_are_told_as_they_happen() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let path = component(&cluster, "one", 0);
+    load(&cluster, 0, &path, &[]).json();
+    ask(&cluster.members[0], &["shadow", "guard"]).json();
+    let tail = Tail::of(&cluster.members[0], "guard");
+    let allowed = first_line(&cluster, 0, &tail).await;
+    assert_eq!(allowed["plugin"], "guard");
+    assert_eq!((&allowed["what"], &allowed["verdict"]), (&"verdict".into(), &"allow".into()), "{allowed}");
+    assert_eq!((&allowed["kind"], &allowed["mode"]), (&"admission".into(), &"shadow".into()), "{allowed}");
+    assert!(allowed["unix_ms"].as_i64().unwrap() > 0 && allowed["fuel"].as_u64().unwrap() > 0, "{allowed}");
 
-        put(&cluster, 0, "/guarded/long", vec![b'v'; 2_000]).await.unwrap();
-        let denied = line_about(&tail, "/guarded/long");
-        assert_eq!((&denied["verdict"], &denied["code"]), (&"deny".into(), &"invalid-argument".into()), "{denied}");
-        assert_eq!(
-            (&denied["operation"], &denied["text"]),
-            (&"put".into(), &"a value is longer than 1024 bytes".into())
-        );
+    put(&cluster, 0, "/guarded/long", vec![b'v'; 2_000]).await.unwrap();
+    let denied = line_about(&tail, "/guarded/long");
+    assert_eq!((&denied["verdict"], &denied["code"]), (&"deny".into(), &"invalid-argument".into()), "{denied}");
+    assert_eq!((&denied["operation"], &denied["text"]), (&"put".into(), &"a value is longer than 1024 bytes".into()));
 
-        ask(&cluster.members[0], &["activate", "guard"]).json();
-        put(&cluster, 0, "/elsewhere/long", vec![b'v'; 2_000]).await.unwrap();
-        put(&cluster, 0, "/guarded/enforced", vec![b'v'; 2_000]).await.unwrap_err();
-        let denied = line_about(&tail, "/guarded/enforced");
-        assert_eq!((&denied["mode"], &denied["revision"]), (&"enforce".into(), &1.into()), "{denied}");
+    ask(&cluster.members[0], &["activate", "guard"]).json();
+    put(&cluster, 0, "/elsewhere/long", vec![b'v'; 2_000]).await.unwrap();
+    put(&cluster, 0, "/guarded/enforced", vec![b'v'; 2_000]).await.unwrap_err();
+    let denied = line_about(&tail, "/guarded/enforced");
+    assert_eq!((&denied["mode"], &denied["revision"]), (&"enforce".into(), &1.into()), "{denied}");
 
-        // Only some of the verdicts that allow are shown, if there are many in a second. The others are counted. A busy
-        // machine may need several tries until there are so many.
-        let mut is_any_left_out = false;
-        for _ in 0..20 {
-            let (told, left_out) = told_of_many(&cluster, &tail).await;
-            assert_eq!(told + left_out, MANY);
-            is_any_left_out = left_out > 0;
-            if is_any_left_out {
-                break;
-            }
+    // Only some of the verdicts that allow are shown, if there are many in a second. The others are counted. A busy
+    // machine may need several tries until there are so many.
+    let mut is_any_left_out = false;
+    for _ in 0..20 {
+        let (told, left_out) = told_of_many(&cluster, &tail).await;
+        assert_eq!(told + left_out, MANY);
+        is_any_left_out = left_out > 0;
+        if is_any_left_out {
+            break;
         }
-        assert!(is_any_left_out, "all were told");
-        cluster.members[0].signal("TERM");
-        assert!(cluster.members[0].exited_within(COMES_WITHIN).is_some(), "it waits for whoever follows a plugin");
-    });
+    }
+    assert!(is_any_left_out, "all were told");
+    cluster.members[0].signal("TERM");
+    assert!(cluster.members[0].exited_within(COMES_WITHIN).is_some(), "it waits for whoever follows a plugin");
 }
 
-#[test]
-fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let path = component(&cluster, "one", 0);
-        let member = &cluster.members[0];
-        // This fuel is not enough for a single call.
-        load(&cluster, 0, &path, &["--fuel", "1"]).json();
-        ask(member, &["activate", "guard"]).json();
-        let standing = || inspected(&cluster, 0, "guard")["current"]["here"].clone();
-        assert_eq!((&standing()["health"], &standing()["limits"]["fuel"]), (&"ok".into(), &1.into()));
-        assert_eq!(standing()["kinds"], serde_json::json!(["admission"]));
-        assert_eq!(standing()["description"], "Refuses values longer than 1 KiB.");
-        for _ in 0..5 {
-            let refused = put(&cluster, 0, "/guarded/a", vec![b'v'; 1]).await.unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused:?}");
-        }
-        let status = cluster.client(0).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
-        assert_eq!(status.errors, [""; 0], "a member with an error is replaced by those who run it for Kubernetes");
-        assert_eq!(standing()["health"], "quarantined");
-        assert!(cluster.members[0].log().contains("a plugin failed too often, and is quarantined for a while"));
-        let shown = metrics(member);
-        for series in [
-            "plugin_quarantined{plugin=\"guard\"} 1",
-            "plugin_timeouts_total{budget=\"fuel\",plugin=\"guard\"} 5",
-            "plugin_traps_total{plugin=\"guard\"} 5",
-            "plugin_unjudged_requests_total{outcome=\"refused\",plugin=\"guard\"} 5",
-        ] {
-            assert!(shown.contains(series), "{series}: {shown}");
-        }
-        put(&cluster, 0, "/elsewhere/a", vec![b'v'; 1]).await.unwrap();
+#[tokio::test]
+async fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let path = component(&cluster, "one", 0);
+    let member = &cluster.members[0];
+    // This fuel is not enough for a single call.
+    load(&cluster, 0, &path, &["--fuel", "1"]).json();
+    ask(member, &["activate", "guard"]).json();
+    let standing = || inspected(&cluster, 0, "guard")["current"]["here"].clone();
+    assert_eq!((&standing()["health"], &standing()["limits"]["fuel"]), (&"ok".into(), &1.into()));
+    assert_eq!(standing()["kinds"], serde_json::json!(["admission"]));
+    assert_eq!(standing()["description"], "Refuses values longer than 1 KiB.");
+    for _ in 0..5 {
+        let refused = put(&cluster, 0, "/guarded/a", vec![b'v'; 1]).await.unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused:?}");
+    }
+    let status = cluster.client(0).status().await;
+    assert_eq!(status.errors, [""; 0], "a member with an error is replaced by those who run it for Kubernetes");
+    assert_eq!(standing()["health"], "quarantined");
+    assert!(cluster.members[0].log().contains("a plugin failed too often, and is quarantined for a while"));
+    let shown = metrics(member);
+    for series in [
+        "plugin_quarantined{plugin=\"guard\"} 1",
+        "plugin_timeouts_total{budget=\"fuel\",plugin=\"guard\"} 5",
+        "plugin_traps_total{plugin=\"guard\"} 5",
+        "plugin_unjudged_requests_total{outcome=\"refused\",plugin=\"guard\"} 5",
+    ] {
+        assert!(shown.contains(series), "{series}: {shown}");
+    }
+    put(&cluster, 0, "/elsewhere/a", vec![b'v'; 1]).await.unwrap();
 
-        // Other revisions of the plugin are not blamed for it, and neither is a plugin that is never called.
-        load(&cluster, 0, &path, &["--reset"]).json();
-        assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 1"));
-        ask(member, &["activate", "guard"]).json();
-        put(&cluster, 0, "/guarded/a", vec![b'v'; 1]).await.unwrap();
-        assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 0"));
+    // Other revisions of the plugin are not blamed for it, and neither is a plugin that is never called.
+    load(&cluster, 0, &path, &["--reset"]).json();
+    assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 1"));
+    ask(member, &["activate", "guard"]).json();
+    put(&cluster, 0, "/guarded/a", vec![b'v'; 1]).await.unwrap();
+    assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 0"));
 
-        let log = cluster.members[0].log();
-        for change in ["load", "activate"] {
-            let line = log.lines().find(|line| {
-                line.contains("an operator changed a plugin") && line.contains(&format!("\"change\":\"{change}\""))
-            });
-            let line: Value = serde_json::from_str(line.expect("changes are logged")).unwrap();
-            assert_eq!((&line["plugin"], &line["revision"]), (&"guard".into(), &1.into()), "{line}");
-            assert!(line["remote"].as_str().unwrap().starts_with("127.0.0.1:"), "{line}");
-        }
-    });
+    let log = cluster.members[0].log();
+    for change in ["load", "activate"] {
+        let line = log.lines().find(|line| {
+            line.contains("an operator changed a plugin") && line.contains(&format!("\"change\":\"{change}\""))
+        });
+        let line: Value = serde_json::from_str(line.expect("changes are logged")).unwrap();
+        assert_eq!((&line["plugin"], &line["revision"]), (&"guard".into(), &1.into()), "{line}");
+        assert!(line["remote"].as_str().unwrap().starts_with("127.0.0.1:"), "{line}");
+    }
 }

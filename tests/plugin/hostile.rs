@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
+use kuorum_tests::block_on;
 use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::LONG_REQUEST_TIMEOUT;
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::{FAR_DEADLINE, block_on, inspected, load, prepared, put, upload, write_file};
+use crate::{FAR_DEADLINE, inspected, load, prepared, put, upload, write_file};
 
 /// Far more than any call may take, on a machine that does other things too.
 const BOUND: Duration = Duration::from_secs(60);
@@ -52,96 +53,89 @@ async fn misbehaves(act: &str, on_failure: &str, limits: &[&str]) -> Result<i64,
     told
 }
 
-#[test]
-fn a_call_that_breaks_is_refused_alone() {
-    block_on(async {
-        let (fuel, time, trap) = ("it used up its fuel of ", "it took longer than ", "it trapped: ");
-        for (act, reasons) in [
-            ("trap", &[trap][..]),
-            ("loop", &[fuel, time]),
-            // The call fails at the limit that it meets first.
-            ("memory", &[fuel, time, trap]),
-            ("recursion", &[trap]),
-            ("host-calls", &[fuel, time, trap]),
-            ("transient", &["it says that it can't answer now: not now"]),
-        ] {
-            let refused = misbehaves(act, "closed", &[]).await.expect_err(act);
-            let head = "kuorum: plugin probe, which is enforced, did not answer: ";
-            assert_eq!(refused.code(), Code::Unavailable, "{act}: {refused}");
-            let why = refused.message().strip_prefix(head).unwrap_or_else(|| panic!("{act}: {refused}"));
-            assert!(reasons.iter().any(|reason| why.starts_with(reason)), "{act}: {refused}");
-            assert!(!refused.message().contains('\n'), "{act}: {refused}");
-        }
-        misbehaves("trap", "open", &[]).await.expect("its manifest lets pass what it can't judge");
-        misbehaves("log-flood", "closed", &FAR_DEADLINE).await.expect("lines beyond the limit are dropped");
-    });
+#[tokio::test]
+async fn a_call_that_breaks_is_refused_alone() {
+    let (fuel, time, trap) = ("it used up its fuel of ", "it took longer than ", "it trapped: ");
+    for (act, reasons) in [
+        ("trap", &[trap][..]),
+        ("loop", &[fuel, time]),
+        // The call fails at the limit that it meets first.
+        ("memory", &[fuel, time, trap]),
+        ("recursion", &[trap]),
+        ("host-calls", &[fuel, time, trap]),
+        ("transient", &["it says that it can't answer now: not now"]),
+    ] {
+        let refused = misbehaves(act, "closed", &[]).await.expect_err(act);
+        let head = "kuorum: plugin probe, which is enforced, did not answer: ";
+        assert_eq!(refused.code(), Code::Unavailable, "{act}: {refused}");
+        let why = refused.message().strip_prefix(head).unwrap_or_else(|| panic!("{act}: {refused}"));
+        assert!(reasons.iter().any(|reason| why.starts_with(reason)), "{act}: {refused}");
+        assert!(!refused.message().contains('\n'), "{act}: {refused}");
+    }
+    misbehaves("trap", "open", &[]).await.expect("its manifest lets pass what it can't check");
+    misbehaves("log-flood", "closed", &FAR_DEADLINE).await.expect("lines beyond the limit are dropped");
 }
 
 /// A plugin that keeps failing is quarantined for a while, and is called again afterwards.
-#[test]
-fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let config = json!({"trigger": "/bad/", "act": "trap"}).to_string();
-        load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", &config]).json();
-        ask(&cluster.members[0], &["activate", "probe"]).json();
-        // The quarantine lasts 5 s, so no put is made that the test does not need.
-        for _ in 0..5 {
-            put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
-        }
-        let last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
-        assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
-        let refused = put(&cluster, 0, "/good/k", "v").await.unwrap_err();
-        assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
-        let metrics = crate::metrics(&cluster.members[0]);
-        assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
+#[tokio::test]
+async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let config = json!({"trigger": "/bad/", "act": "trap"}).to_string();
+    load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", &config]).json();
+    ask(&cluster.members[0], &["activate", "probe"]).json();
+    // The quarantine lasts 5 s, so no put is made that the test does not need.
+    for _ in 0..5 {
+        put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
+    }
+    let last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
+    assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
+    let refused = put(&cluster, 0, "/good/k", "v").await.unwrap_err();
+    assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
+    let metrics = crate::metrics(&cluster.members[0]);
+    assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
 
-        let deadline = Deadline::after(3 * BOUND);
-        while put(&cluster, 0, "/good/k", "v").await.is_err() {
-            assert!(!deadline.has_passed(), "it is never asked again");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        let metrics = crate::metrics(&cluster.members[0]);
-        assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 0"), "{metrics}");
-    });
+    let deadline = Deadline::after(3 * BOUND);
+    while put(&cluster, 0, "/good/k", "v").await.is_err() {
+        assert!(!deadline.has_passed(), "it is never asked again");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    let metrics = crate::metrics(&cluster.members[0]);
+    assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 0"), "{metrics}");
 }
 
 /// Files that are no plugin, or too much of one, are refused in one line. Nothing is left of them that matters.
-#[test]
-fn files_that_are_no_plugins_are_refused() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let whole = PluginFile::golden("probe");
-        let bytes = whole.bytes();
-        let of = |text: &str| PluginFile::of(wat::parse_str(text).unwrap()).with_manifest(&manifest("closed"));
-        let bomb = of(&compile_bomb());
-        assert!(bomb.bytes().len() < 25_000, "{} bytes", bomb.bytes().len());
-        let foreign = "(component (import \"wasi:cli/run@0.2.0\" (func)))";
-        for (name, file, why) in [
-            ("empty", PluginFile::of(Vec::new()), "is empty"),
-            ("text", PluginFile::of(b"not a plugin".to_vec()), "the file is no wasm component"),
-            ("truncated", PluginFile::of(bytes[..bytes.len() / 2].to_vec()), "the file is corrupt or truncated"),
-            ("no-manifest", PluginFile::of(bytes[..8].to_vec()), "the file has no section \"kuorum-manifest\""),
-            ("foreign", of(foreign), "it is no plugin of this interface"),
-            ("bomb", bomb, "use locals 2500500 times"),
-            ("table", of("(module (table 4000000000 funcref))"), "4000000000 table elements from the start"),
-        ] {
-            let path = write_file(&cluster, name, &file);
-            let deadline = Deadline::after(BOUND);
-            let refused = load(&cluster, 0, &path, &["--name", "probe"]);
-            assert!(refused.refusal().contains(why), "{name}: {refused:?}");
-            let refused = brought(&cluster, &file).await;
-            let why = if name == "empty" { "this one has 0" } else { why };
-            assert!(refused.contains(why), "{name}: {refused}");
-            assert!(!deadline.has_passed(), "{name} took {:?}", deadline.elapsed());
-            put(&cluster, 0, "/k", "v").await.unwrap();
-        }
-        let refused =
-            load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"invalid\":true}"]);
-        assert!(refused.refusal().contains("invalid: it was asked to find fault"), "{refused:?}");
-        let refused = load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"colour\":1}"]);
-        assert!(refused.refusal().contains("unknown field `colour`"), "{refused:?}");
-    });
+#[tokio::test]
+async fn files_that_are_no_plugins_are_refused() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let whole = PluginFile::golden("probe");
+    let bytes = whole.bytes();
+    let of = |text: &str| PluginFile::of(wat::parse_str(text).unwrap()).with_manifest(&manifest("closed"));
+    let bomb = of(&compile_bomb());
+    assert!(bomb.bytes().len() < 25_000, "{} bytes", bomb.bytes().len());
+    let foreign = "(component (import \"wasi:cli/run@0.2.0\" (func)))";
+    for (name, file, why) in [
+        ("empty", PluginFile::of(Vec::new()), "is empty"),
+        ("text", PluginFile::of(b"not a plugin".to_vec()), "the file is no wasm component"),
+        ("truncated", PluginFile::of(bytes[..bytes.len() / 2].to_vec()), "the file is corrupt or truncated"),
+        ("no-manifest", PluginFile::of(bytes[..8].to_vec()), "the file has no section \"kuorum-manifest\""),
+        ("foreign", of(foreign), "it is no plugin of this interface"),
+        ("bomb", bomb, "use locals 2500500 times"),
+        ("table", of("(module (table 4000000000 funcref))"), "4000000000 table elements from the start"),
+    ] {
+        let path = write_file(&cluster, name, &file);
+        let deadline = Deadline::after(BOUND);
+        let refused = load(&cluster, 0, &path, &["--name", "probe"]);
+        assert!(refused.refusal().contains(why), "{name}: {refused:?}");
+        let refused = brought(&cluster, &file).await;
+        let why = if name == "empty" { "this one has 0" } else { why };
+        assert!(refused.contains(why), "{name}: {refused}");
+        assert!(!deadline.has_passed(), "{name} took {:?}", deadline.elapsed());
+        put(&cluster, 0, "/k", "v").await.unwrap();
+    }
+    let refused = load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"invalid\":true}"]);
+    assert!(refused.refusal().contains("invalid: it was asked to find fault"), "{refused:?}");
+    let refused = load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"colour\":1}"]);
+    assert!(refused.refusal().contains("unknown field `colour`"), "{refused:?}");
 }
 
 /// The refusal of a file that no command line has checked. It comes at once, or when the member has tried to prepare
@@ -181,51 +175,49 @@ fn compile_bomb() -> String {
 const ATTEMPTS: usize = 8;
 
 /// A slow plugin delays only the requests that it checks. In shadow mode it delays none.
-#[test]
-fn a_slow_plugin_holds_up_nobody_else() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let config = json!({"trigger": "/bad/", "act": "loop"}).to_string();
-        let limits = ["--fuel", "5000000000", "--deadline-ms", "10000"];
-        let words = [&["--name", "probe", "--config-json", &config][..], &limits].concat();
-        load(&cluster, 0, &golden_path("probe"), &words).json();
-        ask(&cluster.members[0], &["shadow", "probe"]).json();
-        put(&cluster, 0, "/bad/k", "v").await.unwrap();
-        let counted = metrics(&cluster.members[0]);
-        assert!(counted.contains("plugin_traps_total{plugin=\"probe\"} 0"), "the put waited for it: {counted}");
-        // While all threads for slow plugins are busy, one in shadow is skipped. Reads have threads of their own.
-        let mut many: futures::stream::FuturesUnordered<_> = (0..16).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
-        while let Some(told) = futures::StreamExt::next(&mut many).await {
-            told.unwrap();
-        }
-        let counted = metrics(&cluster.members[0]);
-        let spared = "plugin_unjudged_requests_total{outcome=\"spared\",plugin=\"probe\"} ";
-        let line = counted.lines().find(|line| line.starts_with(spared)).expect("the series is there");
-        assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
+#[tokio::test]
+async fn a_slow_plugin_holds_up_nobody_else() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let config = json!({"trigger": "/bad/", "act": "loop"}).to_string();
+    let limits = ["--fuel", "5000000000", "--deadline-ms", "10000"];
+    let words = [&["--name", "probe", "--config-json", &config][..], &limits].concat();
+    load(&cluster, 0, &golden_path("probe"), &words).json();
+    ask(&cluster.members[0], &["shadow", "probe"]).json();
+    put(&cluster, 0, "/bad/k", "v").await.unwrap();
+    let counted = metrics(&cluster.members[0]);
+    assert!(counted.contains("plugin_traps_total{plugin=\"probe\"} 0"), "the put waited for it: {counted}");
+    // While all threads for slow plugins are busy, one in shadow is skipped. Reads have threads of their own.
+    let mut many: futures::stream::FuturesUnordered<_> = (0..16).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
+    while let Some(told) = futures::StreamExt::next(&mut many).await {
+        told.unwrap();
+    }
+    let counted = metrics(&cluster.members[0]);
+    let spared = "plugin_unjudged_requests_total{outcome=\"spared\",plugin=\"probe\"} ";
+    let line = counted.lines().find(|line| line.starts_with(spared)).expect("the series is there");
+    assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
 
-        ask(&cluster.members[0], &["activate", "probe"]).json();
-        // If others waited for it, no attempt would succeed. On a busy machine some may fail all the same.
-        let mut is_overtaken = false;
-        for _ in 0..ATTEMPTS {
-            let mut bad = std::pin::pin!(put(&cluster, 0, "/bad/k", "v"));
-            // Each put has a connection of its own, so some of them are served by the same thread of the member.
-            let mut good = std::pin::pin!(async {
-                for _ in 0..16 {
-                    put(&cluster, 0, "/good/k", "v").await.unwrap();
-                }
-            });
-            tokio::select! {
-                biased;
-                told = &mut bad => assert!(told.is_err(), "{told:?}"),
-                () = &mut good => {
-                    is_overtaken = true;
-                    bad.await.unwrap_err();
-                    break;
-                }
+    ask(&cluster.members[0], &["activate", "probe"]).json();
+    // If others waited for it, no attempt would succeed. On a busy machine some may fail all the same.
+    let mut is_overtaken = false;
+    for _ in 0..ATTEMPTS {
+        let mut bad = std::pin::pin!(put(&cluster, 0, "/bad/k", "v"));
+        // Each put has a connection of its own, so some of them are served by the same thread of the member.
+        let mut good = std::pin::pin!(async {
+            for _ in 0..16 {
+                put(&cluster, 0, "/good/k", "v").await.unwrap();
+            }
+        });
+        tokio::select! {
+            biased;
+            told = &mut bad => assert!(told.is_err(), "{told:?}"),
+            () = &mut good => {
+                is_overtaken = true;
+                bad.await.unwrap_err();
+                break;
             }
         }
-        assert!(is_overtaken, "the plugin was not asked, or others waited for it");
-    });
+    }
+    assert!(is_overtaken, "the plugin was not asked, or others waited for it");
 }
 
 /// A plugin that starts quickly while it is prepared, since `validate-config` leaves a mark in its memory. Every later
@@ -275,62 +267,56 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
 }
 
 /// Compiled code that is corrupt on disk is recompiled, and the member logs that.
-#[test]
-fn a_damaged_cache_is_made_again() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
-        load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"])
-            .json();
-        ask(&cluster.members[0], &["activate", "probe"]).json();
-        cluster.members[0].kill();
-        let cache = cluster.members[0].data_dir().join("member/plugins");
-        let mut damaged = 0;
-        for entry in std::fs::read_dir(&cache).unwrap() {
-            let path = entry.unwrap().path();
-            let mut bytes = std::fs::read(&path).unwrap();
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
-            std::fs::write(&path, bytes).unwrap();
-            damaged += 1;
-        }
-        assert!(damaged > 0, "{} holds nothing", cache.display());
-        cluster.members[0].start();
-        cluster.members[0].ready().await;
-        let refused = put(&cluster, 0, "/k", "v").await.unwrap_err();
-        assert_eq!(refused.message(), "the value is too long");
-        let log = cluster.members[0].log();
-        assert!(log.contains("compiled code was corrupt on disk, and is recompiled"), "{log}");
-    });
+#[tokio::test]
+async fn a_corrupt_cache_is_made_again() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
+    load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"]).json();
+    ask(&cluster.members[0], &["activate", "probe"]).json();
+    cluster.members[0].kill();
+    let cache = cluster.members[0].data_dir().join("member/plugins");
+    let mut corrupt = 0;
+    for entry in std::fs::read_dir(&cache).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+        corrupt += 1;
+    }
+    assert!(corrupt > 0, "{} holds nothing", cache.display());
+    cluster.members[0].start_ready().await;
+    let refused = put(&cluster, 0, "/k", "v").await.unwrap_err();
+    assert_eq!(refused.message(), "the value is too long");
+    let log = cluster.members[0].log();
+    assert!(log.contains("compiled code was corrupt on disk, and is recompiled"), "{log}");
 }
 
 /// Stalled uploads are bounded in number, and are evicted for new ones.
-#[test]
-fn uploads_that_do_not_go_on_make_room_for_others() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let client = PluginsClient::new(cluster.client(0).channel.clone());
-        let begin = |number: u8| {
-            let begin = PluginUploadBegin { sha256: vec![number; 32].into(), component_bytes: 300_000 };
-            PluginUploadRequest { part: Some(Part::Begin(begin)) }
-        };
-        // The limit on uploads in progress.
-        let mut held = Vec::new();
-        for number in 0..16 {
-            let (parts, stream) = tokio::sync::mpsc::channel(2);
-            parts.send(begin(number)).await.unwrap();
-            let mut client = client.clone();
-            held.push((parts, tokio::spawn(async move { client.upload(ReceiverStream::new(stream)).await })));
+#[tokio::test]
+async fn uploads_that_do_not_go_on_are_evicted_for_others() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let client = PluginsClient::new(cluster.client(0).channel.clone());
+    let begin = |number: u8| {
+        let begin = PluginUploadBegin { sha256: vec![number; 32].into(), component_bytes: 300_000 };
+        PluginUploadRequest { part: Some(Part::Begin(begin)) }
+    };
+    // The limit on uploads in progress.
+    let mut held = Vec::new();
+    for number in 0..16 {
+        let (parts, stream) = tokio::sync::mpsc::channel(2);
+        parts.send(begin(number)).await.unwrap();
+        let mut client = client.clone();
+        held.push((parts, tokio::spawn(async move { client.upload(ReceiverStream::new(stream)).await })));
+    }
+    let deadline = Deadline::after(BOUND);
+    let ended = loop {
+        upload(&mut client.clone(), &Bytes::from_static(b"no component")).await.expect("a place becomes free");
+        if let Some(ended) = held.iter().position(|(_, upload)| upload.is_finished()) {
+            break held.remove(ended).1;
         }
-        let deadline = Deadline::after(BOUND);
-        let ended = loop {
-            upload(&mut client.clone(), &Bytes::from_static(b"no component")).await.expect("a place becomes free");
-            if let Some(ended) = held.iter().position(|(_, upload)| upload.is_finished()) {
-                break held.remove(ended).1;
-            }
-            assert!(!deadline.has_passed(), "all others go on");
-        };
-        assert_eq!(ended.await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
-    });
+        assert!(!deadline.has_passed(), "all others go on");
+    };
+    assert_eq!(ended.await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
 }
 
 /// The process that compiles for this member, if there is one.
@@ -363,44 +349,42 @@ fn kill_compilers(
 }
 
 /// A preparation that failed for a reason local to the member is retried. Nobody has to reload the plugin.
-#[test]
-fn a_member_that_could_not_prepare_a_plugin_tries_again() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
-        // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
-        let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
-        let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
-        let failure = crate::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
-        killing.join().unwrap();
-        assert!(failure.contains("the compiler was killed"), "{failure}");
-        prepared(&cluster, 0, ("probe", "candidate"), 1).await;
-        ask(&cluster.members[0], &["activate", "probe"]).json();
+#[tokio::test]
+async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
+    // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
+    let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
+    let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
+    let failure = crate::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
+    killing.join().unwrap();
+    assert!(failure.contains("the compiler was killed"), "{failure}");
+    prepared(&cluster, 0, ("probe", "candidate"), 1).await;
+    ask(&cluster.members[0], &["activate", "probe"]).json();
 
-        restart_uncompiled(&mut cluster);
-        let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
-        cluster.members[0].ready().await;
-        let refused = put(&cluster, 0, "/k", "v").await.unwrap_err();
-        killing.join().unwrap();
-        assert_eq!(refused.message(), "the value is too long");
+    restart_uncompiled(&mut cluster);
+    let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
+    cluster.members[0].ready().await;
+    let refused = put(&cluster, 0, "/k", "v").await.unwrap_err();
+    killing.join().unwrap();
+    assert_eq!(refused.message(), "the value is too long");
 
-        // The fault outlasts the request timeout. A request that a fail-open plugin cannot check then passes,
-        // and the operator sees it.
-        cluster.members[0].flags.push("--election-timeout=500".to_owned());
-        restart_uncompiled(&mut cluster);
-        let done = Arc::new(AtomicBool::new(false));
-        let is_done = Arc::clone(&done);
-        let killing = kill_compilers(cluster.members[0].id(), move |_| is_done.load(Ordering::Relaxed));
-        cluster.members[0].ready().await;
-        put(&cluster, 0, "/k", "v").await.unwrap();
-        let health = inspected(&cluster, 0, "probe")["current"]["here"]["health"].clone();
-        assert!(health == "preparing" || health == "failed", "{health}");
-        done.store(true, Ordering::Relaxed);
-        killing.join().unwrap();
-        let deadline = Deadline::after(3 * BOUND);
-        while put(&cluster, 0, "/k", "v").await.is_ok() {
-            assert!(!deadline.has_passed(), "it is not asked again");
-        }
-    });
+    // The fault outlasts the request timeout. A request that a fail-open plugin cannot check then passes,
+    // and the operator sees it.
+    cluster.members[0].flags.push("--election-timeout=500".to_owned());
+    restart_uncompiled(&mut cluster);
+    let done = Arc::new(AtomicBool::new(false));
+    let is_done = Arc::clone(&done);
+    let killing = kill_compilers(cluster.members[0].id(), move |_| is_done.load(Ordering::Relaxed));
+    cluster.members[0].ready().await;
+    put(&cluster, 0, "/k", "v").await.unwrap();
+    let health = inspected(&cluster, 0, "probe")["current"]["here"]["health"].clone();
+    assert!(health == "preparing" || health == "failed", "{health}");
+    done.store(true, Ordering::Relaxed);
+    killing.join().unwrap();
+    let deadline = Deadline::after(3 * BOUND);
+    while put(&cluster, 0, "/k", "v").await.is_ok() {
+        assert!(!deadline.has_passed(), "it is not asked again");
+    }
 }
 
 /// Starts the only member again, without the code that it had compiled.

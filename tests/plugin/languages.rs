@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::block_on;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, ask, backup, plugin, run_with};
@@ -12,10 +13,10 @@ use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::{Subject, target_dir, workspace};
 use serde_json::{Value, json};
 
-use crate::{FAR_DEADLINE, block_on, load, put};
+use crate::{FAR_DEADLINE, load, put};
 
 /// Python takes minutes to compile on a slow machine.
-const PATIENT: &str = "--timeout=15m";
+const LONG_TIMEOUT: &str = "--timeout=15m";
 
 fn languages(default: &str) -> Vec<String> {
     std::env::var("KUORUM_LANGUAGES").as_deref().unwrap_or(default).split(',').map(str::to_owned).collect()
@@ -97,8 +98,13 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
             put(&cluster, 0, "/limits/a", "12").await.unwrap();
             // A new revision has its own circuit breaker and its own limit on log lines.
             let renew = |deadline_ms: u32| {
-                load(&cluster, 0, &file, &["--kv-read=/limits/", PATIENT, &format!("--deadline-ms={deadline_ms}")])
-                    .json();
+                load(
+                    &cluster,
+                    0,
+                    &file,
+                    &["--kv-read=/limits/", LONG_TIMEOUT, &format!("--deadline-ms={deadline_ms}")],
+                )
+                .json();
                 ask(member, &["activate", "probe"]).json();
             };
             renew(10_000);
@@ -128,27 +134,25 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
     }
 }
 
-#[test]
-fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
+#[tokio::test]
+async fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
     let [home, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (file, archive) = (built(home.path(), "go", "backup-target", |_| ()), archive.path().display());
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-dirs=archive={archive}")]).await;
-        let mut random = Random::new(1);
-        for number in 0..random::count("KUORUM_TARGET_MIB", 5) {
-            let value = Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()));
-            put(&cluster, 0, &number.to_string(), value).await.unwrap();
-        }
-        load(&cluster, 0, &file, &["--files=backups=archive", PATIENT]).json();
-        ask(&cluster.members[0], &["activate", "probe"]).json();
-        backup(&["now", "--endpoints", &cluster.members[0].endpoint(), "--output=json"]).json();
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-dirs=archive={archive}")]).await;
+    let mut random = Random::new(1);
+    for number in 0..random::count("KUORUM_TARGET_MIB", 5) {
+        let value = Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()));
+        put(&cluster, 0, &number.to_string(), value).await.unwrap();
+    }
+    load(&cluster, 0, &file, &["--files=backups=archive", LONG_TIMEOUT]).json();
+    ask(&cluster.members[0], &["activate", "probe"]).json();
+    backup(&["now", "--endpoints", &cluster.members[0].endpoint(), "--output=json"]).json();
 
-        let mut restored = Member::new(&Subject::kuorum(), &[]);
-        let flags = [format!("--files=backups={archive}"), format!("--data-dir={}", restored.data_dir().display())];
-        let printed = run_with(&[], &["snapshot", "restore", "--from", file.to_str().unwrap(), &flags[0], &flags[1]]);
-        assert_eq!(printed.code, 0, "{printed:?}");
-        restored.start();
-        let hash = restored.ready().await.maintenance.hash_kv(pb::HashKvRequest::default()).await.unwrap().into_inner();
-        assert_eq!((hash.header.unwrap().revision, hash.hash), cluster.aligned().await);
-    });
+    let mut restored = Member::new(&Subject::kuorum(), &[]);
+    let flags = [format!("--files=backups={archive}"), format!("--data-dir={}", restored.data_dir().display())];
+    let printed = run_with(&[], &["snapshot", "restore", "--from", file.to_str().unwrap(), &flags[0], &flags[1]]);
+    assert_eq!(printed.code, 0, "{printed:?}");
+    let hash =
+        restored.start_ready().await.maintenance.hash_kv(pb::HashKvRequest::default()).await.unwrap().into_inner();
+    assert_eq!((hash.header.unwrap().revision, hash.hash), cluster.aligned().await);
 }

@@ -72,12 +72,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::plugin_command::{Printed, ask, metrics};
 use kuorum_tests::plugin_file::PluginFile;
 use serde_json::{Value, json};
@@ -91,15 +91,9 @@ const POLL: Duration = Duration::from_millis(50);
 /// The longest deadline, for calls that work hard and must end for another reason.
 const FAR_DEADLINE: [&str; 2] = ["--deadline-ms", "10000"];
 
-/// Runs a test on a runtime of one thread.
-fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(test)
-}
-
 /// Puts a key through a member. Returns the revision.
 async fn put(cluster: &Cluster, asked: usize, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
-    let request = pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
-    let response = cluster.client(asked).kv.put(request).await?;
+    let response = cluster.client(asked).kv.put(kv::put(key.to_owned(), value)).await?;
     Ok(response.into_inner().header.unwrap_or_default().revision)
 }
 

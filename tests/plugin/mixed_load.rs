@@ -1,20 +1,22 @@
 //! Every change of plugins, of both kinds that can be enforced, while etcd's own client works with all members.
 
 use std::io::Write as _;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::kv;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
+use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::subject::{Subject, oracle};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::{block_on, put, write_file};
+use crate::{put, write_file};
 
 const KEEPER: &str = "compaction-load-aware";
 /// The time before the first change, which shows what is usual.
@@ -26,7 +28,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// A running `tests/oracle/mixedload`. It ends when its input does.
 pub(crate) struct Load {
-    child: Child,
+    child: KillOnDrop,
     phases: Option<ChildStdin>,
 }
 
@@ -57,7 +59,7 @@ impl Load {
             .spawn()
             .expect("the oracle's programs run on this machine");
         let phases = child.stdin.take();
-        Load { child, phases }
+        Load { child: KillOnDrop(child), phases }
     }
 
     pub(crate) fn enter(&mut self, phase: &str) {
@@ -67,16 +69,8 @@ impl Load {
 
     pub(crate) fn ended(mut self) -> Report {
         self.phases = None;
-        let out = self.child.stdout.take().expect("the load's output is a pipe");
+        let out = self.child.0.stdout.take().expect("the load's output is a pipe");
         serde_json::from_reader(out).expect("the load ends with a report")
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 
@@ -110,7 +104,7 @@ async fn agree(cluster: &Cluster, epoch: u64) {
         let hash_of = async |asked: usize| {
             let mut client = cluster.client(asked);
             // A read waits until the member has applied the revision.
-            client.kv.range(pb::RangeRequest { key: "/elsewhere-too".into(), ..Default::default() }).await.ok()?;
+            client.kv.range(kv::get("/elsewhere-too")).await.ok()?;
             let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.ok()?.into_inner();
             Some((hash.compact_revision, hash.hash))
         };
@@ -171,70 +165,67 @@ async fn value_bytes_max(cluster: &Cluster) -> usize {
     taken
 }
 
-#[test]
-fn clients_of_etcd_do_not_notice_how_plugins_change() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let manifest = |version: &str| {
-            json!({
-                "name": "guard", "version": version,
-                "admission": {"match": [{"ops": ["put"], "prefix": "/guarded/"}, {"ops": ["lease-grant"]}]},
-            })
-        };
-        let guards = ["guard-1", "guard-2"].map(|version| {
-            write_file(&cluster, version, &PluginFile::golden("probe").with_manifest(&manifest(version)))
-        });
-        let guards = guards.each_ref().map(|path| path.to_str().unwrap());
-        let keeper_path = golden_path(KEEPER);
-        let keeper = keeper_path.to_str().unwrap();
-        let other_path = write_file(&cluster, "keeper-2", &PluginFile::golden(KEEPER).with_ballast(10));
-        let other = other_path.to_str().unwrap();
-        let kept = |revisions: u32| format!(r#"{{"keep":{{"minutes":0,"revisions":{revisions}}},"check_seconds":1}}"#);
+#[tokio::test]
+async fn clients_of_etcd_do_not_notice_how_plugins_change() {
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let manifest = |version: &str| {
+        json!({
+            "name": "guard", "version": version,
+            "admission": {"match": [{"ops": ["put"], "prefix": "/guarded/"}, {"ops": ["lease-grant"]}]},
+        })
+    };
+    let guards = ["guard-1", "guard-2"]
+        .map(|version| write_file(&cluster, version, &PluginFile::golden("probe").with_manifest(&manifest(version))));
+    let guards = guards.each_ref().map(|path| path.to_str().unwrap());
+    let keeper_path = golden_path(KEEPER);
+    let keeper = keeper_path.to_str().unwrap();
+    let other_path = write_file(&cluster, "keeper-2", &PluginFile::golden(KEEPER).with_ballast(10));
+    let other = other_path.to_str().unwrap();
+    let kept = |revisions: u32| format!(r#"{{"keep":{{"minutes":0,"revisions":{revisions}}},"check_seconds":1}}"#);
 
-        let mut load = Load::on(&cluster);
-        load.enter("nothing changes");
-        tokio::time::sleep(USUAL).await;
-        let mut operator = Operator { load, changes: 0, epoch: 0 };
+    let mut load = Load::on(&cluster);
+    load.enter("nothing changes");
+    tokio::time::sleep(USUAL).await;
+    let mut operator = Operator { load, changes: 0, epoch: 0 };
 
-        let with = |bytes: usize| format!("{{\"value_bytes_max\":{bytes}}}");
-        let load_guard = async |operator: &mut Operator, path: &str, bytes: usize| {
-            operator.changes(&cluster, &["load", path, "--config-json", &with(bytes)]).await;
-        };
-        load_guard(&mut operator, guards[0], 1_000).await;
-        operator.changes(&cluster, &["shadow", "guard"]).await;
-        assert_eq!(value_bytes_max(&cluster).await, 10_000);
-        operator.changes(&cluster, &["activate", "guard"]).await;
-        assert_eq!(value_bytes_max(&cluster).await, 1_000);
-        load_guard(&mut operator, guards[0], 100).await;
-        assert_eq!(value_bytes_max(&cluster).await, 1_000);
-        operator.changes(&cluster, &["activate", "guard"]).await;
-        assert_eq!(value_bytes_max(&cluster).await, 100);
-        load_guard(&mut operator, guards[1], 1_000).await;
-        operator.changes(&cluster, &["activate", "guard"]).await;
-        assert_eq!(value_bytes_max(&cluster).await, 1_000);
+    let with = |bytes: usize| format!("{{\"value_bytes_max\":{bytes}}}");
+    let load_guard = async |operator: &mut Operator, path: &str, bytes: usize| {
+        operator.changes(&cluster, &["load", path, "--config-json", &with(bytes)]).await;
+    };
+    load_guard(&mut operator, guards[0], 1_000).await;
+    operator.changes(&cluster, &["shadow", "guard"]).await;
+    assert_eq!(value_bytes_max(&cluster).await, 10_000);
+    operator.changes(&cluster, &["activate", "guard"]).await;
+    assert_eq!(value_bytes_max(&cluster).await, 1_000);
+    load_guard(&mut operator, guards[0], 100).await;
+    assert_eq!(value_bytes_max(&cluster).await, 1_000);
+    operator.changes(&cluster, &["activate", "guard"]).await;
+    assert_eq!(value_bytes_max(&cluster).await, 100);
+    load_guard(&mut operator, guards[1], 1_000).await;
+    operator.changes(&cluster, &["activate", "guard"]).await;
+    assert_eq!(value_bytes_max(&cluster).await, 1_000);
 
-        let name = ["--name", KEEPER, "--config-json"];
-        operator.changes(&cluster, &[&["load", keeper], &name[..], &[&kept(500)]].concat()).await;
-        operator.changes(&cluster, &["shadow", KEEPER]).await;
-        operator.changes(&cluster, &["activate", KEEPER]).await;
-        operator.changes(&cluster, &[&["load", keeper], &name[..], &[&kept(100)]].concat()).await;
-        operator.changes(&cluster, &["activate", KEEPER]).await;
-        operator.changes(&cluster, &[&["load", other], &name[..], &[&kept(200)]].concat()).await;
-        operator.changes(&cluster, &["activate", KEEPER]).await;
+    let name = ["--name", KEEPER, "--config-json"];
+    operator.changes(&cluster, &[&["load", keeper], &name[..], &[&kept(500)]].concat()).await;
+    operator.changes(&cluster, &["shadow", KEEPER]).await;
+    operator.changes(&cluster, &["activate", KEEPER]).await;
+    operator.changes(&cluster, &[&["load", keeper], &name[..], &[&kept(100)]].concat()).await;
+    operator.changes(&cluster, &["activate", KEEPER]).await;
+    operator.changes(&cluster, &[&["load", other], &name[..], &[&kept(200)]].concat()).await;
+    operator.changes(&cluster, &["activate", KEEPER]).await;
 
-        for (name, bytes) in [("guard", 100), (KEEPER, 100)] {
-            operator.changes(&cluster, &["rollback", name]).await;
-            assert_eq!(value_bytes_max(&cluster).await, bytes);
-        }
-        for name in [KEEPER, "guard"] {
-            operator.changes(&cluster, &["off", name]).await;
-            operator.changes(&cluster, &["remove", name]).await;
-        }
-        assert_eq!(value_bytes_max(&cluster).await, 10_000);
+    for (name, bytes) in [("guard", 100), (KEEPER, 100)] {
+        operator.changes(&cluster, &["rollback", name]).await;
+        assert_eq!(value_bytes_max(&cluster).await, bytes);
+    }
+    for name in [KEEPER, "guard"] {
+        operator.changes(&cluster, &["off", name]).await;
+        operator.changes(&cluster, &["remove", name]).await;
+    }
+    assert_eq!(value_bytes_max(&cluster).await, 10_000);
 
-        let report = operator.load.ended();
-        println!("{}", report.table());
-        assert_eq!(report.failures, [""; 0]);
-        assert_eq!(report.watched, [report.written; 3], "what watches told, against what was written");
-    });
+    let report = operator.load.ended();
+    println!("{}", report.table());
+    assert_eq!(report.failures, [""; 0]);
+    assert_eq!(report.watched, [report.written; 3], "what watches told, against what was written");
 }

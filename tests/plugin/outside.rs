@@ -6,34 +6,32 @@ use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{Printed, ask, plugin, run_with};
+use kuorum_tests::plugin_command::{Printed, ask, kuorum, plugin, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::s3::{S3, write_private};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{POLL, block_on, inspected, load, put};
+use crate::{POLL, inspected, load, put};
 
-#[test]
-fn a_member_says_which_grant_it_can_not_serve() {
-    block_on(async {
-        let archive = tempfile::tempdir().unwrap();
-        let dirs = format!("--plugin-dirs=archive={}", archive.path().display());
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&dirs]).await;
-        let component = golden_path("backup-dir");
-        let refused = load(&cluster, 0, &component, &["--files", "backups=other"]);
-        let why = "the directory \"backups\" can't be used on this member: it has no directory \"other\"; name it with \
-                   --plugin-dirs other=PATH";
-        assert!(refused.refusal().ends_with(why), "{refused:?}");
-        let shown = ask(&cluster.members[0], &["inspect", "backup-dir"]);
-        assert!(shown.refusal().contains("there is no plugin"), "{shown:?}");
+#[tokio::test]
+async fn a_member_says_which_grant_it_can_not_serve() {
+    let archive = tempfile::tempdir().unwrap();
+    let dirs = format!("--plugin-dirs=archive={}", archive.path().display());
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&dirs]).await;
+    let component = golden_path("backup-dir");
+    let refused = load(&cluster, 0, &component, &["--files", "backups=other"]);
+    let why = "the directory \"backups\" can't be used on this member: it has no directory \"other\"; name it with \
+               --plugin-dirs other=PATH";
+    assert!(refused.refusal().ends_with(why), "{refused:?}");
+    let shown = ask(&cluster.members[0], &["inspect", "backup-dir"]);
+    assert!(shown.refusal().contains("there is no plugin"), "{shown:?}");
 
-        load(&cluster, 0, &component, &["--files", "backups=archive"]).json();
-        let granted = inspected(&cluster, 0, "backup-dir")["candidate"]["outside"].clone();
-        assert_eq!(granted, json!({"http": [], "files": [{"name": "backups", "directory": "archive"}]}));
-        let nameless = load(&cluster, 0, &component, &["--files", "other=archive"]);
-        assert!(nameless.refusal().ends_with("the plugin asks for no directory \"other\""), "{nameless:?}");
-    });
+    load(&cluster, 0, &component, &["--files", "backups=archive"]).json();
+    let granted = inspected(&cluster, 0, "backup-dir")["candidate"]["outside"].clone();
+    assert_eq!(granted, json!({"http": [], "files": [{"name": "backups", "directory": "archive"}]}));
+    let nameless = load(&cluster, 0, &component, &["--files", "other=archive"]);
+    assert!(nameless.refusal().ends_with("the plugin asks for no directory \"other\""), "{nameless:?}");
 }
 
 /// Has the plugin keep a backup in a bucket, as `kuorum plugin test` does.
@@ -61,83 +59,72 @@ fn backups_go_to_a_bucket_and_come_back() {
     }
 }
 
-/// Runs another command than `kuorum plugin`. Returns what it prints.
-pub(super) fn kuorum(words: &[&str]) -> String {
-    let printed = run_with(&[], words);
-    assert_eq!(printed.code, 0, "{words:?}: {printed:?}");
-    printed.out
+#[tokio::test]
+async fn a_lost_cluster_comes_back_from_a_bucket() {
+    let s3 = S3::started();
+    s3.make_bucket("backups");
+    let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
+    let credentials = credentials.to_str().unwrap();
+    let component = golden_path("backup-s3");
+    let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
+
+    let flag = format!("--plugin-credentials={credentials}");
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
+    load(&cluster, 0, &component, &known).json();
+    ask(&cluster.members[0], &["activate", "backup-s3"]).json();
+    put(&cluster, 0, "first", "1").await.unwrap();
+    let endpoint = cluster.members[0].endpoint();
+    kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
+    put(&cluster, 0, "second", "2").await.unwrap();
+    kuorum(&["backup", "now", "--endpoints", &endpoint]);
+    put(&cluster, 0, "third", "3").await.unwrap();
+    let taken = kuorum(&["backup", "now", "--endpoints", &endpoint]).out;
+    assert!(taken.starts_with("Backed up to revision 4 at backup-s3: "), "{taken}");
+    drop(cluster);
+
+    let copies = tempfile::tempdir().unwrap();
+    let copies = copies.path().to_str().unwrap();
+    let words = ["fetch", component.to_str().unwrap(), "--to", copies, "--credentials-file", credentials];
+    let fetched = plugin(&[&words[..], &known].concat());
+    // The second is a full one if the member had not begun to collect changes before the first.
+    assert!(fetched.code == 0 && fetched.out.lines().count() >= 2, "{fetched:?}");
+    let verified = kuorum(&["backup", "verify", copies]).out;
+    assert!(verified.contains("is intact: 3 keys, revision 4"), "{verified}");
+
+    // The plugin may also stand where a directory does.
+    let of_plugin = [&known[..], &["--credentials-file", credentials]].concat();
+    let component = component.to_str().unwrap();
+    let listed = kuorum(&[&["backup", "list", component], &of_plugin[..]].concat()).out;
+    assert!(listed.contains("-full"), "{listed}");
+    assert_eq!(kuorum(&[&["backup", "verify", component], &of_plugin[..]].concat()).out, verified);
+    let data_dir = format!("--data-dir={copies}/new.etcd");
+    let words = ["snapshot", "restore", "--from", component, "--revision", "3", &data_dir, "-w", "json"];
+    let restored = kuorum(&[&words[..], &of_plugin].concat()).out;
+    assert!(restored.contains("\"revision\":3") && restored.contains("\"totalKey\":2"), "{restored}");
 }
 
-#[test]
-fn a_lost_cluster_comes_back_from_a_bucket() {
-    block_on(async {
-        let s3 = S3::started();
-        s3.make_bucket("backups");
-        let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
-        let credentials = credentials.to_str().unwrap();
-        let component = golden_path("backup-s3");
-        let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
-
-        let flag = format!("--plugin-credentials={credentials}");
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
-        load(&cluster, 0, &component, &known).json();
-        ask(&cluster.members[0], &["activate", "backup-s3"]).json();
-        put(&cluster, 0, "first", "1").await.unwrap();
-        let endpoint = cluster.members[0].endpoint();
-        kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
-        put(&cluster, 0, "second", "2").await.unwrap();
-        kuorum(&["backup", "now", "--endpoints", &endpoint]);
-        put(&cluster, 0, "third", "3").await.unwrap();
-        let taken = kuorum(&["backup", "now", "--endpoints", &endpoint]);
-        assert!(taken.starts_with("Backed up to revision 4 at backup-s3: "), "{taken}");
-        drop(cluster);
-
-        let copies = tempfile::tempdir().unwrap();
-        let copies = copies.path().to_str().unwrap();
-        let words = ["fetch", component.to_str().unwrap(), "--to", copies, "--credentials-file", credentials];
-        let fetched = plugin(&[&words[..], &known].concat());
-        // The second is a full one if the member had not begun to collect changes before the first.
-        assert!(fetched.code == 0 && fetched.out.lines().count() >= 2, "{fetched:?}");
-        let verified = kuorum(&["backup", "verify", copies]);
-        assert!(verified.contains("is intact: 3 keys, revision 4"), "{verified}");
-
-        // The plugin may also stand where a directory does.
-        let of_plugin = [&known[..], &["--credentials-file", credentials]].concat();
-        let component = component.to_str().unwrap();
-        let listed = kuorum(&[&["backup", "list", component], &of_plugin[..]].concat());
-        assert!(listed.contains("-full"), "{listed}");
-        assert_eq!(kuorum(&[&["backup", "verify", component], &of_plugin[..]].concat()), verified);
-        let data_dir = format!("--data-dir={copies}/new.etcd");
-        let words = ["snapshot", "restore", "--from", component, "--revision", "3", &data_dir, "-w", "json"];
-        let restored = kuorum(&[&words[..], &of_plugin].concat());
-        assert!(restored.contains("\"revision\":3") && restored.contains("\"totalKey\":2"), "{restored}");
-    });
-}
-
-#[test]
-fn locked_backups_stay_and_hinder_no_new_ones() {
-    block_on(async {
-        let s3 = S3::started();
-        s3.make_bucket("backups");
-        let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
-        let config = r#"{"bucket": "backups", "lock": {"mode": "compliance", "days": 1}}"#;
-        let known = ["--config-json", config, "--http", &grant, "--credentials", "store=s3"];
-        let flag = format!("--plugin-credentials={}", credentials.display());
-        // Each backup is old at once, and a new one is due.
-        let flags = [flag.as_str(), "--backup-keep=1ms", "--backup-interval=500ms", "--backup-full-interval=2s"];
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
-        load(&cluster, 0, &golden_path("backup-s3"), &known).json();
-        ask(&cluster.members[0], &["activate", "backup-s3"]).json();
-        // The second verification waits ten times as long as the first one took, which is long on a busy machine.
-        let deadline = Deadline::after(Duration::from_secs(300));
-        let log = || cluster.members[0].log();
-        while !(log().contains(" is locked until ") && log().matches("verified backup").count() >= 2) {
-            assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
-            put(&cluster, 0, "key", "value").await.unwrap();
-            tokio::time::sleep(POLL).await;
-        }
-        assert!(!log().contains("there is no new backup"), "{}", log());
-    });
+#[tokio::test]
+async fn locked_backups_stay_and_hinder_no_new_ones() {
+    let s3 = S3::started();
+    s3.make_bucket("backups");
+    let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
+    let config = r#"{"bucket": "backups", "lock": {"mode": "compliance", "days": 1}}"#;
+    let known = ["--config-json", config, "--http", &grant, "--credentials", "store=s3"];
+    let flag = format!("--plugin-credentials={}", credentials.display());
+    // Each backup is old at once, and a new one is due.
+    let flags = [flag.as_str(), "--backup-keep=1ms", "--backup-interval=500ms", "--backup-full-interval=2s"];
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
+    load(&cluster, 0, &golden_path("backup-s3"), &known).json();
+    ask(&cluster.members[0], &["activate", "backup-s3"]).json();
+    // The second verification waits ten times as long as the first one took, which is long on a busy machine.
+    let deadline = Deadline::after(Duration::from_secs(300));
+    let log = || cluster.members[0].log();
+    while !(log().contains(" is locked until ") && log().matches("verified backup").count() >= 2) {
+        assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
+        put(&cluster, 0, "key", "value").await.unwrap();
+        tokio::time::sleep(POLL).await;
+    }
+    assert!(!log().contains("there is no new backup"), "{}", log());
 }
 
 /// Answers one request, and then no more.
@@ -196,8 +183,8 @@ fn forget_all(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
+#[tokio::test]
+async fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -209,13 +196,11 @@ fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
     let credentials = dir.path().join("credentials.toml");
     write_private(&credentials, &format!("[s3]\nserver = \"{url}\"\nbearer = \"s3cret\"\n"));
     let (flag, grant) = (format!("--plugin-credentials={}", credentials.display()), format!("store={url}"));
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
-        let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
-        load(&cluster, 0, &golden_path("backup-s3"), &known).json();
-        ask(&cluster.members[0], &["activate", "backup-s3"]).json();
-        let words = ["backup", "now", "--endpoints", &cluster.members[0].endpoint()];
-        let failed = run_with(&[], &words);
-        assert!(failed.code != 0 && failed.err.contains("but does not list it"), "{failed:?}");
-    });
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
+    let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
+    load(&cluster, 0, &golden_path("backup-s3"), &known).json();
+    ask(&cluster.members[0], &["activate", "backup-s3"]).json();
+    let words = ["backup", "now", "--endpoints", &cluster.members[0].endpoint()];
+    let failed = run_with(&[], &words);
+    assert!(failed.code != 0 && failed.err.contains("but does not list it"), "{failed:?}");
 }

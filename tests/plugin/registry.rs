@@ -2,20 +2,21 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::plugin_command::{Printed, ask, plugin, run_with};
 use kuorum_tests::plugin_file::golden_path;
+use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::subject::{Subject, oracle};
 use serde_json::json;
 
-use crate::{block_on, inspected};
+use crate::inspected;
 
 /// A running `tests/oracle/registry`. It ends when dropped.
 struct Registry {
-    child: Child,
+    _child: KillOnDrop,
     address: String,
 }
 
@@ -30,19 +31,11 @@ impl Registry {
         let mut address = String::new();
         let out = child.stdout.take().expect("it is a pipe");
         BufReader::new(out).read_line(&mut address).expect("the registry tells its address");
-        Registry { child, address: address.trim().to_owned() }
+        Registry { _child: KillOnDrop(child), address: address.trim().to_owned() }
     }
 
     fn reference(&self, image: &str) -> String {
         format!("oci://{}/{image}", self.address)
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 
@@ -51,37 +44,35 @@ fn push_as(docker: &Path, words: &[&str]) -> Printed {
     run_with(&[("DOCKER_CONFIG", docker.to_str().unwrap())], words)
 }
 
-#[test]
-fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-        let member = &cluster.members[0];
-        let registry = Registry::start(&[]);
-        let path = golden_path("tiny-admission");
-        let (file, tag) = (path.to_str().unwrap(), registry.reference("acme/tiny:1"));
-        let pushed = plugin(&["push", file, &tag, "--output", "json"]).json();
-        let pinned = pushed["pinned"].as_str().unwrap();
-        assert!(pinned.starts_with(&registry.reference("acme/tiny@sha256:")), "{pinned}");
-        assert_eq!(plugin(&["push", file, &tag, "--output", "json"]).json(), pushed, "the digest depends on the time");
+#[tokio::test]
+async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let member = &cluster.members[0];
+    let registry = Registry::start(&[]);
+    let path = golden_path("tiny-admission");
+    let (file, tag) = (path.to_str().unwrap(), registry.reference("acme/tiny:1"));
+    let pushed = plugin(&["push", file, &tag, "--output", "json"]).json();
+    let pinned = pushed["pinned"].as_str().unwrap();
+    assert!(pinned.starts_with(&registry.reference("acme/tiny@sha256:")), "{pinned}");
+    assert_eq!(plugin(&["push", file, &tag, "--output", "json"]).json(), pushed, "the digest depends on the time");
 
-        let config = ["--config-json", r#"{"value_bytes_max": 5}"#];
-        let loaded = ask(member, &[&["load", &tag], &config[..]].concat());
-        assert!(loaded.err.contains(&format!("{tag} is {pinned}")), "{loaded:?}");
-        assert_eq!(loaded.json()["source"], pinned);
-        // The cluster remembers where it came from, also after the tag has moved on.
-        assert_eq!(inspected(&cluster, 2, "tiny-admission")["candidate"]["source"], pinned);
-        let other = golden_path("admission-guard");
-        plugin(&["push", other.to_str().unwrap(), &tag]);
-        assert_eq!(ask(member, &[&["load", pinned], &config[..]].concat()).json()["was_there"], true);
-        let both = pinned.replace("tiny@", "tiny:1@");
-        assert_eq!(ask(member, &[&["load", &both], &config[..]].concat()).json()["source"], pinned);
-        assert_eq!(ask(member, &["load", &tag]).json()["name"], "admission-guard");
+    let config = ["--config-json", r#"{"value_bytes_max": 5}"#];
+    let loaded = ask(member, &[&["load", &tag], &config[..]].concat());
+    assert!(loaded.err.contains(&format!("{tag} is {pinned}")), "{loaded:?}");
+    assert_eq!(loaded.json()["source"], pinned);
+    // The cluster remembers where it came from, also after the tag has moved on.
+    assert_eq!(inspected(&cluster, 2, "tiny-admission")["candidate"]["source"], pinned);
+    let other = golden_path("admission-guard");
+    plugin(&["push", other.to_str().unwrap(), &tag]);
+    assert_eq!(ask(member, &[&["load", pinned], &config[..]].concat()).json()["was_there"], true);
+    let both = pinned.replace("tiny@", "tiny:1@");
+    assert_eq!(ask(member, &[&["load", &both], &config[..]].concat()).json()["source"], pinned);
+    assert_eq!(ask(member, &["load", &tag]).json()["name"], "admission-guard");
 
-        let unknown = ask(member, &["load", &registry.reference("acme/tiny:2")]);
-        assert!(unknown.refusal().contains("the registry answers 404"), "{unknown:?}");
-        let away = ask(member, &["load", "oci://localhost:1/a:1"]);
-        assert!(away.refusal().contains("localhost:1: it takes no connection"), "{away:?}");
-    });
+    let unknown = ask(member, &["load", &registry.reference("acme/tiny:2")]);
+    assert!(unknown.refusal().contains("the registry answers 404"), "{unknown:?}");
+    let away = ask(member, &["load", "oci://localhost:1/a:1"]);
+    assert!(away.refusal().contains("localhost:1: it takes no connection"), "{away:?}");
 }
 
 #[test]

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, load};
+use crate::load;
 
 /// The number of reloads. A release runs 1000, which take some two minutes.
 const RELOADS_VARIABLE: &str = "KUORUM_PLUGIN_RELOADS";
@@ -46,55 +46,51 @@ impl Held {
 async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, written: Arc<AtomicU64>) {
     let mut client = client;
     while !stop.load(Ordering::Acquire) {
-        let request =
-            pb::PutRequest { key: format!("/guarded/{number}").into(), value: "v".into(), ..pb::PutRequest::default() };
+        let request = kv::put(format!("/guarded/{number}"), "v");
         client.kv.put(request).await.expect("no write fails while plugins change");
         written.fetch_add(1, Ordering::AcqRel);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-#[test]
-fn plugins_replaced_under_load_leave_nothing_behind() {
+#[tokio::test]
+async fn plugins_replaced_under_load_leave_nothing_behind() {
     let reloads = kuorum_tests::random::count(RELOADS_VARIABLE, RELOADS);
-    block_on(async {
-        let cluster = Arc::new(Cluster::started(&Subject::kuorum(), 1, &[]).await);
-        let (stop, puts) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let writers: Vec<_> = (0..WRITERS)
-            .map(|number| tokio::spawn(write(cluster.client(0), number, stop.clone(), puts.clone())))
-            .collect();
-        let mut early = None;
-        for reload in 1..=reloads {
-            let held = Arc::clone(&cluster);
-            let reloaded = tokio::task::spawn_blocking(move || {
-                let config = format!("{{\"value_bytes_max\":{}}}", 100 + reload);
-                load(&held, 0, &golden_path("probe"), &["--config-json", &config]).json();
-                ask(&held.members[0], &["activate", "probe"]).json()["policy_epoch"].as_u64()
-            });
-            assert_eq!(reloaded.await.unwrap(), Some(u64::try_from(reload).unwrap()));
-            if reload % reloads.div_ceil(10) == 0 {
-                let held = Held::by(&cluster.members[0]);
-                println!("after {reload}: {held:?}, {} puts", puts.load(Ordering::Acquire));
-                early.get_or_insert(held);
-            }
+    let cluster = Arc::new(Cluster::started(&Subject::kuorum(), 1, &[]).await);
+    let (stop, puts) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let writers: Vec<_> =
+        (0..WRITERS).map(|number| tokio::spawn(write(cluster.client(0), number, stop.clone(), puts.clone()))).collect();
+    let mut early = None;
+    for reload in 1..=reloads {
+        let held = Arc::clone(&cluster);
+        let reloaded = tokio::task::spawn_blocking(move || {
+            let config = format!("{{\"value_bytes_max\":{}}}", 100 + reload);
+            load(&held, 0, &golden_path("probe"), &["--config-json", &config]).json();
+            ask(&held.members[0], &["activate", "probe"]).json()["policy_epoch"].as_u64()
+        });
+        assert_eq!(reloaded.await.unwrap(), Some(u64::try_from(reload).unwrap()));
+        if reload % reloads.div_ceil(10) == 0 {
+            let held = Held::by(&cluster.members[0]);
+            println!("after {reload}: {held:?}, {} puts", puts.load(Ordering::Acquire));
+            early.get_or_insert(held);
         }
-        let early = early.unwrap();
-        let grown_max = GROWTH_BYTES_MAX + GROWTH_BYTES_PER_RELOAD_MAX * u64::try_from(reloads).unwrap();
-        // What is about to end may need a moment. The writers go on, as they did before.
-        let deadline = Deadline::after(SETTLED_WITHIN);
-        loop {
-            let late = Held::by(&cluster.members[0]);
-            let grown = late.resident_bytes.saturating_sub(early.resident_bytes);
-            if late.threads <= early.threads && late.files <= early.files + 2 && grown < grown_max {
-                println!("after {reloads}: {late:?}, {} puts", puts.load(Ordering::Acquire));
-                break;
-            }
-            assert!(!deadline.has_passed(), "{early:?}, then {late:?}");
-            tokio::time::sleep(PAUSE).await;
+    }
+    let early = early.unwrap();
+    let grown_max = GROWTH_BYTES_MAX + GROWTH_BYTES_PER_RELOAD_MAX * u64::try_from(reloads).unwrap();
+    // What is about to end may need a moment. The writers go on, as they did before.
+    let deadline = Deadline::after(SETTLED_WITHIN);
+    loop {
+        let late = Held::by(&cluster.members[0]);
+        let grown = late.resident_bytes.saturating_sub(early.resident_bytes);
+        if late.threads <= early.threads && late.files <= early.files + 2 && grown < grown_max {
+            println!("after {reloads}: {late:?}, {} puts", puts.load(Ordering::Acquire));
+            break;
         }
-        stop.store(true, Ordering::Release);
-        for writer in writers {
-            writer.await.unwrap();
-        }
-    });
+        assert!(!deadline.has_passed(), "{early:?}, then {late:?}");
+        tokio::time::sleep(PAUSE).await;
+    }
+    stop.store(true, Ordering::Release);
+    for writer in writers {
+        writer.await.unwrap();
+    }
 }

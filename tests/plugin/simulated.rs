@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use kuorum_proto::etcdserverpb::StatusRequest;
 use kuorum_tests::clock::{Deadline, Stopwatch};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, Tail, ask, plugin};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{block_on, eventually};
 use serde_json::Value;
 
-use crate::{block_on, load, put};
+use crate::{load, put};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
@@ -182,14 +182,10 @@ fn await_plan(tail: &Tail, seconds: u64, text: &str) {
 
 /// Puts a key, and waits for the timeline mark that follows it.
 async fn write(cluster: &Cluster) {
-    let applied =
-        async || cluster.client(0).maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_applied_index;
-    let (before, deadline) = (applied().await, Deadline::after(DONE_WITHIN));
+    let applied = async || cluster.client(0).status().await.raft_applied_index;
+    let before = applied().await;
     put(cluster, 0, "key", "value").await.unwrap();
-    while applied().await < before + 2 {
-        assert!(!deadline.has_passed(), "there is no mark");
-        tokio::time::sleep(POLL).await;
-    }
+    eventually!(applied().await >= before + 2, "there is no mark");
 }
 
 /// The last thing that the simulation held back in the minute up to a time, as `tail` says it.

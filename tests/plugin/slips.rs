@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::plugin_command::{Printed, ask};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::{self, Random};
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::retention::{backups, files, take_full};
-use crate::{block_on, inspected, put, slot, stands};
+use crate::{inspected, put, slot, stands};
 
 const GUARD: &str = "admission-guard";
 const BUILTIN: &str = "builtin:admission-guard";
@@ -40,111 +41,95 @@ async fn protected(cluster: &Cluster, asked: usize) -> Vec<&'static str> {
     protected
 }
 
-#[test]
-fn no_load_and_no_shadow_after_it_ends_a_guard() {
-    block_on(async {
-        for (level, restored_candidate) in [("--max-feature-level=3", 5), ("--max-feature-level=4", 3)] {
-            let cluster = Cluster::started(&Subject::kuorum(), 1, &[level]).await;
-            let run = |words: &[&str]| ask(&cluster.members[0], words);
-            run(&["load", BUILTIN, &config(&protecting(&["/a/"])), "--fuel=9000000"]).json();
-            assert_eq!(
-                run(&["load", BUILTIN, "--as=other"]).err.contains("needs feature level 4"),
-                level.ends_with('3')
-            );
-            for (flag, code) in [("--wait=60", 0), ("--config-json=", 1), ("--config-json=[]", 1)] {
-                run(&["activate", GUARD]).json();
-                assert_eq!(run(&["load", BUILTIN, flag]).code, code, "{flag}");
-                let shadow = run(&["shadow", GUARD]);
-                assert!(shadow.code == 0 && shadow.err.contains("stays enforced"), "{shadow:?}");
-                assert_eq!(protected(&cluster, 0).await, ["/a/"], "{flag}");
-            }
-            let loaded = run(&["load", BUILTIN, &config(&protecting(&["/b/"]))]).json();
-            assert_eq!(
-                loaded["changes"],
-                json!([{ "field": "config.protected[0].prefix", "before": "/a/", "after": "/b/" }])
-            );
-            run(&["shadow", GUARD]).json();
-            assert_eq!(run(&["configure", GUARD, &config(&json!({ "protect": [] }))]).code, 1);
-            assert_eq!(slot(&inspected(&cluster, 0, GUARD), "candidate"), stands(restored_candidate, "shadow"));
-            assert!(run(&["off", GUARD]).err.contains("add --revision 1 to go back"));
-            assert!(run(&["activate", GUARD]).err.contains("may weaken admission-guard: config.protected[0].prefix"));
-            assert_eq!((run(&["load", "missing/admission-guard.wasm"]).code, run(&["shadow", GUARD]).code), (1, 0));
-            assert_eq!(protected(&cluster, 0).await, ["/b/"]);
-            assert!(
-                run(&["load", BUILTIN, "--reset"]).err.contains("config.protected is removed, limits.fuel is removed")
-            );
-        }
-    });
-}
-
-#[test]
-fn one_component_serves_several_names_and_idle_rules_are_warned_of() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+#[tokio::test]
+async fn no_load_and_no_shadow_after_it_ends_a_guard() {
+    for (level, restored_candidate) in [("--max-feature-level=3", 5), ("--max-feature-level=4", 3)] {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &[level]).await;
         let run = |words: &[&str]| ask(&cluster.members[0], words);
-        for (name, prefix, is_uploaded) in [("ann", "/a/", true), ("bob", "/b/", false)] {
-            assert_eq!(
-                run(&["load", BUILTIN, "--as", name, &config(&protecting(&[prefix]))]).json()["uploaded"],
-                is_uploaded
-            );
-            run(&["activate", name]).json();
+        run(&["load", BUILTIN, &config(&protecting(&["/a/"])), "--fuel=9000000"]).json();
+        assert_eq!(run(&["load", BUILTIN, "--as=other"]).err.contains("needs feature level 4"), level.ends_with('3'));
+        for (flag, code) in [("--wait=60", 0), ("--config-json=", 1), ("--config-json=[]", 1)] {
+            run(&["activate", GUARD]).json();
+            assert_eq!(run(&["load", BUILTIN, flag]).code, code, "{flag}");
+            let shadow = run(&["shadow", GUARD]);
+            assert!(shadow.code == 0 && shadow.err.contains("stays enforced"), "{shadow:?}");
+            assert_eq!(protected(&cluster, 0).await, ["/a/"], "{flag}");
         }
-        assert_eq!(protected(&cluster, 0).await, ["/a/", "/b/"]);
-        assert!(run(&["shadow", "ann"]).err.contains("ann is no longer enforced"));
+        let loaded = run(&["load", BUILTIN, &config(&protecting(&["/b/"]))]).json();
+        assert_eq!(
+            loaded["changes"],
+            json!([{ "field": "config.protected[0].prefix", "before": "/a/", "after": "/b/" }])
+        );
+        run(&["shadow", GUARD]).json();
+        assert_eq!(run(&["configure", GUARD, &config(&json!({ "protect": [] }))]).code, 1);
+        assert_eq!(slot(&inspected(&cluster, 0, GUARD), "candidate"), stands(restored_candidate, "shadow"));
+        assert!(run(&["off", GUARD]).err.contains("add --revision 1 to go back"));
+        assert!(run(&["activate", GUARD]).err.contains("may weaken admission-guard: config.protected[0].prefix"));
+        assert_eq!((run(&["load", "missing/admission-guard.wasm"]).code, run(&["shadow", GUARD]).code), (1, 0));
         assert_eq!(protected(&cluster, 0).await, ["/b/"]);
-        assert_eq!(cluster.members[0].log().matches("compiled a plugin").count(), 1);
-
-        let by_user = json!({ "protected": [{ "prefix": "/a/", "refuse": ["put"], "except_users": ["ann"] }] });
-        assert!(run(&["load", BUILTIN, &config(&by_user)]).err.contains("authentication is off"));
-        assert!(run(&["load", "builtin:backup-retention"]).err.contains("has no target"));
-    });
+        assert!(run(&["load", BUILTIN, "--reset"]).err.contains("config.protected is removed, limits.fuel is removed"));
+    }
 }
 
-#[test]
-fn a_prefix_limit_holds_when_its_command_returns() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let limit = |prefix| config(&json!({ "limits": [{ "prefix": prefix, "max_keys": 1 }] }));
-        ask(&cluster.members[0], &["load", "builtin:quota-forecast", &limit("/a/")]).json();
-        let commands = [
-            ("/a/", "activate", "--timeout=60"),
-            ("/b/", "configure", &limit("/b/")),
-            ("/a/", "rollback", "--timeout=60"),
-        ];
-        for (prefix, command, flag) in commands {
-            ask(&cluster.members[0], &[command, "quota-forecast", flag]).json();
-            put(&cluster, 0, &format!("{prefix}1"), "v").await.unwrap();
-            assert_eq!(put(&cluster, 0, &format!("{prefix}2"), "v").await.unwrap_err().code(), Code::ResourceExhausted);
-        }
-    });
+#[tokio::test]
+async fn one_component_serves_several_names_and_idle_rules_are_warned_of() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let run = |words: &[&str]| ask(&cluster.members[0], words);
+    for (name, prefix, is_uploaded) in [("ann", "/a/", true), ("bob", "/b/", false)] {
+        assert_eq!(
+            run(&["load", BUILTIN, "--as", name, &config(&protecting(&[prefix]))]).json()["uploaded"],
+            is_uploaded
+        );
+        run(&["activate", name]).json();
+    }
+    assert_eq!(protected(&cluster, 0).await, ["/a/", "/b/"]);
+    assert!(run(&["shadow", "ann"]).err.contains("ann is no longer enforced"));
+    assert_eq!(protected(&cluster, 0).await, ["/b/"]);
+    assert_eq!(cluster.members[0].log().matches("compiled a plugin").count(), 1);
+
+    let by_user = json!({ "protected": [{ "prefix": "/a/", "refuse": ["put"], "except_users": ["ann"] }] });
+    assert!(run(&["load", BUILTIN, &config(&by_user)]).err.contains("authentication is off"));
+    assert!(run(&["load", "builtin:backup-retention"]).err.contains("has no target"));
 }
 
-#[test]
-fn a_revocation_of_any_size_is_checked_as_a_delete() {
-    block_on(async {
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let mut client = cluster.client(0);
-        let leased = |key: String, lease| pb::PutRequest { key: key.into(), lease, ..Default::default() };
-        // The protected key of lease 1 comes last.
-        for (id, keys, last) in [(1, 1_050, "/a/1"), (2, 1_100, "/b/2"), (3, 1_099, "/b/3")] {
-            client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 3_600 }).await.unwrap();
-            let keys = (0..keys).map(|number| format!("/{id}/{number}")).chain([last.to_owned()]);
-            let op = |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(leased(key, id))) };
-            for ops in keys.map(op).collect::<Vec<_>>().chunks(128) {
-                client.kv.txn(pb::TxnRequest { success: ops.to_vec(), ..Default::default() }).await.unwrap();
-            }
+#[tokio::test]
+async fn a_prefix_limit_holds_when_its_command_returns() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let limit = |prefix| config(&json!({ "limits": [{ "prefix": prefix, "max_keys": 1 }] }));
+    ask(&cluster.members[0], &["load", "builtin:quota-forecast", &limit("/a/")]).json();
+    let commands =
+        [("/a/", "activate", "--timeout=60"), ("/b/", "configure", &limit("/b/")), ("/a/", "rollback", "--timeout=60")];
+    for (prefix, command, flag) in commands {
+        ask(&cluster.members[0], &[command, "quota-forecast", flag]).json();
+        put(&cluster, 0, &format!("{prefix}1"), "v").await.unwrap();
+        assert_eq!(put(&cluster, 0, &format!("{prefix}2"), "v").await.unwrap_err().code(), Code::ResourceExhausted);
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_of_any_size_is_checked_as_a_delete() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let mut client = cluster.client(0);
+    let leased = |key: String, lease| pb::PutRequest { key: key.into(), lease, ..Default::default() };
+    // The protected key of lease 1 comes last.
+    for (id, keys, last) in [(1, 1_050, "/a/1"), (2, 1_100, "/b/2"), (3, 1_099, "/b/3")] {
+        client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 3_600 }).await.unwrap();
+        let keys = (0..keys).map(|number| format!("/{id}/{number}")).chain([last.to_owned()]);
+        let op = |key| kv::op(pb::request_op::Request::RequestPut(leased(key, id)));
+        for ops in keys.map(op).collect::<Vec<_>>().chunks(128) {
+            client.kv.txn(pb::TxnRequest { success: ops.to_vec(), ..Default::default() }).await.unwrap();
         }
-        let mut rules = protecting(&["/a/"]);
-        rules["delete_keys_max"] = 1_100.into();
-        ask(&cluster.members[0], &["load", BUILTIN, &config(&rules), "--deadline-ms=10000"]).json();
-        ask(&cluster.members[0], &["activate", GUARD]).json();
-        assert_eq!(client.kv.put(leased("/a/new".into(), 3)).await.unwrap_err().code(), Code::PermissionDenied);
-        for (id, reason) in [(1, "is protected"), (2, "would delete 1101 keys")] {
-            let refused = client.lease.lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap_err();
-            assert!(refused.message().contains(reason), "{refused}");
-        }
-        client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 3 }).await.unwrap();
-    });
+    }
+    let mut rules = protecting(&["/a/"]);
+    rules["delete_keys_max"] = 1_100.into();
+    ask(&cluster.members[0], &["load", BUILTIN, &config(&rules), "--deadline-ms=10000"]).json();
+    ask(&cluster.members[0], &["activate", GUARD]).json();
+    assert_eq!(client.kv.put(leased("/a/new".into(), 3)).await.unwrap_err().code(), Code::PermissionDenied);
+    for (id, reason) in [(1, "is protected"), (2, "would delete 1101 keys")] {
+        let refused = client.lease.lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap_err();
+        assert!(refused.message().contains(reason), "{refused}");
+    }
+    client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 3 }).await.unwrap();
 }
 
 /// The slots of all plugins, without what members report of them.
@@ -208,57 +193,53 @@ fn random_command(cluster: &Cluster, asked: usize, random: &mut Random) -> (Prin
     }
 }
 
-#[test]
-fn random_commands_restarts_and_failovers_cost_no_guard_and_no_backup_unannounced() {
+#[tokio::test]
+async fn random_commands_restarts_and_failovers_cost_no_guard_and_no_backup_unannounced() {
     let mut random = Random::new(random::seed("slips"));
-    block_on(async {
-        let dir = tempfile::tempdir().unwrap();
-        let flags = [&format!("--backup-dir={}", dir.path().display()), "--backup-keep=1s"];
-        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &flags).await;
-        let keeps_all = json!({ "hours": 1, "keep": 1_000 });
-        let schedule = golden_path(SCHEDULE).display().to_string();
-        for (name, component, rules) in [(GUARD, BUILTIN, &protecting(&PREFIXES)), (SCHEDULE, &schedule, &keeps_all)] {
-            ask(&cluster.members[0], &["load", component, &config(rules)]).json();
-            ask(&cluster.members[0], &["activate", name]).json();
-        }
-        let mut guarded = PREFIXES.to_vec();
-        let mut kept = BTreeSet::from([take_full(&cluster, 0).await, take_full(&cluster, 1).await]);
-        for _ in 0..random::count("KUORUM_POLICY_STEPS", 60) {
-            let asked = *random.pick(&[0, 1, 2]);
-            match random.below(40) {
-                0..=2 => {
-                    let victim = if random.one_in(2) { cluster.leader().await } else { asked };
-                    cluster.members[victim].kill();
-                    cluster.members[victim].start();
-                    cluster.members[victim].ready().await;
-                    cluster.leader().await;
-                }
-                3..=9 => {
-                    let id = take_full(&cluster, asked).await;
-                    let current = &revisions(&cluster, asked)[SCHEDULE][0];
-                    kept.extend((current[0][1] == "enforce" && current[1] == keeps_all).then_some(id));
-                }
-                10 => {
-                    let endpoints = format!("--endpoints={}", cluster.members[asked].endpoint());
-                    // A member that has just restarted may refuse.
-                    if kuorum_tests::plugin_command::backup(&["now", "--accept-retention", &endpoints]).code == 0 {
-                        kept.clear();
-                    }
-                }
-                _ => {
-                    let (Printed { out, err, code }, may_change) = random_command(&cluster, asked, &mut random);
-                    let signs = ["admission-guard is no longer enforced", "this may weaken admission-guard"];
-                    if code == 0 && may_change && signs.iter().any(|sign| out.contains(sign) || err.contains(sign)) {
-                        guarded.clear();
-                    }
+    let dir = tempfile::tempdir().unwrap();
+    let flags = [&format!("--backup-dir={}", dir.path().display()), "--backup-keep=1s"];
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &flags).await;
+    let keeps_all = json!({ "hours": 1, "keep": 1_000 });
+    let schedule = golden_path(SCHEDULE).display().to_string();
+    for (name, component, rules) in [(GUARD, BUILTIN, &protecting(&PREFIXES)), (SCHEDULE, &schedule, &keeps_all)] {
+        ask(&cluster.members[0], &["load", component, &config(rules)]).json();
+        ask(&cluster.members[0], &["activate", name]).json();
+    }
+    let mut guarded = PREFIXES.to_vec();
+    let mut kept = BTreeSet::from([take_full(&cluster, 0).await, take_full(&cluster, 1).await]);
+    for _ in 0..random::count("KUORUM_POLICY_STEPS", 60) {
+        let asked = *random.pick(&[0, 1, 2]);
+        match random.below(40) {
+            0..=2 => {
+                let victim = if random.one_in(2) { cluster.leader().await } else { asked };
+                cluster.members[victim].restart().await;
+                cluster.leader().await;
+            }
+            3..=9 => {
+                let id = take_full(&cluster, asked).await;
+                let current = &revisions(&cluster, asked)[SCHEDULE][0];
+                kept.extend((current[0][1] == "enforce" && current[1] == keeps_all).then_some(id));
+            }
+            10 => {
+                let endpoints = format!("--endpoints={}", cluster.members[asked].endpoint());
+                // A member that has just restarted may refuse.
+                if kuorum_tests::plugin_command::backup(&["now", "--accept-retention", &endpoints]).code == 0 {
+                    kept.clear();
                 }
             }
-            let now = protected(&cluster, *random.pick(&[0, 1, 2])).await;
-            assert!(guarded.iter().all(|prefix| now.contains(prefix)), "{guarded:?} became {now:?}");
-            guarded = now;
-            assert!(kept.is_subset(&files(dir.path())), "one of {kept:?} is gone");
+            _ => {
+                let (Printed { out, err, code }, may_change) = random_command(&cluster, asked, &mut random);
+                let signs = ["admission-guard is no longer enforced", "this may weaken admission-guard"];
+                if code == 0 && may_change && signs.iter().any(|sign| out.contains(sign) || err.contains(sign)) {
+                    guarded.clear();
+                }
+            }
         }
-        assert_eq!(backups(&cluster.members[0], &["list"])["targetLost"], false);
-        assert!(cluster.members.iter().all(|member| !member.log().contains("has lost backups")));
-    });
+        let now = protected(&cluster, *random.pick(&[0, 1, 2])).await;
+        assert!(guarded.iter().all(|prefix| now.contains(prefix)), "{guarded:?} became {now:?}");
+        guarded = now;
+        assert!(kept.is_subset(&files(dir.path())), "one of {kept:?} is gone");
+    }
+    assert_eq!(backups(&cluster.members[0], &["list"])["targetLost"], false);
+    assert!(cluster.members.iter().all(|member| !member.log().contains("has lost backups")));
 }

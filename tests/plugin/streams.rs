@@ -1,7 +1,7 @@
 //! The long-lived streams of the plugin service end when their user loses permission.
 
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,13 +12,14 @@ use kuorum_proto::kuorum::v1::{PluginRecordRequest, PluginTailRequest, PluginUpl
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{Call, add_user, as_root, delete_user, enable, grant_role, log_in, make_all, revoke_role};
 use kuorum_tests::plugin_command::ask;
-use kuorum_tests::raw;
+use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::subject::{Subject, workspace};
+use kuorum_tests::{kv, raw};
 use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::{block_on, component, load};
+use crate::{component, load};
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -40,7 +41,7 @@ fn jwt(ttl: &str) -> String {
 }
 
 fn put(key: &str) -> Call {
-    Call::new("/etcdserverpb.KV/Put", &pb::PutRequest { key: format!("/guarded/{key}").into(), ..Default::default() })
+    Call::new("/etcdserverpb.KV/Put", &kv::put(format!("/guarded/{key}"), ""))
 }
 
 /// Record, Tail and Upload of one caller. Each gives all that it was sent, and the code of its end.
@@ -94,62 +95,47 @@ async fn read(mut stream: tonic::Streaming<Bytes>) -> (String, Code) {
     }
 }
 
-#[test]
-fn streams_end_with_their_user_and_show_nothing_later() {
-    block_on(async {
-        for (flag, deleted) in [("--auth-token=simple", Code::Unauthenticated), (&jwt("1h"), Code::FailedPrecondition)]
-        {
-            let (_cluster, channel) = member_with(flag, &["deleted", "revoked", "changed"]).await;
-            let nobody = Streams::open(&channel, None).await;
-            make_all(&channel, &[enable()], None).await;
+#[tokio::test]
+async fn streams_end_with_their_user_and_show_nothing_later() {
+    for (flag, deleted) in [("--auth-token=simple", Code::Unauthenticated), (&jwt("1h"), Code::FailedPrecondition)] {
+        let (_cluster, channel) = member_with(flag, &["deleted", "revoked", "changed"]).await;
+        let nobody = Streams::open(&channel, None).await;
+        make_all(&channel, &[enable()], None).await;
+        as_root(&channel, &put("later")).await;
+        nobody.end_with(Code::InvalidArgument).await;
+        let root = Streams::open(&channel, Some("root")).await;
+        let (name, password) = ("changed".to_owned(), "other".to_owned());
+        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        for (user, call, code) in [
+            ("deleted", delete_user("deleted"), deleted),
+            ("revoked", revoke_role("revoked", "root"), Code::PermissionDenied),
+            ("changed", Call::new("/etcdserverpb.Auth/UserChangePassword", &change), Code::Unauthenticated),
+        ] {
+            let streams = Streams::open(&channel, Some(user)).await;
+            as_root(&channel, &call).await;
             as_root(&channel, &put("later")).await;
-            nobody.end_with(Code::InvalidArgument).await;
-            let root = Streams::open(&channel, Some("root")).await;
-            let (name, password) = ("changed".to_owned(), "other".to_owned());
-            let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            for (user, call, code) in [
-                ("deleted", delete_user("deleted"), deleted),
-                ("revoked", revoke_role("revoked", "root"), Code::PermissionDenied),
-                ("changed", Call::new("/etcdserverpb.Auth/UserChangePassword", &change), Code::Unauthenticated),
-            ] {
-                let streams = Streams::open(&channel, Some(user)).await;
-                as_root(&channel, &call).await;
-                as_root(&channel, &put("later")).await;
-                streams.end_with(code).await;
-            }
-            assert!(!root.0.iter().any(JoinHandle::is_finished), "changes of other users end no stream");
+            streams.end_with(code).await;
         }
-    });
-}
-
-/// `kuorum plugin` in a user's name. It ends when dropped.
-struct Running(Child);
-
-impl Running {
-    fn start(cluster: &Cluster, user: &str, words: &[&str]) -> Running {
-        let mut command = Command::new(Subject::kuorum().binary);
-        command.arg("plugin").args(words).args(["--endpoints", &cluster.members[0].endpoint()]);
-        command.env("KUORUM_USER", format!("{user}:{user}")).stdout(Stdio::null()).stderr(Stdio::piped());
-        Running(command.spawn().unwrap())
+        assert!(!root.0.iter().any(JoinHandle::is_finished), "changes of other users end no stream");
     }
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
+/// Starts `kuorum plugin` in a user's name.
+fn spawn_as(cluster: &Cluster, user: &str, words: &[&str]) -> KillOnDrop {
+    let mut command = Command::new(Subject::kuorum().binary);
+    command.arg("plugin").args(words).args(["--endpoints", &cluster.members[0].endpoint()]);
+    command.env("KUORUM_USER", format!("{user}:{user}")).stdout(Stdio::null()).stderr(Stdio::piped());
+    KillOnDrop(command.spawn().unwrap())
 }
 
-#[test]
-fn idle_streams_end_with_their_token_and_commands_only_with_their_user() {
+#[tokio::test]
+async fn idle_streams_end_with_their_token_and_commands_only_with_their_user() {
     let check = async |flag: &str| {
         let (cluster, channel) = member_with(flag, &["ann"]).await;
         make_all(&channel, &[enable()], None).await;
         let file = cluster.members[0].home().join("traffic");
-        let mut record = Running::start(&cluster, "ann", &["record", "--for", "120s", "--out", file.to_str().unwrap()]);
-        let mut tail = Running::start(&cluster, "ann", &["tail", "guard"]);
+        let mut record = spawn_as(&cluster, "ann", &["record", "--for", "120s", "--out", file.to_str().unwrap()]);
+        let mut tail = spawn_as(&cluster, "ann", &["tail", "guard"]);
         let mut errors = BufReader::new(record.0.stderr.take().unwrap());
         let mut said = String::new();
         errors.read_line(&mut said).unwrap();
@@ -163,8 +149,6 @@ fn idle_streams_end_with_their_token_and_commands_only_with_their_user() {
         assert_eq!([record.0.wait().unwrap().code(), tail.0.wait().unwrap().code()], [Some(1); 2]);
         said
     };
-    block_on(async {
-        assert!(!check("--auth-token-ttl=5").await.contains("logged in again"), "a simple token is kept alive");
-        assert!(check(&jwt("4s")).await.contains("logged in again"));
-    });
+    assert!(!check("--auth-token-ttl=5").await.contains("logged in again"), "a simple token is kept alive");
+    assert!(check(&jwt("4s")).await.contains("logged in again"));
 }

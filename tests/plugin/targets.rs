@@ -1,20 +1,17 @@
 //! Backup targets of any size and kind, and their health.
 
-use std::time::Duration;
-
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Mock, Reply};
-use kuorum_tests::plugin_command::{ask, backup, plugin};
+use kuorum_tests::plugin_command::{ask, backup, kuorum, plugin};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::count;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::webdav::WebDav;
+use kuorum_tests::{block_on, eventually};
 use serde_json::json;
 
 use crate::deployed::{CONFIG, bucket};
-use crate::outside::kuorum;
-use crate::{POLL, block_on, inspected, load, put};
+use crate::{POLL, inspected, load, put};
 
 const WEBDAV: &str = "builtin:backup-webdav";
 
@@ -46,7 +43,7 @@ fn a_lost_cluster_comes_back_from_a_webdav_server() {
     let home = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}/new.etcd", home.path().display());
     let words = ["snapshot", "restore", "--from", WEBDAV, &data_dir, "-w", "json", "--credentials-file"];
-    let restored = kuorum(&[&words[..], &[credentials.to_str().unwrap()], &known].concat());
+    let restored = kuorum(&[&words[..], &[credentials.to_str().unwrap()], &known].concat()).out;
     assert!(restored.contains(&format!("\"totalKey\":{}", megabytes + 1)), "{restored}");
     eprintln!("a backup of {largest} bytes went to the server and came back");
 }
@@ -63,32 +60,26 @@ fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
     assert_eq!(plugin(&[&words[..], &["--backup-bytes=40000000"]].concat()).code, 1);
 }
 
-#[test]
-fn every_member_shows_a_failed_backup_until_one_succeeds() {
-    block_on(async {
-        let archive = tempfile::tempdir().unwrap();
-        let flag = format!("--plugin-dirs=archive={}", archive.path().display());
-        let cluster = Cluster::started(&Subject::kuorum(), 2, &[&flag]).await;
-        // A file is in the way of the plugin's folder.
-        std::fs::write(archive.path().join("a"), "").unwrap();
-        let known = ["--files", "backups=archive", "--config-json", r#"{"folder": "a"}"#];
-        load(&cluster, 0, &golden_path("backup-dir"), &known).json();
-        ask(&cluster.members[0], &["activate", "backup-dir"]).json();
-        let [first, second] = [0, 1].map(|member| cluster.members[member].endpoint());
-        assert_eq!(backup(&["now", "--endpoints", &first]).code, 1);
-        let failures = |asked| inspected(&cluster, asked, "backup-dir")["backup_failures"].as_array().cloned().unwrap();
-        let id = json!(format!("{:x}", cluster.ids().await[0]));
-        // A new cluster takes a moment to reach its feature level.
-        let deadline = Deadline::after(Duration::from_secs(30));
-        while !failures(1).iter().any(|failure| failure["id"] == id) {
-            assert!(!deadline.has_passed(), "{:?}", failures(1));
-            tokio::time::sleep(POLL).await;
-        }
-        let listed = plugin(&["list", "--endpoints", &second]).out;
-        assert!(listed.contains("backups failing since 20"), "{listed}");
+#[tokio::test]
+async fn every_member_shows_a_failed_backup_until_one_succeeds() {
+    let archive = tempfile::tempdir().unwrap();
+    let flag = format!("--plugin-dirs=archive={}", archive.path().display());
+    let cluster = Cluster::started(&Subject::kuorum(), 2, &[&flag]).await;
+    // A file is in the way of the plugin's folder.
+    std::fs::write(archive.path().join("a"), "").unwrap();
+    let known = ["--files", "backups=archive", "--config-json", r#"{"folder": "a"}"#];
+    load(&cluster, 0, &golden_path("backup-dir"), &known).json();
+    ask(&cluster.members[0], &["activate", "backup-dir"]).json();
+    let [first, second] = [0, 1].map(|member| cluster.members[member].endpoint());
+    assert_eq!(backup(&["now", "--endpoints", &first]).code, 1);
+    let failures = |asked| inspected(&cluster, asked, "backup-dir")["backup_failures"].as_array().cloned().unwrap();
+    let id = json!(format!("{:x}", cluster.ids().await[0]));
+    // A new cluster takes a moment to reach its feature level.
+    eventually!(every = POLL, failures(1).iter().any(|failure| failure["id"] == id), "{:?}", failures(1));
+    let listed = plugin(&["list", "--endpoints", &second]).out;
+    assert!(listed.contains("backups failing since 20"), "{listed}");
 
-        std::fs::remove_file(archive.path().join("a")).unwrap();
-        kuorum(&["backup", "now", "--endpoints", &second]);
-        assert!(failures(0).is_empty(), "{:?}", failures(0));
-    });
+    std::fs::remove_file(archive.path().join("a")).unwrap();
+    kuorum(&["backup", "now", "--endpoints", &second]);
+    assert!(failures(0).is_empty(), "{:?}", failures(0));
 }

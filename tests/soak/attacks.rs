@@ -14,6 +14,7 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http2::{Said, Wire};
+use kuorum_tests::{block_on, kv};
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -68,7 +69,7 @@ impl Ground {
         let clients: Vec<String> = cluster.members.iter().map(|member| member.endpoint()).collect();
         let peers = cluster.members.iter().map(|member| format!("127.0.0.1:{}", member.peer_port)).collect();
         let endpoint = clients[0].clone();
-        asynchronous(async move {
+        block_on(async move {
             let client = Client::new(&endpoint);
             fill(&client, SMALL, SMALL_KEYS, 100).await?;
             fill(&client, LARGE, LARGE_KEYS, LARGE_BYTES).await
@@ -86,25 +87,12 @@ async fn fill(client: &Client, prefix: &str, keys: usize, value_bytes: usize) ->
     let operations_max = if value_bytes < 10_000 { FILL_OPERATIONS } else { 1 };
     let value = Bytes::from(vec![b'v'; value_bytes]);
     for first in (0..keys).step_by(operations_max) {
-        let put = |number| pb::PutRequest {
-            key: format!("{prefix}{number:06}").into(),
-            value: value.clone(),
-            ..Default::default()
-        };
-        let success = (first..keys.min(first + operations_max)).map(|n| operation(Request::RequestPut(put(n))));
+        let put = |number| kv::put(format!("{prefix}{number:06}"), value.clone());
+        let success = (first..keys.min(first + operations_max)).map(|n| kv::op(Request::RequestPut(put(n))));
         let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
         client.kv.clone().txn(txn).await.map_err(|status| format!("the store can't be filled: {status}"))?;
     }
     Ok(())
-}
-
-fn operation(request: Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
-}
-
-fn asynchronous<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("the system gives a runtime").block_on(work)
 }
 
 fn all_of(prefix: &str) -> pb::RangeRequest {
@@ -186,9 +174,9 @@ fn hold(until: Deadline) {
 }
 
 fn reading_writes(ground: &Ground, until: Deadline) {
-    let put = pb::PutRequest { key: "attack".into(), value: "x".into(), ..Default::default() };
-    let ranges = (0..100).map(|_| operation(Request::RequestRange(all_of(LARGE))));
-    let success = ranges.chain([operation(Request::RequestPut(put))]).collect();
+    let put = kv::put("attack", "x");
+    let ranges = (0..100).map(|_| kv::op(Request::RequestRange(all_of(LARGE))));
+    let success = ranges.chain([kv::op(Request::RequestPut(put))]).collect();
     repeat(ground, until, 2, TXN, &pb::TxnRequest { success, ..Default::default() });
 }
 
@@ -200,10 +188,10 @@ fn wide_compares(ground: &Ground, until: Deadline) {
         range_end: "small0".into(),
         target_union: Some(TargetUnion::ModRevision(-number)),
     };
-    let put = pb::PutRequest { key: "attack".into(), value: "x".into(), ..Default::default() };
+    let put = kv::put("attack", "x");
     let txn = pb::TxnRequest {
         compare: (1..=120).map(compare).collect(),
-        success: vec![operation(Request::RequestPut(put))],
+        success: vec![kv::op(Request::RequestPut(put))],
         ..Default::default()
     };
     repeat(ground, until, 2, TXN, &txn);
@@ -213,12 +201,8 @@ fn watch_request(request: RequestUnion) -> Vec<u8> {
     pb::WatchRequest { request_union: Some(request) }.encode_to_vec()
 }
 
-fn create(key: &str) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() }
-}
-
 fn progress_flood(ground: &Ground, until: Deadline) {
-    let create = watch_request(RequestUnion::CreateRequest(create("w")));
+    let create = watch_request(RequestUnion::CreateRequest(kv::watch("w", "")));
     let progress = watch_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     for number in 0.. {
         let Some(mut client) = Hostile::connect(ground.client(number)) else { return };
@@ -244,7 +228,7 @@ fn progress_flood(ground: &Ground, until: Deadline) {
 /// Opens streams that nobody reads, and puts values of 10 KB. The pace leaves the disk time, so that only the streams can
 /// hold others up.
 fn unread_watches(ground: &Ground, until: Deadline) {
-    let request = pb::WatchCreateRequest { range_end: "noise0".into(), prev_kv: true, ..create("noise/") };
+    let request = pb::WatchCreateRequest { prev_kv: true, ..kv::watch("noise/", "noise0") };
     let request = watch_request(RequestUnion::CreateRequest(request));
     let mut clients: Vec<Hostile> = (0..60).filter_map(|n| Hostile::connect(ground.client(n))).collect();
     for client in &mut clients {
@@ -254,7 +238,7 @@ fn unread_watches(ground: &Ground, until: Deadline) {
         client.flush();
     }
     let endpoint = ground.client(0).to_owned();
-    asynchronous(async {
+    block_on(async {
         let mut kv = Client::new(&endpoint).kv;
         let mut pace = tokio::time::interval(Duration::from_millis(10));
         for number in 0.. {
@@ -333,7 +317,7 @@ fn peer_nonsense(ground: &Ground, until: Deadline) {
 /// Renews all leases of one client at once, through a member that may not lead.
 fn many_leases(ground: &Ground, until: Deadline) {
     let endpoint = ground.client(1).to_owned();
-    asynchronous(async {
+    block_on(async {
         let client = Client::new(&endpoint);
         let grant = |id| {
             let mut lease = client.lease.clone();
@@ -379,7 +363,7 @@ fn trickling_uploads(ground: &Ground, until: Deadline) {
 }
 
 fn opened_and_reset(ground: &Ground, until: Deadline) {
-    let request = watch_request(RequestUnion::CreateRequest(create("w")));
+    let request = watch_request(RequestUnion::CreateRequest(kv::watch("w", "")));
     for number in 0.. {
         let Some(mut client) = Hostile::connect(ground.client(number)) else { continue };
         for _ in 0..1_000 {
@@ -397,7 +381,7 @@ fn wide_deletes(ground: &Ground, until: Deadline) {
     let condition = pb::Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Version.into(),
-        key: "bystander/0".into(),
+        key: "workloads/0".into(),
         target_union: Some(TargetUnion::Version(-1)),
         ..Default::default()
     };
@@ -405,8 +389,8 @@ fn wide_deletes(ground: &Ground, until: Deadline) {
     // such requests.
     let txn = pb::TxnRequest {
         compare: vec![condition],
-        success: vec![operation(Request::RequestDeleteRange(all))],
-        failure: (0..100).map(|_| operation(Request::RequestRange(all_of(SMALL)))).collect(),
+        success: vec![kv::op(Request::RequestDeleteRange(all))],
+        failure: (0..100).map(|_| kv::op(Request::RequestRange(all_of(SMALL)))).collect(),
     };
     repeat(ground, until, 4, TXN, &txn);
 }

@@ -4,11 +4,11 @@
 //! four cases: a member exits, a member uses too much memory, the well-behaved clients' puts become slow, or one of these
 //! clients loses an event or a lease.
 //!
-//! - [`bystanders`] are the clients that behave well, with their figures.
+//! - [`workload`] has the clients that behave well, with their figures.
 //! - [`attacks`] are the hostile clients.
 
 mod attacks;
-mod bystanders;
+mod workload;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use kuorum_tests::process::{Process, resident_bytes};
 use kuorum_tests::subject::Subject;
 
 use attacks::{Attack, Ground};
-use bystanders::{Bystanders, Seen};
+use workload::{Seen, Workload};
 
 const USAGE: &str = "usage: soak [--minutes NUMBER] [--only PART_OF_A_NAME] [--memory-mib NUMBER] [--etcd]";
 const MEMBERS: usize = 3;
@@ -97,12 +97,12 @@ fn soak(plan: &Plan) -> Result<usize, String> {
     let mut cluster = runtime.block_on(Cluster::started(&plan.subject, MEMBERS, &flags));
     let ground = Ground::prepare(&cluster)?;
     let memory = Memory::watch(cluster.members.iter().map(|member| Process(member.id())).collect());
-    let bystanders = Bystanders::start(cluster.members.iter().map(|member| member.endpoint()).collect());
+    let workload = Workload::start(cluster.members.iter().map(|member| member.endpoint()).collect());
     println!("{}, {} attacks of {ATTACK:?} each\n\n{}", clock::date(), attacks.len(), Seen::header());
     std::thread::sleep(REST);
-    bystanders.seen();
+    workload.seen();
     std::thread::sleep(ATTACK);
-    let quiet = bystanders.seen();
+    let quiet = workload.seen();
     println!("{}", quiet.row("nothing", memory.peak_mib()));
     let p99_max = quiet.p99().max(QUIET_P99_MIN).mul_f64(SLOWER_MAX);
     yield_to_members()?;
@@ -113,9 +113,9 @@ fn soak(plan: &Plan) -> Result<usize, String> {
             break;
         }
         memory.peak_mib();
-        bystanders.seen();
+        workload.seen();
         (attack.run)(&ground, Deadline::after(ATTACK));
-        let seen = bystanders.seen();
+        let seen = workload.seen();
         let peak_mib = memory.peak_mib();
         println!("{}", seen.row(attack.name, peak_mib));
         let mut problems = seen.problems(p99_max);
@@ -133,7 +133,7 @@ fn soak(plan: &Plan) -> Result<usize, String> {
         faults += problems.len();
         std::thread::sleep(REST);
     }
-    let lost = bystanders.stop();
+    let lost = workload.stop();
     for problem in &lost {
         println!("  FAULT: {problem}");
     }

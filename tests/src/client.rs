@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::{
-    PutRequest, StatusRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient, watch_client::WatchClient,
+    self as pb, PutRequest, StatusRequest, cluster_client::ClusterClient, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
+use tokio_stream::StreamExt as _;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Status, Streaming};
 
 use crate::clock::Deadline;
+use crate::kv;
 
 /// The timeout of a unary call. A healthy member never takes this long.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,6 +49,39 @@ impl Client {
             maintenance: MaintenanceClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             channel,
         }
+    }
+
+    /// Makes one put, and returns its revision.
+    pub async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
+        let response = self.kv.clone().put(kv::put(key.to_owned(), value.to_owned())).await?;
+        Ok(response.into_inner().header.expect("a response has a header").revision)
+    }
+
+    /// Makes a txn without compares, which must succeed. Returns its revision.
+    pub async fn commit(&self, requests: impl IntoIterator<Item = pb::request_op::Request>) -> i64 {
+        let response = self.kv.clone().txn(kv::txn(requests)).await.expect("the txn succeeds");
+        response.into_inner().header.expect("a response has a header").revision
+    }
+
+    pub async fn count(&self, range: pb::RangeRequest) -> i64 {
+        let response = self.kv.clone().range(pb::RangeRequest { count_only: true, ..range }).await;
+        response.expect("a ready member reads").into_inner().count
+    }
+
+    /// Opens a stream with one watcher. The client's half of the stream stays open.
+    pub async fn open_watch(&self, create: pb::WatchCreateRequest) -> Streaming<pb::WatchResponse> {
+        let requests = tokio_stream::once(kv::create_watch(create)).chain(tokio_stream::pending());
+        self.watch.clone().watch(requests).await.expect("a watch is opened").into_inner()
+    }
+
+    pub async fn status(&self) -> pb::StatusResponse {
+        self.maintenance.clone().status(StatusRequest {}).await.expect("a running member has a status").into_inner()
+    }
+
+    /// The hash at a revision, or at the newest for 0.
+    pub async fn hash_kv(&self, revision: i64) -> pb::HashKvResponse {
+        let response = self.maintenance.clone().hash_kv(pb::HashKvRequest { revision }).await;
+        response.unwrap_or_else(|status| panic!("no hash at revision {revision}: {status}")).into_inner()
     }
 
     /// Makes a put while a quorum is up. A busy machine may cause a leader change, so a refused put is retried.

@@ -6,7 +6,7 @@ use kuorum_proto::etcdserverpb as pb;
 
 use crate::certificates::Secured;
 use crate::client::Client;
-use crate::clock::Deadline;
+use crate::clock::{Deadline, POLL};
 use crate::member::Member;
 use crate::network::Network;
 use crate::subject::Subject;
@@ -15,13 +15,12 @@ use crate::subject::Subject;
 const LEADER_WITHIN: Duration = Duration::from_secs(60);
 /// A member that is still behind after this time counts as hanging.
 const ALIGNED_WITHIN: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(20);
 /// How long the Raft log is retained for a silent member, with an election timeout of a second.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
 /// The election timeout, unless a test names another. A busy machine may stall a process for some seconds. The
 /// others then must not elect another leader, since requests fail by that. They still replace a leader at once whose
 /// process has ended. The suite `faults` runs with the usual timeout.
-const PATIENT: &str = "--election-timeout=3000";
+const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=3000";
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -30,7 +29,7 @@ pub struct Cluster {
 impl Cluster {
     /// Makes members that know each other. They are not started yet.
     pub fn new(subject: &Subject, count: usize, flags: &[&str]) -> Cluster {
-        let flags = [&[PATIENT], flags].concat();
+        let flags = [&[LONG_ELECTION_TIMEOUT], flags].concat();
         let mut cluster = Cluster { members: (0..count).map(|_| Member::new(subject, &flags)).collect() };
         cluster.introduce();
         cluster
@@ -38,7 +37,8 @@ impl Cluster {
 
     /// Like [`Cluster::new`], but with mTLS between members and for clients.
     pub fn secured(subject: &Subject, count: usize, secured: &Secured) -> Cluster {
-        let mut cluster = Cluster { members: (0..count).map(|_| Member::new(subject, &[PATIENT])).collect() };
+        let mut cluster =
+            Cluster { members: (0..count).map(|_| Member::new(subject, &[LONG_ELECTION_TIMEOUT])).collect() };
         for member in &mut cluster.members {
             member.secured = Some(secured.clone());
         }
@@ -84,6 +84,11 @@ impl Cluster {
         }
     }
 
+    /// Kills every member.
+    pub fn kill(&mut self) {
+        self.members.iter_mut().for_each(Member::kill);
+    }
+
     /// The members' ids, by number. All members must be running.
     pub async fn ids(&self) -> Vec<u64> {
         let mut ids = Vec::new();
@@ -93,15 +98,14 @@ impl Cluster {
         ids
     }
 
-    async fn id(&self, number: usize) -> u64 {
-        let status = self.client(number).maintenance.status(pb::StatusRequest {}).await;
-        status.expect("a running member has a status").into_inner().header.map_or(0, |header| header.member_id)
+    pub async fn id(&self, number: usize) -> u64 {
+        self.client(number).status().await.header.expect("a response has a header").member_id
     }
 
     /// Makes a member that will join later, with the `--initial-cluster` that it needs. It is not added and not
     /// started.
     pub fn joining(&mut self, subject: &Subject, flags: &[&str]) -> usize {
-        let mut member = Member::new(subject, &[&[PATIENT], flags].concat());
+        let mut member = Member::new(subject, &[&[LONG_ELECTION_TIMEOUT], flags].concat());
         member.name = format!("n{}", self.members.len() + 1);
         let all = self.members.iter().chain([&member]);
         let description: Vec<String> = all.map(|member| format!("{}={}", member.name, member.peer_url())).collect();
@@ -172,8 +176,7 @@ impl Cluster {
             let mut revisions = Vec::new();
             for number in 0..self.members.len() {
                 if self.members[number].is_running() {
-                    let status = self.client(number).maintenance.status(pb::StatusRequest {}).await;
-                    let status = status.expect("a running member has a status").into_inner();
+                    let status = self.client(number).status().await;
                     revisions.push(status.header.map_or(0, |header| header.revision));
                 }
             }
@@ -197,8 +200,7 @@ impl Cluster {
                 if !self.members[number].is_running() {
                     continue;
                 }
-                let hash = self.client(number).maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await;
-                let hash = hash.expect("a running member has a hash").into_inner();
+                let hash = self.client(number).hash_kv(0).await;
                 hashes.push((hash.header.map_or(0, |header| header.revision), hash.hash));
             }
             if hashes.iter().all(|(revision, _)| *revision == hashes[0].0) {

@@ -1,6 +1,6 @@
 //! Runs the real etcdctl and etcdutl.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::subject::oracle;
@@ -15,31 +15,40 @@ pub struct Printed {
 
 /// By default etcdctl gives up after two seconds without a connection, and after five without an answer. That is too soon
 /// on a busy machine. Arguments of a test may say otherwise.
-pub(crate) const PATIENCE: [(&str, &str); 2] = [("dial-timeout", "60s"), ("command-timeout", "60s")];
+pub(crate) const TIMEOUTS: [(&str, &str); 2] = [("dial-timeout", "60s"), ("command-timeout", "60s")];
 
 /// Runs etcdctl against `endpoint` (host:port).
 pub fn etcdctl(endpoint: &str, arguments: &[&str]) -> Printed {
     let mut command = Command::new(oracle("etcdctl"));
-    command.args(PATIENCE.map(|(flag, time)| format!("--{flag}={time}")));
+    command.args(TIMEOUTS.map(|(flag, time)| format!("--{flag}={time}")));
     command.arg("--endpoints").arg(endpoint).args(arguments);
-    run(command)
+    run(&mut command)
+}
+
+/// Saves a snapshot with etcdctl, and returns its path.
+pub fn save(endpoint: &str, directory: &Path, name: &str) -> PathBuf {
+    let file = directory.join(name);
+    let printed = etcdctl(endpoint, &["snapshot", "save", &file.to_string_lossy()]);
+    assert!(printed.success, "{printed:?}");
+    file
 }
 
 /// Runs etcdutl in `directory`. It works on files only.
 pub fn etcdutl(directory: &Path, arguments: &[&str]) -> Printed {
     let mut command = Command::new(oracle("etcdutl"));
     command.current_dir(directory).args(arguments);
-    run(command)
+    run(&mut command)
 }
 
-fn run(mut command: Command) -> Printed {
+/// Runs a command to its end.
+pub fn run(command: &mut Command) -> Printed {
     // Variables ETCDCTL_* of the caller's shell must not change the result.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("ETCDCTL_") {
             command.env_remove(name);
         }
     }
-    let output = command.stdin(Stdio::null()).output().expect("the oracle's programs run on this machine");
+    let output = command.stdin(Stdio::null()).output().expect("the program runs");
     Printed {
         success: output.status.success(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -19,7 +19,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use crate::etcdctl::PATIENCE;
+use crate::etcdctl::TIMEOUTS;
 use crate::subject::{Subject, oracle, target_dir, workspace};
 
 /// The longest wait for a command. On a slow machine the first build of a plugin takes minutes, and so does Rust's
@@ -179,7 +179,7 @@ impl Shell {
                 command.env_remove(name);
             }
         }
-        for (flag, time) in PATIENCE {
+        for (flag, time) in TIMEOUTS {
             command.env(format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_")), time);
         }
         // Keeps the builds from run to run, because the first build of a plugin takes a minute.

@@ -386,21 +386,21 @@ fn parse_notice(text: &str) -> Option<Notice> {
     })
 }
 
-/// Runs `judge` on each history below `tests/histories/<folder>`. Compares the result with the text behind `---`.
+/// Runs `checker` on each history below `tests/histories/<folder>`. Compares the result with the text behind `---`.
 /// `UPDATE_GOLDENFILES=1` writes that text anew.
 #[cfg(test)]
-pub(crate) fn golden(folder: &str, judge: impl Fn(&str) -> String) {
+pub(crate) fn golden(folder: &str, checker: impl Fn(&str) -> String) {
     let folder = crate::subject::workspace().join("tests/histories").join(folder);
     let mut problems = Vec::new();
     for entry in std::fs::read_dir(&folder).expect("the folder of histories is there") {
         let path = entry.expect("a directory can be listed").path();
         let text = std::fs::read_to_string(&path).expect("a history is text");
         let (history, expected) = text.split_once("---\n").expect("a file has --- behind its history");
-        let judged = judge(history);
+        let verdict = checker(history);
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-            std::fs::write(&path, format!("{history}---\n{judged}")).expect("the folder is writable");
-        } else if judged != expected {
-            problems.push(format!("{}: expected\n{expected}found\n{judged}", path.display()));
+            std::fs::write(&path, format!("{history}---\n{verdict}")).expect("the folder is writable");
+        } else if verdict != expected {
+            problems.push(format!("{}: expected\n{expected}found\n{verdict}", path.display()));
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));

@@ -6,7 +6,9 @@
 //! - [`subject`] and [`member`] run the processes under test, each killed by its own id, on [`ports`] that stay free.
 //!   [`etcdctl`] and [`plugin_command`] run the command lines, and [`plugin_file`] makes plugins to load.
 //! - [`certificates`] makes CAs, and certificates for members and clients.
-//! - [`client`] has the gRPC clients of one member. [`raw`] calls with the test's own bytes.
+//! - [`client`] has the gRPC clients of one member, and [`kv`] builds their requests. [`raw`] calls with the test's own
+//!   bytes.
+//! - [`eventually!`] waits for a condition, and [`files`] reads and copies data directories.
 //! - [`names`] and [`request`] are the request language of the scripts. [`render`] writes answers so that two servers
 //!   compare.
 //! - [`side`] is one server that answers a script, and [`watch_log`] is one of its watch streams.
@@ -27,12 +29,14 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod etcdctl;
+pub mod files;
 pub mod generate;
 pub mod guide;
 pub mod history;
 pub mod http1;
 pub mod http2;
 pub mod http_mock;
+pub mod kv;
 pub mod linearizability;
 pub mod lockstep;
 pub mod login;
@@ -61,3 +65,8 @@ pub mod subject;
 pub mod watch_log;
 pub mod watches;
 pub mod webdav;
+
+/// Runs a future on a new runtime of one thread, for code outside `#[tokio::test]`.
+pub fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(work)
+}

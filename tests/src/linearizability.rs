@@ -260,7 +260,7 @@ mod tests {
     use crate::history::golden;
 
     /// Checks a history with the rules and the search together, and again with the search alone.
-    fn judged(text: &str) -> String {
+    fn verdict_of(text: &str) -> String {
         let history = History::parse(text).unwrap();
         let searched = Writes::of(&history.operations).map(|writes| search_all(&history.operations, &writes));
         let said = |result: Result<(), String>| result.err().unwrap_or_else(|| "it can be".to_owned());
@@ -271,8 +271,8 @@ mod tests {
     }
 
     #[test]
-    fn histories_are_judged_as_their_files_say() {
-        golden("requests", judged);
+    fn histories_are_checked_as_their_files_say() {
+        golden("requests", verdict_of);
     }
 
     /// A search without memory would try every order of the readers.
@@ -284,10 +284,10 @@ mod tests {
             text += &format!("c{client} n1 3..4 delete a -> unknown late\n");
             text += &format!("c{client} n1 5..6 put a={client} -> unknown late\n");
         }
-        assert_eq!(judged(&text), "it can be\nthe search alone: it can be\n");
+        assert_eq!(verdict_of(&text), "it can be\nthe search alone: it can be\n");
         text += "c99 n1 901..902 get a -> @70 read none\nc99 n1 903..904 get a -> @70 read 0@2#1\n";
         let held_nothing = "key a: `c99 n1 903..904 get a -> @70 read 0@2#1` fits nowhere: when it had to happen at the \
                             latest, the key held nothing";
-        assert_eq!(judged(&text), format!("{held_nothing}\nthe search alone: {held_nothing}\n"));
+        assert_eq!(verdict_of(&text), format!("{held_nothing}\nthe search alone: {held_nothing}\n"));
     }
 }

@@ -114,7 +114,7 @@ impl Pair {
                 (got, Some(etcds))
             }
         };
-        self.judge(script, step, &got, etcds.as_deref())
+        self.compare(script, step, &got, etcds.as_deref())
     }
 
     /// Waits until both sides have the same events, and they fit the script.
@@ -124,7 +124,7 @@ impl Pair {
         loop {
             let got = self.subject.events(stream);
             let etcds = self.etcd.as_mut().map(|etcd| etcd.events(stream));
-            let verdict = self.judge(script, step, &got, etcds.as_deref());
+            let verdict = self.compare(script, step, &got, etcds.as_deref());
             match verdict {
                 Ok(()) if is_second_look => return Ok(()),
                 Ok(()) => {
@@ -138,7 +138,7 @@ impl Pair {
         }
     }
 
-    fn judge(&self, script: &str, step: &Step, got: &str, etcds: Option<&str>) -> Result<(), Difference> {
+    fn compare(&self, script: &str, step: &Step, got: &str, etcds: Option<&str>) -> Result<(), Difference> {
         let differ = |got: &str, by: String, wanted: &str| match got == wanted {
             true => Ok(()),
             false => Err(Difference {

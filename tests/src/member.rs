@@ -6,22 +6,18 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
 
 use crate::certificates::Secured;
 use crate::client::Client;
-use crate::clock::Deadline;
+use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
 use crate::ports::free_ports;
+use crate::process::signal;
 use crate::subject::{Subject, isolated};
 
-/// A member that is not ready within this time counts as hanging. Both servers start in well under a second on an
-/// idle machine.
-const READY_WITHIN: Duration = Duration::from_secs(120);
-/// The interval at which a starting member is polled.
-const READY_POLL: Duration = Duration::from_millis(20);
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;
 /// Raises the request timeout to a minute: it is 5 s and two election timeouts. Only for a lone Kuorum member, which elects
@@ -72,8 +68,7 @@ impl Member {
     /// Makes a member and starts it. Waits until it answers.
     pub async fn started(subject: &Subject, flags: &[&str]) -> Member {
         let mut member = Member::new(subject, flags);
-        member.start();
-        member.ready().await;
+        member.start_ready().await;
         member
     }
 
@@ -131,12 +126,29 @@ impl Member {
         self.data_dir = path;
     }
 
+    /// Preloads a library into the process from its next start on. `variable` passes a path to the library.
+    pub fn preload(&mut self, library: &Path, variable: &str, path: &Path) {
+        let (preload, variable) =
+            (format!("LD_PRELOAD={}", library.display()), format!("{variable}={}", path.display()));
+        self.wrapper = vec!["env".into(), preload.into(), variable.into()];
+    }
+
     pub fn log_path(&self) -> PathBuf {
         self.home.path().join("log")
     }
 
     pub fn log(&self) -> String {
         std::fs::read(self.log_path()).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+    }
+
+    /// Blocks the thread until the log has `words`.
+    #[track_caller]
+    pub fn wait_for_log(&self, words: &str) {
+        let deadline = Deadline::after(HANG_TIMEOUT);
+        while !self.log().contains(words) {
+            assert!(!deadline.has_passed(), "{} never logs {words:?}", self.name);
+            std::thread::sleep(POLL);
+        }
     }
 
     /// The arguments of the member. They describe a one-member cluster at its addresses, and `flags` follow.
@@ -167,6 +179,18 @@ impl Member {
         self.start_with(&arguments);
     }
 
+    /// Starts the process, and waits until it is [ready](Member::ready).
+    pub async fn start_ready(&mut self) -> Client {
+        self.start();
+        self.ready().await
+    }
+
+    /// Kills the process, starts it again, and waits until it is ready.
+    pub async fn restart(&mut self) -> Client {
+        self.kill();
+        self.start_ready().await
+    }
+
     pub fn start_with(&mut self, arguments: &[OsString]) {
         assert!(self.child.is_none(), "member {} is started already", self.name);
         let log = File::options().create(true).append(true).open(self.log_path()).expect("the log file can be opened");
@@ -191,7 +215,7 @@ impl Member {
 
     /// Waits until the member answers Status with a leader. Panics with the reason if it exits or hangs instead.
     pub async fn ready(&mut self) -> Client {
-        match self.ready_within(READY_WITHIN).await {
+        match self.ready_within(HANG_TIMEOUT).await {
             Ok(client) => client,
             Err(problem) => panic!("{problem}\n{}", self.log_tail()),
         }
@@ -214,7 +238,7 @@ impl Member {
                     wait.as_secs()
                 ));
             }
-            tokio::time::sleep(READY_POLL).await;
+            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -243,6 +267,13 @@ impl Member {
         }
     }
 
+    /// Sends SIGTERM and waits for the end.
+    #[track_caller]
+    pub fn stop(&mut self) -> ExitStatus {
+        self.signal("TERM");
+        self.exited_within(HANG_TIMEOUT).expect("the member stops after SIGTERM")
+    }
+
     /// Sends SIGKILL and waits for the end.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
@@ -253,9 +284,7 @@ impl Member {
 
     /// Sends a signal by name ("TERM", "STOP", "CONT") to this process alone.
     pub fn signal(&self, name: &str) {
-        let id = self.id().to_string();
-        let status = Command::new("kill").arg(format!("-{name}")).arg(&id).status().expect("kill(1) runs");
-        assert!(status.success(), "signal {name} to {id} refused");
+        signal(self.id(), name);
     }
 
     pub fn log_tail(&self) -> String {

@@ -24,6 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 
+use crate::block_on;
 use crate::member::Member;
 
 const GREETING_BYTES: usize = 52;
@@ -83,8 +84,7 @@ impl Network {
         let (stop, stopped) = oneshot::channel();
         let served = Arc::clone(&links);
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime can be built").block_on(async {
+            block_on(async {
                 for (number, (listener, port)) in proxies.into_iter().enumerate() {
                     let listener = TcpListener::from_std(listener).expect("the runtime takes a listener");
                     tokio::spawn(accept(listener, number, port, Arc::clone(&served)));

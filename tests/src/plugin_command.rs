@@ -1,15 +1,16 @@
 //! Runs `kuorum plugin` the way an operator's script would.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{ChildStderr, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::http1::Answer;
 use crate::member::Member;
+use crate::process::{KillOnDrop, signal};
 use crate::subject::{Subject, isolated};
 
 /// How many unread lines of a `tail` may wait.
@@ -53,6 +54,13 @@ pub fn backup(words: &[&str]) -> Printed {
     run("backup", words)
 }
 
+/// Runs `kuorum`, which must succeed.
+pub fn kuorum(words: &[&str]) -> Printed {
+    let printed = run_with(&[], words);
+    assert_eq!(printed.code, 0, "{words:?}: {printed:?}");
+    printed
+}
+
 fn run(command: &str, words: &[&str]) -> Printed {
     run_with(&[], &[&[command], words].concat())
 }
@@ -78,7 +86,7 @@ pub fn ask(member: &Member, words: &[&str]) -> Printed {
 
 /// A running `kuorum plugin tail` and its output. It ends when dropped.
 pub struct Tail {
-    child: Child,
+    _child: KillOnDrop,
     lines: Receiver<Value>,
 }
 
@@ -101,7 +109,7 @@ impl Tail {
                 }
             }
         });
-        Tail { child, lines }
+        Tail { _child: KillOnDrop(child), lines }
     }
 
     /// The next line, if it comes in time.
@@ -110,17 +118,9 @@ impl Tail {
     }
 }
 
-impl Drop for Tail {
-    fn drop(&mut self) {
-        // The process may have ended by itself, with its member.
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
-}
-
 /// A running `kuorum plugin record`. It ends when dropped.
 pub struct Recorder {
-    child: Child,
+    child: KillOnDrop,
     /// Kept open, since a process can't write to a closed one.
     _errors: BufReader<ChildStderr>,
 }
@@ -143,33 +143,18 @@ impl Recorder {
         let mut errors = BufReader::new(child.stderr.take().expect("it is a pipe"));
         errors.read_line(&mut begun).expect("a pipe can be read");
         assert!(begun.starts_with("recording "), "{begun}");
-        Recorder { child, _errors: errors }
+        Recorder { child: KillOnDrop(child), _errors: errors }
     }
 
     /// Ends the recording as an operator does at the keyboard. Returns its summary.
     pub fn ended(mut self) -> Value {
-        let status = Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().expect("kill(1) runs");
-        assert!(status.success(), "the recording has ended by itself");
-        let out = self.child.stdout.take().expect("it is a pipe");
+        signal(self.child.0.id(), "INT");
+        let out = self.child.0.stdout.take().expect("it is a pipe");
         serde_json::from_reader(out).expect("a recording ends with a report")
-    }
-}
-
-impl Drop for Recorder {
-    fn drop(&mut self) {
-        // The process may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 
 /// Scrapes the member's metrics endpoint.
 pub fn metrics(member: &Member) -> String {
-    let mut stream = TcpStream::connect(member.endpoint()).expect("the port takes connections");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket takes a timeout");
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-        .expect("a member reads what it is sent");
-    let mut page = String::new();
-    stream.read_to_string(&mut page).expect("a page is text");
-    page
+    Answer::ask(member.client_port, "GET", "/metrics", "Connection: close\r\n", b"").text() + "\n"
 }

@@ -1,6 +1,7 @@
-//! The CPU time, memory and disk writes of a server process, from /proc.
+//! Child processes: signals, cleanup, and their CPU time, memory and disk writes from /proc.
 
 use std::fs;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use crate::clock::now;
@@ -11,6 +12,23 @@ const TICKS_PER_SECOND: u64 = 100;
 const USER_TICKS_FIELD: usize = 11;
 /// The field with the system time, counted in the same way.
 const SYSTEM_TICKS_FIELD: usize = 12;
+
+/// A child process that ends with its test.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+/// Sends a signal by name ("TERM", "STOP", "CONT") to one process, which must exist.
+pub fn signal(id: u32, name: &str) {
+    let status = Command::new("kill").arg(format!("-{name}")).arg(id.to_string()).status().expect("kill(1) runs");
+    assert!(status.success(), "signal {name} to {id} refused");
+}
 
 /// A process by its id.
 #[derive(Clone, Copy, Debug)]

@@ -20,6 +20,11 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
+    /// Bytes that do not compress.
+    pub fn bytes(&mut self, count: usize) -> Vec<u8> {
+        std::iter::repeat_with(|| self.number().to_le_bytes()).flatten().take(count).collect()
+    }
+
     /// A number below `bound`, which must be at least 1.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.number() % bound.max(1)

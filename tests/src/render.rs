@@ -9,9 +9,9 @@ use kuorum_proto::mvccpb;
 
 use crate::names::Names;
 
-mod upkeep;
+mod maintenance;
 
-pub(crate) use upkeep::{alarms, downgrade, hash_kv, members, status};
+pub(crate) use maintenance::{alarms, downgrade, hash_kv, members, status};
 
 /// The longest byte string that is written out.
 const SHOWN_BYTES_MAX: usize = 64;

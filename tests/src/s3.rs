@@ -1,22 +1,20 @@
 //! An S3-compatible server for backup target plugins. It keeps its buckets in a directory.
 
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::{Command, Stdio};
 
-use crate::clock::Deadline;
 use crate::ports::free_ports;
+use crate::process::KillOnDrop;
+use crate::socket::wait_for_listener;
 use crate::subject::oracle;
 
 const KEY_ID: &str = "tester";
 const SECRET: &str = "s3cret-of-the-tests";
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// A running server. It ends when dropped.
 pub struct S3 {
-    child: Child,
+    _child: KillOnDrop,
     home: tempfile::TempDir,
     port: u16,
 }
@@ -39,12 +37,8 @@ impl S3 {
             .stdout(Stdio::null())
             .spawn()
             .expect("the program runs");
-        let deadline = Deadline::after(STARTED_WITHIN);
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(!deadline.has_passed(), "the server does not listen");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        S3 { child, home, port }
+        wait_for_listener(port);
+        S3 { _child: KillOnDrop(child), home, port }
     }
 
     pub fn url(&self) -> String {
@@ -91,14 +85,6 @@ impl S3 {
             format!("{{ access_key_id = \"{KEY_ID}\", secret_access_key = \"{secret}\", region = \"us-east-1\" }}");
         write_private(&path, &format!("[s3]\nserver = \"{}\"\naws = {aws}\n", self.url()));
         path
-    }
-}
-
-impl Drop for S3 {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 

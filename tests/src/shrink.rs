@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::clock::Deadline;
 use crate::lockstep::{Difference, Pair};
 use crate::script::Script;
-use crate::side::Doctor;
+use crate::side::Falsifier;
 use crate::subject::{Subject, target_dir};
 
 /// How many attempts there may be. Each takes a server start and the lines, and a late report is worth less than a
@@ -23,7 +23,12 @@ pub struct Shrunk {
 }
 
 /// Shortens `lines`, which end in `difference`, as far as the bounds allow.
-pub async fn shrink(subject: &Subject, doctor: Option<Doctor>, lines: Vec<String>, difference: Difference) -> Shrunk {
+pub async fn shrink(
+    subject: &Subject,
+    falsifier: Option<Falsifier>,
+    lines: Vec<String>,
+    difference: Difference,
+) -> Shrunk {
     let deadline = Deadline::after(SHRINK_WITHIN);
     let mut attempts = 0;
     let mut best = Shrunk { lines, difference };
@@ -41,7 +46,7 @@ pub async fn shrink(subject: &Subject, doctor: Option<Doctor>, lines: Vec<String
             if candidate.is_empty() {
                 continue;
             }
-            if let Some(difference) = attempt(subject, doctor, &candidate).await {
+            if let Some(difference) = attempt(subject, falsifier, &candidate).await {
                 smaller = Some(cut(candidate, difference));
                 break;
             }
@@ -64,10 +69,10 @@ pub fn cut(mut lines: Vec<String>, difference: Difference) -> Shrunk {
     Shrunk { lines, difference }
 }
 
-async fn attempt(subject: &Subject, doctor: Option<Doctor>, lines: &[String]) -> Option<Difference> {
+async fn attempt(subject: &Subject, falsifier: Option<Falsifier>, lines: &[String]) -> Option<Difference> {
     let script = Script::of_lines("shrinking", lines.iter().map(String::as_str));
     let mut pair = Pair::started(subject, &[]).await;
-    pair.subject.doctor = doctor;
+    pair.subject.falsifier = falsifier;
     pair.events_wait = EVENTS_WAIT;
     pair.run(&script).await.err()
 }

@@ -26,13 +26,13 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(250);
 const PROGRESS_ID: i64 = -1;
 
 /// Falsifies an answer, to prove that the comparison notices.
-pub type Doctor = fn(&str) -> String;
+pub type Falsifier = fn(&str) -> String;
 
 pub struct Side {
     pub member: Member,
     pub client: Client,
     pub names: Names,
-    pub doctor: Option<Doctor>,
+    pub falsifier: Option<Falsifier>,
     streams: BTreeMap<String, WatchLog>,
 }
 
@@ -40,7 +40,7 @@ impl Side {
     pub async fn started(subject: &Subject, flags: &[&str]) -> Side {
         let mut member = Member::started(subject, flags).await;
         let client = member.ready().await;
-        let mut side = Side { member, client, names: Names::default(), doctor: None, streams: BTreeMap::new() };
+        let mut side = Side { member, client, names: Names::default(), falsifier: None, streams: BTreeMap::new() };
         side.learn_own().await;
         side.begin().await;
         side
@@ -105,8 +105,8 @@ impl Side {
             Ok(text) => text,
             Err(_) => format!("no answer in {} s", CALL_TIMEOUT.as_secs()),
         };
-        match self.doctor {
-            Some(doctor) => doctor(&text),
+        match self.falsifier {
+            Some(falsifier) => falsifier(&text),
             None => text,
         }
     }
@@ -172,7 +172,7 @@ impl Side {
             | Request::Alarm(_)
             | Request::Defragment
             | Request::MoveLeader(_)
-            | Request::Downgrade(_) => self.upkeep(request).await,
+            | Request::Downgrade(_) => self.maintenance(request).await,
             Request::Wait { milliseconds } => {
                 tokio::time::sleep(Duration::from_millis(milliseconds)).await;
                 "waited".to_owned()
@@ -414,7 +414,7 @@ impl Side {
         }
     }
 
-    async fn upkeep(&mut self, request: Request) -> String {
+    async fn maintenance(&mut self, request: Request) -> String {
         let mut maintenance = self.client.maintenance.clone();
         match request {
             Request::HashKv(query) => {

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histories_are_judged_as_their_files_say() {
+    fn histories_are_checked_as_their_files_say() {
         crate::history::golden("watches", |text| {
             let history = History::parse(text).unwrap();
             let said = check(&history).err().unwrap_or_else(|| "it can be".to_owned());

@@ -1,21 +1,19 @@
 //! A WebDAV server for backup target plugins: rclone, with Basic authentication. It keeps its files in a directory.
 
-use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
-use crate::clock::Deadline;
 use crate::ports::free_ports;
+use crate::process::KillOnDrop;
 use crate::s3::write_private;
+use crate::socket::wait_for_listener;
 use crate::subject::isolated;
 
 const PASSWORD: &str = "s3cret-of-the-tests";
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// A running server. It ends when dropped.
 pub struct WebDav {
-    child: Child,
+    _child: KillOnDrop,
     home: tempfile::TempDir,
     port: u16,
 }
@@ -42,12 +40,8 @@ impl WebDav {
             .stdin(Stdio::null())
             .spawn()
             .expect("rclone runs: `make setup` installs it");
-        let deadline = Deadline::after(STARTED_WITHIN);
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(!deadline.has_passed(), "the server does not listen");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        WebDav { child, home, port }
+        wait_for_listener(port);
+        WebDav { _child: KillOnDrop(child), home, port }
     }
 
     pub fn url(&self) -> String {
@@ -65,13 +59,5 @@ impl WebDav {
         let basic = format!("{{ user = \"tester\", password = \"{PASSWORD}\" }}");
         write_private(&path, &format!("[dav]\nserver = \"{}\"\nbasic = {basic}\n", self.url()));
         path
-    }
-}
-
-impl Drop for WebDav {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::recorder::{self, Recorder};
 use kuorum_tests::subject::target_dir;
+use kuorum_tests::{block_on, clock};
 use kuorum_tests::{linearizability, watches};
 
-use crate::{block_on, put};
+use crate::put;
 
 /// The writer turns to the next member after this time. A write that hangs therefore shows as a pause.
 const CALL_MAX: Duration = Duration::from_millis(250);

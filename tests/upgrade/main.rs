@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::{Cluster, FORGOTTEN_AFTER};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::seed;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{block_on, eventually, kv};
 
 use load::Load;
 
@@ -110,11 +110,7 @@ async fn catch_up(cluster: &mut Cluster, other: &Subject) {
 /// Stops a member as a service manager does. The clients go on meanwhile.
 async fn stop(member: &mut Member) {
     member.signal("TERM");
-    let deadline = Deadline::after(DONE_WITHIN);
-    while member.exited_within(Duration::ZERO).is_none() {
-        assert!(!deadline.has_passed(), "{} does not stop", member.name);
-        tokio::time::sleep(POLL).await;
-    }
+    eventually!(every = POLL, member.exited_within(Duration::ZERO).is_some(), "{} does not stop", member.name);
 }
 
 async fn start(member: &mut Member, build: &Subject) {
@@ -132,9 +128,5 @@ async fn serves(member: &mut Member) {
 }
 
 fn put(key: String, value_bytes: usize) -> pb::PutRequest {
-    pb::PutRequest { key: key.into(), value: vec![b'v'; value_bytes].into(), ..pb::PutRequest::default() }
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(work)
+    kv::put(key, vec![b'v'; value_bytes])
 }

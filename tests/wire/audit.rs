@@ -10,8 +10,7 @@ use kuorum_tests::http1::Answer;
 use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, told};
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
-
-use crate::block_on;
+use kuorum_tests::{block_on, eventually, kv};
 
 /// The log is written by a thread of its own, and an answer may be faster.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(60);
@@ -66,20 +65,12 @@ fn calls_are_noted_whichever_way_they_come_in() {
         // The file is renamed, and the member opens a new one.
         std::fs::rename(&file, &old).unwrap();
         member.signal("HUP");
-        let deadline = Deadline::after(WRITTEN_WITHIN);
-        while !file.exists() {
-            assert!(!deadline.has_passed(), "no new file");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        let put = pb::PutRequest { key: "a".into(), value: "secret".into(), ..pb::PutRequest::default() };
-        told(&channel, &Call::new("/etcdserverpb.KV/Put", &put), Some(&ann)).await;
+        eventually!(every = Duration::from_millis(10), file.exists(), "no new file");
+        told(&channel, &Call::new("/etcdserverpb.KV/Put", &kv::put("a", "secret")), Some(&ann)).await;
         let header = format!("Authorization: {ann}\r\n");
         let answer = Answer::ask(member.client_port, "POST", "/v3/kv/range", &header, br#"{"key": "YQ=="}"#);
         assert_eq!(answer.status, 200);
-        let watch = |key: &'static str| {
-            let create = pb::WatchCreateRequest { key: key.into(), ..pb::WatchCreateRequest::default() };
-            pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }
-        };
+        let watch = |key: &'static str| kv::create_watch(kv::watch(key, ""));
         for key in ["a", "b"] {
             told(&channel, &Call::new("/etcdserverpb.Watch/Watch", &watch(key)), Some(&ann)).await;
         }

@@ -5,12 +5,11 @@
 use std::path::Path;
 use std::process::Command;
 
+use kuorum_tests::block_on;
 use kuorum_tests::certificates::{Authority, Secured, replace};
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{count, seed};
 use kuorum_tests::subject::{Subject, oracle};
-
-use crate::block_on;
 
 /// The chains that share one CA file. The names of their roots fit into a handshake.
 const CHAINS_PER_ROUND: u64 = 500;

@@ -9,8 +9,6 @@ use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::block_on;
-
 /// Both servers check the target cluster version every four seconds.
 const CHANGED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
@@ -18,7 +16,7 @@ const POLL: Duration = Duration::from_millis(100);
 async fn storage_becomes(client: &mut Client, version: &str) {
     let deadline = Deadline::after(CHANGED_WITHIN);
     loop {
-        let status = client.maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
+        let status = client.status().await;
         if status.storage_version == version {
             return;
         }
@@ -55,11 +53,9 @@ async fn downgraded(subject: &Subject) -> Vec<String> {
     said
 }
 
-#[test]
-fn a_downgrade_lowers_the_version_and_its_end_raises_it_again() {
-    block_on(async {
-        let kuorum = downgraded(&Subject::kuorum()).await;
-        assert_eq!(kuorum, downgraded(&Subject::etcd()).await);
-        assert_eq!(kuorum[3..5], ["true", "true"]);
-    });
+#[tokio::test]
+async fn a_downgrade_lowers_the_version_and_its_end_raises_it_again() {
+    let kuorum = downgraded(&Subject::kuorum()).await;
+    assert_eq!(kuorum, downgraded(&Subject::etcd()).await);
+    assert_eq!(kuorum[3..5], ["true", "true"]);
 }

@@ -7,7 +7,7 @@ use kuorum_tests::lockstep::Pair;
 use kuorum_tests::script::{Script, scripts_in};
 use kuorum_tests::subject::Subject;
 
-use crate::{block_on, own_directory};
+use crate::own_directory;
 
 /// The silence after which a script's watchers have no more events.
 const QUIET: Duration = Duration::from_millis(150);
@@ -52,37 +52,37 @@ async fn alone(subject: &Subject, script: &Script) -> Option<String> {
     Some(difference.to_string())
 }
 
-#[test]
-fn key_value_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/kv"));
+#[tokio::test]
+async fn key_value_edges_are_answered_as_by_etcd() {
+    replay("edges/kv").await;
 }
 
-#[test]
-fn txn_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/txn"));
+#[tokio::test]
+async fn txn_edges_are_answered_as_by_etcd() {
+    replay("edges/txn").await;
 }
 
-#[test]
-fn watch_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/watch"));
+#[tokio::test]
+async fn watch_edges_are_answered_as_by_etcd() {
+    replay("edges/watch").await;
 }
 
-#[test]
-fn lease_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/lease"));
+#[tokio::test]
+async fn lease_edges_are_answered_as_by_etcd() {
+    replay("edges/lease").await;
 }
 
-#[test]
-fn maintenance_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/maintenance"));
+#[tokio::test]
+async fn maintenance_edges_are_answered_as_by_etcd() {
+    replay("edges/maintenance").await;
 }
 
-#[test]
-fn cluster_edges_are_answered_as_by_etcd() {
-    block_on(replay("edges/cluster"));
+#[tokio::test]
+async fn cluster_edges_are_answered_as_by_etcd() {
+    replay("edges/cluster").await;
 }
 
-#[test]
-fn shrunk_cases_of_earlier_differences_stay_fixed() {
-    block_on(replay("cases"));
+#[tokio::test]
+async fn shrunk_cases_of_earlier_differences_stay_fixed() {
+    replay("cases").await;
 }

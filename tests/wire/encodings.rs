@@ -14,8 +14,6 @@ use kuorum_tests::raw;
 use kuorum_tests::subject::Subject;
 use prost::Message;
 
-use crate::block_on;
-
 const MESSAGES: usize = 400;
 
 /// Encodes a field with its number, its wire type and some value.
@@ -75,66 +73,62 @@ async fn answered(client: &Client, method: &'static str, message: Bytes) -> Stri
 }
 
 /// A known field with a wrong wire type is skipped, and a field that comes twice is merged.
-#[test]
-fn odd_messages_mean_what_they_mean_to_etcd() {
-    block_on(async {
-        let members =
-            [Subject::kuorum(), Subject::etcd()].map(|subject| async move { Member::started(&subject, &[]).await });
-        let members = futures::future::join_all(members).await;
-        let clients = [0, 1].map(|number| Client::new(&members[number].endpoint()));
-        let mut random = Random::new(seed("odd_messages_mean_what_they_mean_to_etcd"));
-        let chosen: [(&str, &[u8]); 5] = [
-            ("/etcdserverpb.KV/Put", b"\x08\x05\x0a\x01k\x12\x01v"),
-            ("/etcdserverpb.KV/Range", b"\x0a\x01k\x1a\x01x\x22\x01x"),
-            // One operation comes in two parts, and in the other one a second request replaces the first.
-            ("/etcdserverpb.KV/Txn", b"\x12\x0a\x12\x03\x0a\x01t\x12\x03\x12\x01v"),
-            ("/etcdserverpb.KV/Txn", b"\x12\x0f\x12\x03\x0a\x01x\x0a\x03\x0a\x01t\x12\x03\x0a\x01u"),
-            ("/etcdserverpb.KV/Range", b"\x0a\x01a\x12\x01z"),
-        ];
-        let chosen = chosen.map(|(method, bytes)| (method, bytes.to_vec())).into_iter();
-        let drawn = std::iter::repeat_with(|| {
-            let method = *random.pick(&["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"]);
-            let depth = if method.ends_with("Txn") { 2 } else { 0 };
-            (method, message(&mut random, depth))
-        });
-        let mut answers = 0;
-        for (method, bytes) in chosen.chain(drawn.take(MESSAGES)) {
-            let bytes = Bytes::from(bytes);
-            let ours = answered(&clients[0], method, bytes.clone()).await;
-            assert_eq!(ours, answered(&clients[1], method, bytes.clone()).await, "{method} {bytes:x?}");
-            answers += usize::from(ours.starts_with(char::is_numeric));
-        }
-        assert!(answers > MESSAGES / 10, "nearly all were refused: {answers}");
+#[tokio::test]
+async fn odd_messages_mean_what_they_mean_to_etcd() {
+    let members =
+        [Subject::kuorum(), Subject::etcd()].map(|subject| async move { Member::started(&subject, &[]).await });
+    let members = futures::future::join_all(members).await;
+    let clients = [0, 1].map(|number| Client::new(&members[number].endpoint()));
+    let mut random = Random::new(seed("odd_messages_mean_what_they_mean_to_etcd"));
+    let chosen: [(&str, &[u8]); 5] = [
+        ("/etcdserverpb.KV/Put", b"\x08\x05\x0a\x01k\x12\x01v"),
+        ("/etcdserverpb.KV/Range", b"\x0a\x01k\x1a\x01x\x22\x01x"),
+        // One operation comes in two parts, and in the other one a second request replaces the first.
+        ("/etcdserverpb.KV/Txn", b"\x12\x0a\x12\x03\x0a\x01t\x12\x03\x12\x01v"),
+        ("/etcdserverpb.KV/Txn", b"\x12\x0f\x12\x03\x0a\x01x\x0a\x03\x0a\x01t\x12\x03\x0a\x01u"),
+        ("/etcdserverpb.KV/Range", b"\x0a\x01a\x12\x01z"),
+    ];
+    let chosen = chosen.map(|(method, bytes)| (method, bytes.to_vec())).into_iter();
+    let drawn = std::iter::repeat_with(|| {
+        let method = *random.pick(&["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"]);
+        let depth = if method.ends_with("Txn") { 2 } else { 0 };
+        (method, message(&mut random, depth))
     });
+    let mut answers = 0;
+    for (method, bytes) in chosen.chain(drawn.take(MESSAGES)) {
+        let bytes = Bytes::from(bytes);
+        let ours = answered(&clients[0], method, bytes.clone()).await;
+        assert_eq!(ours, answered(&clients[1], method, bytes.clone()).await, "{method} {bytes:x?}");
+        answers += usize::from(ours.starts_with(char::is_numeric));
+    }
+    assert!(answers > MESSAGES / 10, "nearly all were refused: {answers}");
 }
 
 /// Go's clientv3 3.5.0 sends an invalid server name.
-#[test]
-fn a_client_may_call_its_server_anything() {
-    block_on(async {
-        for subject in [Subject::kuorum(), Subject::etcd()] {
-            let member = Member::started(&subject, &[]).await;
-            let mut socket = TcpStream::connect(member.endpoint()).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-            let mut wire = Wire::new("#initially=[127.0.0.1:2379]");
-            for _ in 0..3 {
-                wire.call("/etcdserverpb.KV/Put", b"\x0a\x01k\x12\x01v", true);
-                let mut messages = None;
-                while messages.is_none() {
-                    socket.write_all(&std::mem::take(&mut wire.out)).unwrap();
-                    let mut bytes = [0; 4_096];
-                    let count = kuorum_tests::socket::read(&socket, &mut bytes).unwrap();
-                    assert!(count > 0, "{}: the connection was closed", subject.name);
-                    wire.input.extend_from_slice(&bytes[..count]);
-                    let heard = wire.hear(|said| {
-                        if let Said::End { messages: count, .. } = said {
-                            messages = Some(count);
-                        }
-                    });
-                    heard.unwrap_or_else(|error| panic!("{}: {error}", subject.name));
-                }
-                assert_eq!(messages, Some(1), "{}", subject.name);
+#[tokio::test]
+async fn a_client_may_call_its_server_anything() {
+    for subject in [Subject::kuorum(), Subject::etcd()] {
+        let member = Member::started(&subject, &[]).await;
+        let mut socket = TcpStream::connect(member.endpoint()).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let mut wire = Wire::new("#initially=[127.0.0.1:2379]");
+        for _ in 0..3 {
+            wire.call("/etcdserverpb.KV/Put", b"\x0a\x01k\x12\x01v", true);
+            let mut messages = None;
+            while messages.is_none() {
+                socket.write_all(&std::mem::take(&mut wire.out)).unwrap();
+                let mut bytes = [0; 4_096];
+                let count = kuorum_tests::socket::read(&socket, &mut bytes).unwrap();
+                assert!(count > 0, "{}: the connection was closed", subject.name);
+                wire.input.extend_from_slice(&bytes[..count]);
+                let heard = wire.hear(|said| {
+                    if let Said::End { messages: count, .. } = said {
+                        messages = Some(count);
+                    }
+                });
+                heard.unwrap_or_else(|error| panic!("{}: {error}", subject.name));
             }
+            assert_eq!(messages, Some(1), "{}", subject.name);
         }
-    });
+    }
 }

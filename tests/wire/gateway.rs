@@ -7,8 +7,6 @@ use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
-use crate::block_on;
-
 /// Fields that differ between two members, whatever they are asked.
 const OWN: [&str; 10] = [
     "cluster_id",
@@ -189,168 +187,153 @@ fn difference(members: &[Member; 2], method: &str, path: &str, headers: &str, bo
     (kuorum != etcd).then(|| format!("{method} {path} {headers:?} {body:.200}{}", answers()))
 }
 
-#[test]
-fn answers_in_json_are_those_of_etcd() {
-    block_on(async {
-        let members = both().await;
-        let ask = |(path, body): &(&str, &str)| difference(&members, "POST", &format!("/v3/{path}"), "", body);
-        let mut differences: Vec<String> = REQUESTS.iter().filter_map(ask).collect();
-        let range = r#"{"key":"YQ=="}"#;
-        differences.extend(difference(&members, "POST", "/v3beta/kv/range", "", range));
-        for method in ["GET", "PUT", "DELETE"] {
-            differences.extend(difference(&members, method, "/v3/kv/range", "", range));
-        }
-        let headers = ["Grpc-Timeout: 50S", "Grpc-Timeout: x", "Authorization: Bearer x", "Origin: http://a"];
-        for header in headers {
-            differences.extend(difference(&members, "POST", "/v3/kv/range", &format!("{header}\r\n"), range));
-        }
-        assert!(differences.is_empty(), "{}", differences.join("\n"));
-    });
+#[tokio::test]
+async fn answers_in_json_are_those_of_etcd() {
+    let members = both().await;
+    let ask = |(path, body): &(&str, &str)| difference(&members, "POST", &format!("/v3/{path}"), "", body);
+    let mut differences: Vec<String> = REQUESTS.iter().filter_map(ask).collect();
+    let range = r#"{"key":"YQ=="}"#;
+    differences.extend(difference(&members, "POST", "/v3beta/kv/range", "", range));
+    for method in ["GET", "PUT", "DELETE"] {
+        differences.extend(difference(&members, method, "/v3/kv/range", "", range));
+    }
+    let headers = ["Grpc-Timeout: 50S", "Grpc-Timeout: x", "Authorization: Bearer x", "Origin: http://a"];
+    for header in headers {
+        differences.extend(difference(&members, "POST", "/v3/kv/range", &format!("{header}\r\n"), range));
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 /// serde_json and Go have other words for broken syntax. The codes are the same.
-#[test]
-fn broken_json_is_refused_with_the_same_code() {
-    block_on(async {
-        let members = both().await;
-        let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
-        let deep = format!("{}{{}}{}", open.repeat(20_000), close.repeat(20_000));
-        for body in ["{key", "{'key':1}", r#"{"key":"YQ==",}"#, r#"{"key" "YQ=="}"#, "nul", deep.as_str()] {
-            let codes = members.each_ref().map(|member| {
-                let (status, _, body) = answer(member, "POST", "/v3/kv/txn", "", body.as_bytes());
-                (status, body[0]["code"].clone())
-            });
-            assert_eq!(codes[0], codes[1], "{body:.40}");
-        }
-    });
+#[tokio::test]
+async fn broken_json_is_refused_with_the_same_code() {
+    let members = both().await;
+    let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
+    let deep = format!("{}{{}}{}", open.repeat(20_000), close.repeat(20_000));
+    for body in ["{key", "{'key':1}", r#"{"key":"YQ==",}"#, r#"{"key" "YQ=="}"#, "nul", deep.as_str()] {
+        let codes = members.each_ref().map(|member| {
+            let (status, _, body) = answer(member, "POST", "/v3/kv/txn", "", body.as_bytes());
+            (status, body[0]["code"].clone())
+        });
+        assert_eq!(codes[0], codes[1], "{body:.40}");
+    }
 }
 
-#[test]
-fn a_large_body_is_refused_and_a_large_answer_is_whole() {
-    block_on(async {
-        let members = both().await;
-        for (bytes, value) in [(1 << 20, "QUJD"), (3 << 20, "QUJD"), (40 << 20, "QUJD")] {
-            let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, value.repeat(bytes / 3));
-            let [kuorum, etcd] =
-                members.each_ref().map(|member| answer(member, "POST", "/v3/kv/put", "", put.as_bytes()));
-            assert_eq!((kuorum.0, &kuorum.2[0]["code"]), (etcd.0, &etcd.2[0]["code"]), "{bytes} bytes");
-        }
-        let value = "QUJD".repeat(300_000);
-        for key in ["Yg==", "Yw==", "ZA=="] {
-            let put = format!(r#"{{"success":[{{"request_put":{{"key":"{key}","value":"{value}"}}}}]}}"#);
-            assert_eq!(difference(&members, "POST", "/v3/kv/txn", "", &put), None);
-        }
-        let all = r#"{"key":"YQ==","range_end":"eg=="}"#;
-        assert_eq!(difference(&members, "POST", "/v3/kv/range", "", all), None);
-        let all = format!(r#"{{"success":[{{"request_range":{all}}}]}}"#);
-        assert_eq!(difference(&members, "POST", "/v3/kv/txn", "", &all), None);
-    });
+#[tokio::test]
+async fn a_large_body_is_refused_and_a_large_answer_is_whole() {
+    let members = both().await;
+    for (bytes, value) in [(1 << 20, "QUJD"), (3 << 20, "QUJD"), (40 << 20, "QUJD")] {
+        let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, value.repeat(bytes / 3));
+        let [kuorum, etcd] = members.each_ref().map(|member| answer(member, "POST", "/v3/kv/put", "", put.as_bytes()));
+        assert_eq!((kuorum.0, &kuorum.2[0]["code"]), (etcd.0, &etcd.2[0]["code"]), "{bytes} bytes");
+    }
+    let value = "QUJD".repeat(300_000);
+    for key in ["Yg==", "Yw==", "ZA=="] {
+        let put = format!(r#"{{"success":[{{"request_put":{{"key":"{key}","value":"{value}"}}}}]}}"#);
+        assert_eq!(difference(&members, "POST", "/v3/kv/txn", "", &put), None);
+    }
+    let all = r#"{"key":"YQ==","range_end":"eg=="}"#;
+    assert_eq!(difference(&members, "POST", "/v3/kv/range", "", all), None);
+    let all = format!(r#"{{"success":[{{"request_range":{all}}}]}}"#);
+    assert_eq!(difference(&members, "POST", "/v3/kv/txn", "", &all), None);
 }
 
-#[test]
-fn streams_are_lines_that_come_at_once() {
-    block_on(async {
-        for member in both().await {
-            let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
-            let mut watch = ask("/v3/watch", r#"{"create_request":{"key":"YQ==","range_end":"eg=="}}"#);
-            assert_eq!(shown(&watch.lines(1))[0]["result"]["created"], true);
-            assert_eq!(ask("/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).status, 200);
-            let event = &shown(&watch.lines(1))[0]["result"]["events"][0];
-            assert_eq!((&event["kv"]["key"], &event["type"]), (&"YQ==".into(), &Value::Null));
-            assert_eq!(ask("/v3/kv/deleterange", r#"{"key":"YQ=="}"#).status, 200);
-            assert_eq!(shown(&watch.lines(1))[0]["result"]["events"][0]["type"], "DELETE");
-            assert_eq!(ask("/v3/lease/grant", r#"{"ID":"171","TTL":600}"#).status, 200);
-            let leader = ask("/v3/election/campaign", r#"{"name":"ZQ==","lease":"171","value":"MQ=="}"#).text();
-            let leader: Value = serde_json::from_str(&leader).expect("an answer is JSON");
-            let mut observe = ask("/v3/election/observe", r#"{"name":"ZQ=="}"#);
-            assert_eq!(shown(&observe.lines(1))[0]["result"]["kv"]["value"], "MQ==");
-            let proclaim = format!(r#"{{"leader":{},"value":"Mg=="}}"#, leader["leader"]);
-            assert_eq!(ask("/v3/election/proclaim", &proclaim).status, 200);
-            assert_eq!(shown(&observe.lines(1))[0]["result"]["kv"]["value"], "Mg==");
-            let mut snapshot = ask("/v3/maintenance/snapshot", "{}");
-            let first = &shown(&snapshot.lines(1))[0]["result"];
-            assert!(first["blob"].is_string() && first["version"] == "3.7.0", "{first}");
-        }
-    });
+#[tokio::test]
+async fn streams_are_lines_that_come_at_once() {
+    for member in both().await {
+        let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
+        let mut watch = ask("/v3/watch", r#"{"create_request":{"key":"YQ==","range_end":"eg=="}}"#);
+        assert_eq!(shown(&watch.lines(1))[0]["result"]["created"], true);
+        assert_eq!(ask("/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).status, 200);
+        let event = &shown(&watch.lines(1))[0]["result"]["events"][0];
+        assert_eq!((&event["kv"]["key"], &event["type"]), (&"YQ==".into(), &Value::Null));
+        assert_eq!(ask("/v3/kv/deleterange", r#"{"key":"YQ=="}"#).status, 200);
+        assert_eq!(shown(&watch.lines(1))[0]["result"]["events"][0]["type"], "DELETE");
+        assert_eq!(ask("/v3/lease/grant", r#"{"ID":"171","TTL":600}"#).status, 200);
+        let leader = ask("/v3/election/campaign", r#"{"name":"ZQ==","lease":"171","value":"MQ=="}"#).text();
+        let leader: Value = serde_json::from_str(&leader).expect("an answer is JSON");
+        let mut observe = ask("/v3/election/observe", r#"{"name":"ZQ=="}"#);
+        assert_eq!(shown(&observe.lines(1))[0]["result"]["kv"]["value"], "MQ==");
+        let proclaim = format!(r#"{{"leader":{},"value":"Mg=="}}"#, leader["leader"]);
+        assert_eq!(ask("/v3/election/proclaim", &proclaim).status, 200);
+        assert_eq!(shown(&observe.lines(1))[0]["result"]["kv"]["value"], "Mg==");
+        let mut snapshot = ask("/v3/maintenance/snapshot", "{}");
+        let first = &shown(&snapshot.lines(1))[0]["result"];
+        assert!(first["blob"].is_string() && first["version"] == "3.7.0", "{first}");
+    }
 }
 
-#[test]
-fn a_page_can_watch_over_a_websocket() {
+#[tokio::test]
+async fn a_page_can_watch_over_a_websocket() {
     let headers = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: Bearer, token\r\n";
-    block_on(async {
-        for member in both().await {
-            let open = |path: &str| {
-                let socket = Answer::ask(member.client_port, "GET", path, headers, b"");
-                let header =
-                    |name: &str| socket.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-                // The example of RFC 6455.
-                assert_eq!(
-                    (socket.status, header("sec-websocket-accept")),
-                    (101, Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=".into()))
-                );
-                assert_eq!(header("sec-websocket-protocol").as_deref(), Some("Bearer"));
-                socket
-            };
-            let mut watch = open("/v3/watch");
-            watch.send(r#"{"create_request":{"key":"YQ=="}}"#);
-            let text = watch.receive().expect("the watch is told of");
-            assert!(text.contains(r#""created":true"#) && !text.ends_with('\n'), "{text}");
-            let put = Answer::ask(member.client_port, "POST", "/v3/kv/put", "", br#"{"key":"YQ==","value":"Yg=="}"#);
-            assert_eq!(put.status, 200);
-            assert!(watch.receive().is_some_and(|text| text.contains(r#""value":"Yg==""#)));
-            watch.send(r#"{"cancel_request":{"watch_id":"0"}}"#);
-            assert!(watch.receive().is_some_and(|text| text.contains(r#""canceled":true"#)));
-        }
-    });
+    for member in both().await {
+        let open = |path: &str| {
+            let socket = Answer::ask(member.client_port, "GET", path, headers, b"");
+            let header =
+                |name: &str| socket.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
+            // The example of RFC 6455.
+            assert_eq!(
+                (socket.status, header("sec-websocket-accept")),
+                (101, Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=".into()))
+            );
+            assert_eq!(header("sec-websocket-protocol").as_deref(), Some("Bearer"));
+            socket
+        };
+        let mut watch = open("/v3/watch");
+        watch.send(r#"{"create_request":{"key":"YQ=="}}"#);
+        let text = watch.receive().expect("the watch is told of");
+        assert!(text.contains(r#""created":true"#) && !text.ends_with('\n'), "{text}");
+        let put = Answer::ask(member.client_port, "POST", "/v3/kv/put", "", br#"{"key":"YQ==","value":"Yg=="}"#);
+        assert_eq!(put.status, 200);
+        assert!(watch.receive().is_some_and(|text| text.contains(r#""value":"Yg==""#)));
+        watch.send(r#"{"cancel_request":{"watch_id":"0"}}"#);
+        assert!(watch.receive().is_some_and(|text| text.contains(r#""canceled":true"#)));
+    }
 }
 
-#[test]
-fn a_lock_is_handed_on_and_a_caller_that_goes_leaves_its_place() {
-    block_on(async {
-        for member in both().await {
-            let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
-            for lease in 1..=3 {
-                assert_eq!(ask("/v3/lease/grant", &format!(r#"{{"ID":{lease},"TTL":600}}"#)).status, 200);
-            }
-            let port = member.client_port;
-            let lock = move |lease: u32, headers: &str| {
-                let body = format!(r#"{{"name":"bA==","lease":{lease}}}"#);
-                Answer::ask(port, "POST", "/v3/lock/lock", headers, body.as_bytes()).status
-            };
-            assert_eq!(lock(1, ""), 200);
-            assert_eq!(lock(2, "Grpc-Timeout: 200m\r\n"), 504);
-            let third = std::thread::spawn(move || lock(3, ""));
-            let holders = || ask("/v3/kv/range", r#"{"key":"bC8=","range_end":"bDA=","count_only":true}"#).text();
-            // The second has gone, and the third waits.
-            while !holders().contains(r#""count":"2""#) {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            assert!(!third.is_finished());
-            assert_eq!(ask("/v3/lock/unlock", r#"{"key":"bC8x"}"#).status, 200);
-            assert_eq!(third.join().expect("the thread only asks"), 200);
+#[tokio::test]
+async fn a_lock_is_handed_on_and_a_caller_that_goes_leaves_its_place() {
+    for member in both().await {
+        let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
+        for lease in 1..=3 {
+            assert_eq!(ask("/v3/lease/grant", &format!(r#"{{"ID":{lease},"TTL":600}}"#)).status, 200);
         }
-    });
+        let port = member.client_port;
+        let lock = move |lease: u32, headers: &str| {
+            let body = format!(r#"{{"name":"bA==","lease":{lease}}}"#);
+            Answer::ask(port, "POST", "/v3/lock/lock", headers, body.as_bytes()).status
+        };
+        assert_eq!(lock(1, ""), 200);
+        assert_eq!(lock(2, "Grpc-Timeout: 200m\r\n"), 504);
+        let third = std::thread::spawn(move || lock(3, ""));
+        let holders = || ask("/v3/kv/range", r#"{"key":"bC8=","range_end":"bDA=","count_only":true}"#).text();
+        // The second has gone, and the third waits.
+        while !holders().contains(r#""count":"2""#) {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        assert!(!third.is_finished());
+        assert_eq!(ask("/v3/lock/unlock", r#"{"key":"bC8x"}"#).status, 200);
+        assert_eq!(third.join().expect("the thread only asks"), 200);
+    }
 }
 
-#[test]
-fn paths_with_empty_parts_lead_to_those_without() {
-    block_on(async {
-        let members = both().await;
-        for path in ["/v3//kv/range", "/v3/./kv/../kv/range?a=b", "//version", "/v3beta/kv/range", "/version/.."] {
-            let answers = members.each_ref().map(|member| {
-                let answer = Answer::ask(member.client_port, "POST", path, "", b"{}");
-                let location = answer.headers.iter().find(|(name, _)| name == "location").cloned();
-                (answer.status, location)
-            });
-            assert_eq!(answers[0], answers[1], "{path}");
-        }
-        // The names are etcd's, which has more of them.
-        let facts = members.each_ref().map(|member| {
-            let page = Answer::ask(member.client_port, "GET", "/debug/vars", "", b"").text();
-            serde_json::from_str::<Value>(&page).expect("the page is JSON")
+#[tokio::test]
+async fn paths_with_empty_parts_lead_to_those_without() {
+    let members = both().await;
+    for path in ["/v3//kv/range", "/v3/./kv/../kv/range?a=b", "//version", "/v3beta/kv/range", "/version/.."] {
+        let answers = members.each_ref().map(|member| {
+            let answer = Answer::ask(member.client_port, "POST", path, "", b"{}");
+            let location = answer.headers.iter().find(|(name, _)| name == "location").cloned();
+            (answer.status, location)
         });
-        let [ours, etcds] = facts.each_ref().map(|facts| facts["raft.status"].as_object().unwrap());
-        assert!(ours.len() > 3 && ours.keys().all(|name| etcds.contains_key(name)), "{ours:?}");
+        assert_eq!(answers[0], answers[1], "{path}");
+    }
+    // The names are etcd's, which has more of them.
+    let facts = members.each_ref().map(|member| {
+        let page = Answer::ask(member.client_port, "GET", "/debug/vars", "", b"").text();
+        serde_json::from_str::<Value>(&page).expect("the page is JSON")
     });
+    let [ours, etcds] = facts.each_ref().map(|facts| facts["raft.status"].as_object().unwrap());
+    assert!(ours.len() > 3 && ours.keys().all(|name| etcds.contains_key(name)), "{ours:?}");
 }

@@ -2,7 +2,7 @@
 //!
 //! `edges` runs hand-picked scripts, and `random` generated ones. `encodings` sends bytes that no client library
 //! writes. `directed` has tests that a script cannot express, and `pages` compares the HTTP endpoints. `secured` checks which
-//! certificates are accepted, and `users` makes every call for every kind of user. `doctored` proves
+//! certificates are accepted, and `users` makes every call for every kind of user. `falsified` proves
 //! that a wrong answer is noticed. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
 //! `chains` compares the verification of generated certificate chains.
 //! `origins` sends cross-origin requests, and `waiters` checks the queues of locks and elections.
@@ -12,10 +12,10 @@
 mod audit;
 mod chains;
 mod directed;
-mod doctored;
 mod downgrade;
 mod edges;
 mod encodings;
+mod falsified;
 mod gateway;
 mod origins;
 mod pages;
@@ -29,9 +29,4 @@ use std::path::PathBuf;
 /// A directory with this suite's own files.
 fn own_directory(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("wire").join(name)
-}
-
-/// Runs a test on a runtime of one thread.
-fn block_on<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime can be built").block_on(test)
 }

@@ -11,8 +11,6 @@ use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::block_on;
-
 /// The least number of digits in an id. Versions, codes and lengths have fewer.
 const ID_DIGITS_MIN: usize = 12;
 /// Parts of etcd's metrics that Kuorum has nothing to count for.
@@ -110,53 +108,48 @@ fn ids_alone_are_hidden() {
     assert_ne!(without_ids("HTTP/1.1 200"), without_ids("HTTP/1.1 404"));
 }
 
-#[test]
-fn pages_are_those_of_etcd() {
+#[tokio::test]
+async fn pages_are_those_of_etcd() {
     let client = ["/health", "/livez", "/readyz", "/readyz?verbose", "/livez/serializable_read", "/version", "/foo"];
     let peer = ["/members", "/version", "/health", "/metrics", "/foo"];
-    block_on(async {
-        let kuorum = Member::started(&Subject::kuorum(), &[]).await;
-        let etcd = Member::started(&Subject::etcd(), &[]).await;
-        // Both raise their storage versions a moment after their start.
-        let deadline = Deadline::after(SETTLED_WITHIN);
-        for member in [&kuorum, &etcd] {
-            let is_settled = || page(member, member.client_port, "GET /version").contains(r#""storage":"3.7.0""#);
-            while !is_settled() && !deadline.has_passed() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+    let kuorum = Member::started(&Subject::kuorum(), &[]).await;
+    let etcd = Member::started(&Subject::etcd(), &[]).await;
+    // Both raise their storage versions a moment after their start.
+    let deadline = Deadline::after(SETTLED_WITHIN);
+    for member in [&kuorum, &etcd] {
+        let is_settled = || page(member, member.client_port, "GET /version").contains(r#""storage":"3.7.0""#);
+        while !is_settled() && !deadline.has_passed() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        for method in ["GET", "POST"] {
-            for path in client {
-                let request = format!("{method} {path}");
-                let of = |member: &Member| page(member, member.client_port, &request);
-                assert_eq!(of(&kuorum), of(&etcd), "{request} on a client URL");
-            }
-            for path in peer {
-                let request = format!("{method} {path}");
-                let of = |member: &Member| page(member, member.peer_port, &request);
-                assert_eq!(of(&kuorum), of(&etcd), "{request} on a peer URL");
-            }
+    }
+    for method in ["GET", "POST"] {
+        for path in client {
+            let request = format!("{method} {path}");
+            let of = |member: &Member| page(member, member.client_port, &request);
+            assert_eq!(of(&kuorum), of(&etcd), "{request} on a client URL");
         }
-    });
+        for path in peer {
+            let request = format!("{method} {path}");
+            let of = |member: &Member| page(member, member.peer_port, &request);
+            assert_eq!(of(&kuorum), of(&etcd), "{request} on a peer URL");
+        }
+    }
 }
 
-#[test]
-fn the_hashes_that_members_ask_for_are_those_of_etcd() {
-    block_on(async {
-        let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
-        for member in &sides {
-            for arguments in [&["put", "a", "1"][..], &["put", "a", "2"], &["put", "b", "3"], &["compaction", "3"]] {
-                assert!(etcdctl(&member.endpoint(), arguments).success);
-            }
+#[tokio::test]
+async fn the_hashes_that_members_ask_for_are_those_of_etcd() {
+    let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
+    for member in &sides {
+        for arguments in [&["put", "a", "1"][..], &["put", "a", "2"], &["put", "b", "3"], &["compaction", "3"]] {
+            assert!(etcdctl(&member.endpoint(), arguments).success);
         }
-        for body in [r#"{"revision":0}"#, r#"{"revision":4}"#, r#"{"revision":2}"#, r#"{"revision":9}"#, "{}", "x"] {
-            for method in ["GET", "POST"] {
-                let of =
-                    |member: &Member| page_for(member, member.peer_port, &format!("{method} /members/hashkv"), body);
-                assert_eq!(of(&sides[0]), of(&sides[1]), "{method} {body}");
-            }
+    }
+    for body in [r#"{"revision":0}"#, r#"{"revision":4}"#, r#"{"revision":2}"#, r#"{"revision":9}"#, "{}", "x"] {
+        for method in ["GET", "POST"] {
+            let of = |member: &Member| page_for(member, member.peer_port, &format!("{method} /members/hashkv"), body);
+            assert_eq!(of(&sides[0]), of(&sides[1]), "{method} {body}");
         }
-    });
+    }
 }
 
 /// The types and the series of a member's metrics, without their values. Labels stay in their order.
@@ -176,43 +169,39 @@ fn series(member: &Member) -> BTreeSet<String> {
     named.collect()
 }
 
-#[test]
-fn what_etcds_metrics_show_is_shown_here_as_well() {
-    block_on(async {
-        let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
-        let [kuorum, etcd] = sides.each_ref().map(|member| {
-            let requests: [(&[&str], bool); 8] = [
-                (&["put", "a", "1"], true),
-                (&["put", "a", "2", "--lease=7"], false),
-                (&["get", "a"], true),
-                (&["get", "a", "--rev=99"], false),
-                (&["del", "a"], true),
-                (&["lease", "grant", "60"], true),
-                (&["compaction", "2"], true),
-                (&["user", "add", "somebody:secret"], true),
-            ];
-            for (arguments, succeeds) in requests {
-                assert_eq!(etcdctl(&member.endpoint(), arguments).success, succeeds, "{arguments:?}");
-            }
-            series(member)
-        });
-        let is_known = |series: &&String| NOT_IN_KUORUM.iter().any(|part| series.contains(part));
-        let missing: Vec<&String> = etcd.difference(&kuorum).filter(|series| !is_known(series)).collect();
-        assert!(missing.is_empty(), "{missing:#?}");
+#[tokio::test]
+async fn what_etcds_metrics_show_is_shown_here_as_well() {
+    let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
+    let [kuorum, etcd] = sides.each_ref().map(|member| {
+        let requests: [(&[&str], bool); 8] = [
+            (&["put", "a", "1"], true),
+            (&["put", "a", "2", "--lease=7"], false),
+            (&["get", "a"], true),
+            (&["get", "a", "--rev=99"], false),
+            (&["del", "a"], true),
+            (&["lease", "grant", "60"], true),
+            (&["compaction", "2"], true),
+            (&["user", "add", "somebody:secret"], true),
+        ];
+        for (arguments, succeeds) in requests {
+            assert_eq!(etcdctl(&member.endpoint(), arguments).success, succeeds, "{arguments:?}");
+        }
+        series(member)
     });
+    let is_known = |series: &&String| NOT_IN_KUORUM.iter().any(|part| series.contains(part));
+    let missing: Vec<&String> = etcd.difference(&kuorum).filter(|series| !is_known(series)).collect();
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
-#[test]
-fn a_member_shows_its_threads_only_if_a_flag_says_so() {
-    block_on(async {
-        let get = |member: &Member, path| Answer::ask(member.client_port, "GET", path, "", b"");
-        assert_eq!(get(&Member::started(&Subject::kuorum(), &[]).await, "/debug/pprof/").status, 404);
-        let member = Member::started(&Subject::kuorum(), &["--enable-pprof"]).await;
-        let table = get(&member, "/debug/pprof/?seconds=2").text();
-        // The raft thread wakes up for each tick.
-        let raft = table.lines().find(|line| line.starts_with("raft ")).unwrap_or_else(|| panic!("{table}"));
-        assert!(raft.split_whitespace().nth(3).unwrap().parse::<u32>().unwrap() > 0, "{table}");
-        assert_eq!(get(&member, "/debug/pprof/?seconds=99999").status, 400);
-        assert!(get(&member, "/debug/pprof/heap").text().contains("no profiles of Go"));
-    });
+#[tokio::test]
+async fn a_member_shows_its_threads_only_if_a_flag_says_so() {
+    let get = |member: &Member, path| Answer::ask(member.client_port, "GET", path, "", b"");
+    assert_eq!(get(&Member::started(&Subject::kuorum(), &[]).await, "/debug/pprof/").status, 404);
+    let member = Member::started(&Subject::kuorum(), &["--enable-pprof"]).await;
+    let table = get(&member, "/debug/pprof/?seconds=2").text();
+    // The raft thread wakes up for each tick.
+    let raft = table.lines().find(|line| line.starts_with("raft ")).unwrap_or_else(|| panic!("{table}"));
+    assert!(raft.split_whitespace().nth(3).unwrap().parse::<u32>().unwrap() > 0, "{table}");
+    assert_eq!(get(&member, "/debug/pprof/?seconds=99999").status, 400);
+    assert!(get(&member, "/debug/pprof/heap").text().contains("no profiles of Go"));
 }

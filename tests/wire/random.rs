@@ -1,14 +1,12 @@
 //! Sends random requests from a printed seed. A difference is shrunk, printed and written to
 //! `target/parity/<seed>.txt`. Once it is understood, the script moves to `cases/`.
 
-use kuorum_tests::generate;
 use kuorum_tests::lockstep::Pair;
 use kuorum_tests::random::seed;
 use kuorum_tests::script::Script;
 use kuorum_tests::shrink::{cut, report, shrink};
 use kuorum_tests::subject::Subject;
-
-use crate::block_on;
+use kuorum_tests::{block_on, generate};
 
 /// The variable with the number of requests. The seed grows by one in each episode.
 const REQUESTS_VARIABLE: &str = "KUORUM_RANDOM_REQUESTS";

@@ -9,10 +9,8 @@ use kuorum_tests::etcdctl::{Printed, etcdctl};
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::block_on;
-
 /// The timeouts of a put that is to be refused. etcdctl retries the handshake until they pass.
-const IMPATIENT: [&str; 2] = ["--command-timeout=500ms", "--dial-timeout=500ms"];
+const SHORT_TIMEOUTS: [&str; 2] = ["--command-timeout=500ms", "--dial-timeout=500ms"];
 /// A member that has not logged a refusal within this time never will.
 const LOGGED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -43,8 +41,8 @@ fn is_refused(member: &Member, words: &str, put: impl Fn() -> Printed) {
     }
 }
 
-#[test]
-fn clients_are_let_in_by_their_certificates_as_by_etcd() {
+#[tokio::test]
+async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
     let home = tempfile::tempdir().unwrap();
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(home.path(), name));
     let secured = Secured::by(&ours);
@@ -72,8 +70,7 @@ fn clients_are_let_in_by_their_certificates_as_by_etcd() {
     for subject in [Subject::kuorum(), Subject::etcd()] {
         let mut member = Member::new(&subject, &[]);
         member.secured = Some(secured.clone());
-        member.start();
-        block_on(member.ready());
+        member.start_ready().await;
         for (what, authority, shown, is_let_in, logged) in &tries {
             eprintln!("{what}, {}", subject.name);
             let put = |flags| put(&member, flags, authority.map(|authority| authority.file.as_path()), shown.as_ref());
@@ -81,7 +78,7 @@ fn clients_are_let_in_by_their_certificates_as_by_etcd() {
                 let printed = put(&[]);
                 assert!(printed.success, "{printed:?}");
             } else {
-                is_refused(&member, if subject.is_etcd { "" } else { logged }, || put(&IMPATIENT));
+                is_refused(&member, if subject.is_etcd { "" } else { logged }, || put(&SHORT_TIMEOUTS));
             }
         }
         let log = member.log();
@@ -116,8 +113,8 @@ fn keys_may_have_the_curve_p521() {
     }
 }
 
-#[test]
-fn one_port_serves_clients_with_and_without_tls() {
+#[tokio::test]
+async fn one_port_serves_clients_with_and_without_tls() {
     let home = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(home.path(), "ca"));
     for subject in [Subject::kuorum(), Subject::etcd()] {
@@ -127,7 +124,7 @@ fn one_port_serves_clients_with_and_without_tls() {
         member.flags.push(format!("--listen-client-urls=http://{endpoint},https://{endpoint}"));
         member.start();
         // Without TLS.
-        block_on(member.ready());
+        member.ready().await;
         let shown = [
             format!("--cacert={}", secured.authorities.display()),
             format!("--cert={}", secured.client.certificate.display()),
@@ -140,15 +137,14 @@ fn one_port_serves_clients_with_and_without_tls() {
     }
 }
 
-#[test]
-fn clients_on_the_same_machine_use_a_unix_socket() {
+#[tokio::test]
+async fn clients_on_the_same_machine_use_a_unix_socket() {
     for subject in [Subject::kuorum(), Subject::etcd()] {
         let mut member = Member::new(&subject, &[]);
         let url = format!("unix://{}/socket", member.home().display());
         member.flags.push(format!("--listen-client-urls={url},{}", member.client_url()));
         for _ in 0..2 {
-            member.start();
-            block_on(member.ready());
+            member.start_ready().await;
             let answer = etcdctl(&url, &["put", "greeting", "hello"]);
             assert!(answer.success, "{}: {answer:?}", subject.name);
             // Its file stays, and the next start takes it over.

@@ -11,6 +11,7 @@ use kuorum_proto::authpb::permission::Type::{self, Read, Readwrite, Write};
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_tests::clock::Deadline;
+use kuorum_tests::kv;
 use kuorum_tests::login::{
     Call, add_role, add_user, enable, grant_permission, grant_role, log_in, log_in_when_ready, told,
 };
@@ -19,8 +20,6 @@ use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 use pb::request_op::Request as Op;
 use tonic::transport::Channel;
-
-use crate::block_on;
 
 /// Cheap password hashes, and tokens that expire while a test waits.
 const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--auth-token-ttl=10"];
@@ -111,32 +110,24 @@ async fn fill(pair: &Pair) {
     for (id, key) in [(11, "k"), (12, "secret"), (13, "x")] {
         pair.done(&Call::new("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 5_000, id }), "nobody")
             .await;
-        let put = pb::PutRequest { key: key.into(), value: "1".into(), lease: id, ..pb::PutRequest::default() };
+        let put = pb::PutRequest { lease: id, ..kv::put(key, "1") };
         pair.done(&Call::new("/etcdserverpb.KV/Put", &put), "nobody").await;
     }
 }
 
 fn txn(compare: Vec<pb::Compare>, operations: Vec<Op>) -> pb::TxnRequest {
-    let success = operations.into_iter().map(|operation| pb::RequestOp { request: Some(operation) }).collect();
+    let success = operations.into_iter().map(kv::op).collect();
     pb::TxnRequest { compare, success, failure: Vec::new() }
 }
 
 /// Everything that can be asked of a range of keys.
 fn calls_with_keys((key, range_end): (&'static str, &'static str)) -> Vec<Call> {
-    let range = pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..pb::RangeRequest::default() };
+    let range = kv::range(key, range_end);
     let delete = |prev_kv| pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv };
-    let put = |prev_kv, lease| pb::PutRequest {
-        key: key.into(),
-        value: "2".into(),
-        lease,
-        prev_kv,
-        ..pb::PutRequest::default()
-    };
+    let put = |prev_kv, lease| pb::PutRequest { lease, prev_kv, ..kv::put(key, "2") };
     let compare = pb::Compare { key: key.into(), range_end: range_end.into(), ..pb::Compare::default() };
     let nested = |operation| txn(Vec::new(), vec![Op::RequestTxn(txn(Vec::new(), vec![operation]))]);
-    let watch =
-        pb::WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..pb::WatchCreateRequest::default() };
-    let watch = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(watch)) };
+    let watch = kv::create_watch(kv::watch(key, range_end));
     let mut calls = vec![
         Call::new("/etcdserverpb.KV/Range", &range),
         Call::new("/etcdserverpb.KV/RangeStream", &range),
@@ -236,27 +227,25 @@ fn compared(differences: &mut Vec<String>, asker: &str, call: &Call, [ours, etcd
     }
 }
 
-#[test]
-fn everybody_may_do_what_etcd_lets_them_do() {
-    block_on(async {
-        let mut pair = Pair::started(&FLAGS).await;
-        fill(&pair).await;
-        pair.done(&enable(), "nobody").await;
-        pair.log_in("late").await;
-        let ended = Deadline::after(TOKEN_ENDS);
-        let askers = ["nobody", "forger", "roleless", "reader", "writer", "both", "late", "root"];
-        compare_all(&askers, async |call, asker, number| {
-            if asker == "late" {
-                tokio::time::sleep(ended.left()).await;
-            }
-            // Often enough that the token lasts.
-            if number % 64 == 0 && !["nobody", "forger", "late"].contains(&asker) {
-                pair.log_in(asker).await;
-            }
-            pair.told(call, asker).await
-        })
-        .await;
-    });
+#[tokio::test]
+async fn everybody_may_do_what_etcd_lets_them_do() {
+    let mut pair = Pair::started(&FLAGS).await;
+    fill(&pair).await;
+    pair.done(&enable(), "nobody").await;
+    pair.log_in("late").await;
+    let ended = Deadline::after(TOKEN_ENDS);
+    let askers = ["nobody", "forger", "roleless", "reader", "writer", "both", "late", "root"];
+    compare_all(&askers, async |call, asker, number| {
+        if asker == "late" {
+            tokio::time::sleep(ended.left()).await;
+        }
+        // Often enough that the token lasts.
+        if number % 64 == 0 && !["nobody", "forger", "late"].contains(&asker) {
+            pair.log_in(asker).await;
+        }
+        pair.told(call, asker).await
+    })
+    .await;
 }
 
 /// Makes every call as every user. `told` takes a call and its number, and returns both servers' responses.
@@ -280,39 +269,37 @@ async fn compare_all(askers: &[&str], mut told: impl AsyncFnMut(&Call, &str, usi
     assert!(differences.is_empty(), "{} answers differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-#[test]
-fn logins_are_refused_as_by_etcd() {
-    block_on(async {
-        let pair = Pair::started(&FLAGS).await;
-        let login = |name: &str, password: &str| {
-            let request = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-            Call::new("/etcdserverpb.Auth/Authenticate", &request)
-        };
-        let long = "x".repeat(73);
-        let mut calls = vec![enable(), login("root", "x"), add_user("", "x"), add_user("long", &long)];
-        calls.extend([
-            add_user("root", "secret"),
-            add_user("root", "x"),
-            enable(),
-            add_role(""),
-            add_role("a"),
-            add_role("a"),
-        ]);
-        calls.extend([
-            grant_role("root", "b"),
-            grant_role("c", "a"),
-            grant_role("root", "root"),
-            add_user("certified", ""),
-        ]);
-        calls.extend([grant_permission("b", Read, ("a", "")), grant_permission("a", Read, ("", "a"))]);
-        calls.extend([enable(), login("root", "secret"), login("root", "x"), login("root", ""), login("x", "x")]);
-        calls.extend([login("certified", ""), login("certified", "x"), login("", ""), enable()]);
-        let mut differences = Vec::new();
-        for call in &calls {
-            compared(&mut differences, "nobody", call, pair.told(call, "nobody").await);
-        }
-        assert!(differences.is_empty(), "{}", differences.join("\n"));
-    });
+#[tokio::test]
+async fn logins_are_refused_as_by_etcd() {
+    let pair = Pair::started(&FLAGS).await;
+    let login = |name: &str, password: &str| {
+        let request = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+        Call::new("/etcdserverpb.Auth/Authenticate", &request)
+    };
+    let long = "x".repeat(73);
+    let mut calls = vec![enable(), login("root", "x"), add_user("", "x"), add_user("long", &long)];
+    calls.extend([
+        add_user("root", "secret"),
+        add_user("root", "x"),
+        enable(),
+        add_role(""),
+        add_role("a"),
+        add_role("a"),
+    ]);
+    calls.extend([
+        grant_role("root", "b"),
+        grant_role("c", "a"),
+        grant_role("root", "root"),
+        add_user("certified", ""),
+    ]);
+    calls.extend([grant_permission("b", Read, ("a", "")), grant_permission("a", Read, ("", "a"))]);
+    calls.extend([enable(), login("root", "secret"), login("root", "x"), login("root", ""), login("x", "x")]);
+    calls.extend([login("certified", ""), login("certified", "x"), login("", ""), enable()]);
+    let mut differences = Vec::new();
+    for call in &calls {
+        compared(&mut differences, "nobody", call, pair.told(call, "nobody").await);
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 /// Names and ranges of a random history. No two ranges begin with the same key: there etcd forgets that it has the permission.
@@ -351,7 +338,7 @@ fn random_request(random: &mut Random) -> Call {
         1 if one < other => (one, other),
         _ => (one, ""),
     };
-    let range = pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..pb::RangeRequest::default() };
+    let range = kv::range(key, range_end);
     let delete = pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: random.one_in(2) };
     let put = pb::PutRequest {
         key: key.into(),
@@ -382,99 +369,91 @@ fn random_request(random: &mut Random) -> Call {
     }
 }
 
-#[test]
-fn random_histories_of_users_are_judged_as_by_etcd() {
-    block_on(async {
-        let mut random = Random::new(seed("random_histories_of_users_are_judged_as_by_etcd"));
-        let mut pair = Pair::started(&["--bcrypt-cost=4"]).await;
-        for call in [add_user("root", &password("root")), grant_role("root", "root"), enable()] {
-            pair.done(&call, "nobody").await;
+#[tokio::test]
+async fn random_histories_of_users_are_authorized_as_by_etcd() {
+    let mut random = Random::new(seed("random_histories_of_users_are_authorized_as_by_etcd"));
+    let mut pair = Pair::started(&["--bcrypt-cost=4"]).await;
+    for call in [add_user("root", &password("root")), grant_role("root", "root"), enable()] {
+        pair.done(&call, "nobody").await;
+    }
+    pair.log_in("root").await;
+    for step in 0..kuorum_tests::random::count("KUORUM_USER_REQUESTS", 2_000) {
+        let (call, asker) = match random.below(4) {
+            0 => (random_change(&mut random), if random.one_in(8) { *random.pick(&NAMES) } else { "root" }),
+            _ => (random_request(&mut random), *random.pick(&NAMES)),
+        };
+        if !pair.tokens[0].contains_key(asker) || random.one_in(20) {
+            // A user who is not there, or was deleted and made anew.
+            for (channel, tokens) in pair.channels.iter().zip(&mut pair.tokens) {
+                let token = log_in(channel, asker, &password(asker)).await.unwrap_or_else(|_| "x.1".to_owned());
+                tokens.insert(asker.to_owned(), token);
+            }
         }
+        let [ours, etcds] = pair.told(&call, asker).await;
+        assert_eq!(ours, etcds, "step {step}: {asker} calls {} {}", call.method, call.message.escape_ascii());
+    }
+}
+
+#[tokio::test]
+async fn plugins_are_roots_alone() {
+    let mut pair = Pair::started(&FLAGS).await;
+    fill(&pair).await;
+    pair.done(&enable(), "nobody").await;
+    let list = Call::new("/kuorum.v1.Plugins/List", &PluginListRequest { serializable: false });
+    let mut answers = Vec::new();
+    for asker in ["nobody", "both", "root"] {
+        if asker != "nobody" {
+            pair.log_in(asker).await;
+        }
+        let [ours, _] = pair.told(&list, asker).await;
+        answers.push(ours.split(':').next().unwrap_or_default().split(' ').next().unwrap_or_default().to_owned());
+    }
+    assert_eq!(answers, ["InvalidArgument", "PermissionDenied", "ok"]);
+}
+
+#[tokio::test]
+async fn users_and_roles_outlive_a_restart() {
+    let mut pair = Pair::started(&FLAGS).await;
+    fill(&pair).await;
+    pair.done(&enable(), "nobody").await;
+    let queries = ["root", "reader", "both"].map(|role| pb::AuthRoleGetRequest { role: role.to_owned() });
+    let queries: Vec<Call> = queries.iter().map(|get| Call::new("/etcdserverpb.Auth/RoleGet", get)).collect();
+    let mut told = Vec::new();
+    for round in 0..2 {
         pair.log_in("root").await;
-        for step in 0..kuorum_tests::random::count("KUORUM_USER_REQUESTS", 2_000) {
-            let (call, asker) = match random.below(4) {
-                0 => (random_change(&mut random), if random.one_in(8) { *random.pick(&NAMES) } else { "root" }),
-                _ => (random_request(&mut random), *random.pick(&NAMES)),
-            };
-            if !pair.tokens[0].contains_key(asker) || random.one_in(20) {
-                // A user who is not there, or was deleted and made anew.
-                for (channel, tokens) in pair.channels.iter().zip(&mut pair.tokens) {
-                    let token = log_in(channel, asker, &password(asker)).await.unwrap_or_else(|_| "x.1".to_owned());
-                    tokens.insert(asker.to_owned(), token);
-                }
-            }
-            let [ours, etcds] = pair.told(&call, asker).await;
-            assert_eq!(ours, etcds, "step {step}: {asker} calls {} {}", call.method, call.message.escape_ascii());
-        }
-    });
-}
-
-#[test]
-fn plugins_are_roots_alone() {
-    block_on(async {
-        let mut pair = Pair::started(&FLAGS).await;
-        fill(&pair).await;
-        pair.done(&enable(), "nobody").await;
-        let list = Call::new("/kuorum.v1.Plugins/List", &PluginListRequest { serializable: false });
+        pair.log_in("reader").await;
         let mut answers = Vec::new();
-        for asker in ["nobody", "both", "root"] {
-            if asker != "nobody" {
-                pair.log_in(asker).await;
-            }
-            let [ours, _] = pair.told(&list, asker).await;
-            answers.push(ours.split(':').next().unwrap_or_default().split(' ').next().unwrap_or_default().to_owned());
+        for call in ASKED.into_iter().flat_map(calls_with_keys).filter(|call| call.method.ends_with("/Range")) {
+            answers.push(pair.told(&call, "reader").await);
         }
-        assert_eq!(answers, ["InvalidArgument", "PermissionDenied", "ok"]);
-    });
-}
-
-#[test]
-fn users_and_roles_outlive_a_restart() {
-    block_on(async {
-        let mut pair = Pair::started(&FLAGS).await;
-        fill(&pair).await;
-        pair.done(&enable(), "nobody").await;
-        let questions = ["root", "reader", "both"].map(|role| pb::AuthRoleGetRequest { role: role.to_owned() });
-        let questions: Vec<Call> = questions.iter().map(|get| Call::new("/etcdserverpb.Auth/RoleGet", get)).collect();
-        let mut told = Vec::new();
-        for round in 0..2 {
-            pair.log_in("root").await;
-            pair.log_in("reader").await;
-            let mut answers = Vec::new();
-            for call in ASKED.into_iter().flat_map(calls_with_keys).filter(|call| call.method.ends_with("/Range")) {
-                answers.push(pair.told(&call, "reader").await);
-            }
-            for call in &questions {
-                answers.push(pair.told(call, "root").await);
-            }
-            assert!(answers.iter().all(|[ours, etcds]| ours == etcds), "{answers:?}");
-            told.push(answers);
-            if round == 0 {
-                for member in &mut pair.members {
-                    member.kill();
-                    member.start();
-                }
+        for call in &queries {
+            answers.push(pair.told(call, "root").await);
+        }
+        assert!(answers.iter().all(|[ours, etcds]| ours == etcds), "{answers:?}");
+        told.push(answers);
+        if round == 0 {
+            for member in &mut pair.members {
+                member.kill();
+                member.start();
             }
         }
-        assert_eq!(told[0], told[1]);
-    });
+    }
+    assert_eq!(told[0], told[1]);
 }
 
 /// etcd looks for the permission of the same range at the first one with its key alone. It then adds another, and the wider one
 /// stays in effect.
-#[test]
-fn a_permission_can_be_narrowed() {
-    block_on(async {
-        let pair = Pair::started(&FLAGS).await;
-        let grants = [(Readwrite, ("k", "")), (Readwrite, ("k", "m")), (Read, ("k", "m"))];
-        pair.done(&add_role("a"), "nobody").await;
-        for (kind, range) in grants {
-            pair.done(&grant_permission("a", kind, range), "nobody").await;
-        }
-        let get = Call::new("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: "a".to_owned() });
-        let permissions = pair.told(&get, "nobody").await.map(|answer| answer.matches("\\x12\\x01k").count());
-        assert_eq!(permissions, [2, 3], "if etcd has 2 as well, it is mended: compare the answers");
-    });
+#[tokio::test]
+async fn a_permission_can_be_narrowed() {
+    let pair = Pair::started(&FLAGS).await;
+    let grants = [(Readwrite, ("k", "")), (Readwrite, ("k", "m")), (Read, ("k", "m"))];
+    pair.done(&add_role("a"), "nobody").await;
+    for (kind, range) in grants {
+        pair.done(&grant_permission("a", kind, range), "nobody").await;
+    }
+    let get = Call::new("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: "a".to_owned() });
+    let permissions = pair.told(&get, "nobody").await.map(|answer| answer.matches("\\x12\\x01k").count());
+    assert_eq!(permissions, [2, 3], "if etcd has 2 as well, it is mended: compare the answers");
 }
 
 /// The methods that sign tokens, and the key in `keys/` that each takes.
@@ -512,18 +491,15 @@ async fn exchange(method: &str, key: &str) {
     pair.done(&list, "root").await;
     // A change of users invalidates all tokens.
     pair.done(&add_role("a"), "root").await;
-    let range = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
-    let [ours, etcds] = pair.told(&Call::new("/etcdserverpb.KV/Range", &range), "root").await;
+    let [ours, etcds] = pair.told(&Call::new("/etcdserverpb.KV/Range", &kv::get("a")), "root").await;
     assert_eq!(ours, etcds);
     assert!(ours.ends_with("revision of auth store is old"), "{method}: {ours}");
 }
 
-#[test]
-fn each_takes_the_others_signed_tokens() {
-    block_on(async {
-        // Most of the time goes by while servers start.
-        for some in METHODS.chunks(4) {
-            join_all(some.iter().map(|(method, key)| exchange(method, key))).await;
-        }
-    });
+#[tokio::test]
+async fn each_takes_the_others_signed_tokens() {
+    // Most of the time goes by while servers start.
+    for some in METHODS.chunks(4) {
+        join_all(some.iter().map(|(method, key)| exchange(method, key))).await;
+    }
 }

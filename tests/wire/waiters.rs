@@ -15,12 +15,11 @@ use kuorum_tests::login::{
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 use prost::Message as _;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::transport::Channel;
-
-use crate::block_on;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const HOLDER: i64 = 1;
@@ -52,7 +51,7 @@ async fn prepare(channel: &Channel, leases: i64) {
 }
 
 fn queues() -> pb::RangeRequest {
-    pb::RangeRequest { key: "q/".into(), range_end: "q0".into(), ..Default::default() }
+    kv::range("q/", "q0")
 }
 
 /// Waits until both queues together have so many keys, at this revision or a later one.
@@ -69,66 +68,59 @@ async fn until_queued(channel: &Channel, keys: i64, revision: i64) {
     }
 }
 
-#[test]
-fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
-    block_on(async {
-        let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--auth-token-ttl=4"]).await;
-        let channel = member.client().channel;
-        prepare(&channel, 6).await;
-        make_all(&channel, &[add_role("queue"), grant_permission("queue", Readwrite, ("q/", "q0"))], None).await;
-        let names = ["deleted", "revoked", "impatient", "patient"];
-        for name in names {
-            make_all(&channel, &[add_user(name, name), grant_role(name, "queue")], None).await;
-        }
-        let mut waiters = vec![wait(&channel, 2, None)];
-        let deadline = Deadline::after(WITHIN);
-        while member.client().kv.range(queues()).await.unwrap().into_inner().count < 4 {
-            assert!(!deadline.has_passed(), "the caller without a user never waits");
-            sleep(Duration::from_millis(20)).await;
-        }
-        make_all(&channel, &[enable()], None).await;
-        for (lease, name) in (3..).zip(names) {
-            waiters.push(wait(&channel, lease, Some(&log_in(&channel, name, name).await.unwrap())));
-            until_queued(&channel, 2 * lease, 0).await;
-        }
-        as_root(&channel, &delete_user("deleted")).await;
-        as_root(&channel, &revoke_role("revoked", "queue")).await;
-        // The tokens end.
-        sleep(Duration::from_secs(5)).await;
-        waiters.remove(3).iter().for_each(JoinHandle::abort);
-        // That wakes the one behind it, which fails and goes as well.
-        until_queued(&channel, 8, 0).await;
-        as_root(&channel, &Call::new("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: HOLDER })).await;
-        until_queued(&channel, 0, 0).await;
-        for waiter in waiters.into_iter().flatten() {
-            let answer = waiter.await.unwrap();
-            assert!(!answer.starts_with("ok"), "{answer}");
-        }
-    });
+#[tokio::test]
+async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--auth-token-ttl=4"]).await;
+    let channel = member.client().channel;
+    prepare(&channel, 6).await;
+    make_all(&channel, &[add_role("queue"), grant_permission("queue", Readwrite, ("q/", "q0"))], None).await;
+    let names = ["deleted", "revoked", "impatient", "patient"];
+    for name in names {
+        make_all(&channel, &[add_user(name, name), grant_role(name, "queue")], None).await;
+    }
+    let mut waiters = vec![wait(&channel, 2, None)];
+    eventually!(
+        member.client().kv.range(queues()).await.unwrap().into_inner().count >= 4,
+        "the caller without a user never waits"
+    );
+    make_all(&channel, &[enable()], None).await;
+    for (lease, name) in (3..).zip(names) {
+        waiters.push(wait(&channel, lease, Some(&log_in(&channel, name, name).await.unwrap())));
+        until_queued(&channel, 2 * lease, 0).await;
+    }
+    as_root(&channel, &delete_user("deleted")).await;
+    as_root(&channel, &revoke_role("revoked", "queue")).await;
+    // The tokens end.
+    sleep(Duration::from_secs(5)).await;
+    waiters.remove(3).iter().for_each(JoinHandle::abort);
+    // That wakes the one behind it, which fails and goes as well.
+    until_queued(&channel, 8, 0).await;
+    as_root(&channel, &Call::new("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: HOLDER })).await;
+    until_queued(&channel, 0, 0).await;
+    for waiter in waiters.into_iter().flatten() {
+        let answer = waiter.await.unwrap();
+        assert!(!answer.starts_with("ok"), "{answer}");
+    }
 }
 
-#[test]
-fn a_waiter_that_goes_while_its_key_is_written_leaves_none() {
-    block_on(async {
-        let mut cluster =
-            Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4", "--election-timeout=3000"]).await;
-        let leader = cluster.leader().await;
-        let channel = cluster.client(leader).channel;
-        prepare(&channel, 2).await;
-        make_all(&channel, &[enable()], None).await;
-        let root = log_in(&channel, "root", "root").await.unwrap();
-        // Nothing is committed while the follower stands still.
-        cluster.members[1 - leader].signal("STOP");
-        let waiters = wait(&channel, 2, Some(&root));
-        let deadline = Deadline::after(WITHIN);
-        while !metrics(&cluster.members[leader]).contains("\netcd_server_proposals_pending 2\n") {
-            assert!(!deadline.has_passed(), "the keys are never proposed");
-            sleep(Duration::from_millis(20)).await;
-        }
-        waiters.iter().for_each(JoinHandle::abort);
-        sleep(Duration::from_millis(200)).await;
-        cluster.members[1 - leader].signal("CONT");
-        // Two keys of the holder, two of the waiter, and two deletions.
-        until_queued(&channel, 2, 7).await;
-    });
+#[tokio::test]
+async fn a_waiter_that_goes_while_its_key_is_written_leaves_none() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4", "--election-timeout=3000"]).await;
+    let leader = cluster.leader().await;
+    let channel = cluster.client(leader).channel;
+    prepare(&channel, 2).await;
+    make_all(&channel, &[enable()], None).await;
+    let root = log_in(&channel, "root", "root").await.unwrap();
+    // Nothing is committed while the follower stands still.
+    cluster.members[1 - leader].signal("STOP");
+    let waiters = wait(&channel, 2, Some(&root));
+    eventually!(
+        metrics(&cluster.members[leader]).contains("\netcd_server_proposals_pending 2\n"),
+        "the keys are never proposed"
+    );
+    waiters.iter().for_each(JoinHandle::abort);
+    sleep(Duration::from_millis(200)).await;
+    cluster.members[1 - leader].signal("CONT");
+    // Two keys of the holder, two of the waiter, and two deletions.
+    until_queued(&channel, 2, 7).await;
 }

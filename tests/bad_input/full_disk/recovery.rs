@@ -14,10 +14,10 @@ use kuorum_tests::member::Member;
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{block_on, kv};
 use tonic::Code;
 
-use super::{ENDED_WITHIN, Noise, Small, count, db_bytes, prefix_end, range, until};
-use crate::block_on;
+use super::{ENDED_WITHIN, Noise, Small, db_bytes, prefix_end, range, until};
 
 const MANUAL: &str = include_str!("../../../node/docs/quota-and-limits.md");
 /// The prefix that the manual deletes, and one that stays.
@@ -27,13 +27,13 @@ const KEPT: &str = "/registry/pods/";
 const LOW_DISKS: u64 = 0xd15c;
 /// A disk with a reserve of 32 MiB, of which the ballast holds 16.
 const DISK_MIB: u64 = 96;
-/// The bytes to delete that do not compress. They make room on such a disk, even if it has no free byte.
+/// The bytes to delete that do not compress. They free space on such a disk, even if it has no free byte.
 const DELETED_BYTES: u64 = 36 << 20;
 /// Rounds that run at once. Each spends half of its time waiting for the alarm to clear.
 const LANES: usize = 3;
 
 #[test]
-fn the_steps_of_the_manual_make_room_on_any_full_disk() {
+fn the_steps_of_the_manual_free_space_on_any_full_disk() {
     let (seed, rounds) = (random::seed("full_disk"), random::count("KUORUM_DISK_ROUNDS", 10));
     let next = AtomicU64::new(0);
     let lane = || {
@@ -51,7 +51,7 @@ fn the_steps_of_the_manual_make_room_on_any_full_disk() {
 
 async fn recover_by_the_manual(seed: u64) {
     let (mut member, mut random) = (Member::new(&Subject::kuorum(), &[]), Random::new(seed));
-    // With the WAL elsewhere, the store alone has to make the room.
+    // With the WAL elsewhere, the store alone has to free space.
     let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 256), (Small::StoreAlone, DISK_MIB)]);
     let Some(disk) = small.mount(&mut member, mebibytes) else { return };
     member.start();
@@ -59,7 +59,7 @@ async fn recover_by_the_manual(seed: u64) {
     until(&mut member, "it has value files", async |member| member.data_dir().join("member/store/values").exists())
         .await;
     let puts = mixed_puts(&mut random);
-    // Only what is on the disk can make room. Without the WAL there, a compaction flushes that, and the rest may stay in the write buffer.
+    // Only what is on the disk can free space. Without the WAL there, a compaction flushes that, and the rest may stay in the write buffer.
     let (flushed, rest) = puts.split_at(puts.len() * usize::try_from(random.between(85, 100)).unwrap() / 100);
     write(&mut member, flushed).await;
     if matches!(small, Small::StoreAlone) {
@@ -84,7 +84,7 @@ async fn recover_by_the_manual(seed: u64) {
     let kept: BTreeMap<Bytes, Bytes> = kept.map(|put| (put.key, put.value)).collect();
     let found = client.kv.range(range(KEPT)).await.unwrap().into_inner().kvs;
     assert!(found.iter().map(|kv| (&kv.key, &kv.value)).eq(&kept), "the kept keys have changed");
-    assert_eq!(count(&client, DELETED).await, 0);
+    assert_eq!(client.count(range(DELETED)).await, 0);
     let kept_bytes: u64 = kept.iter().map(|(key, value)| (2 * key.len() + value.len() + 100) as u64).sum();
     let left_bytes = db_bytes(&client).await;
     assert!(left_bytes < kept_bytes + DELETED_BYTES / 8, "{left_bytes} bytes are left for {kept_bytes}");
@@ -132,114 +132,102 @@ fn follow_the_manual(member: &Member) {
     shell.follow("quota-and-limits.md", &steps);
 }
 
-#[test]
-fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
-        member.start();
-        // Long keys that do not compress: their tombstones take more than the ballast.
-        let (mut noise, parts) = (Noise::new(1), 9);
-        let puts: Vec<_> = (0..parts * 200)
-            .map(|number| {
-                let key = [format!("{DELETED}{}/", number % parts).as_bytes(), &noise.put("", 2_000).value].concat();
-                PutRequest { key: key.into(), ..PutRequest::default() }
-            })
-            .collect();
-        write(&mut member, &puts).await;
-        fill_until_refused(&mut member, &disk, 0).await;
-        let mut client = member.ready().await;
-        let delete = |prefix: &str| pb::DeleteRangeRequest {
-            key: prefix.to_owned().into(),
-            range_end: prefix_end(prefix),
-            prev_kv: false,
-        };
-        let refusal = client.kv.delete_range(delete(DELETED)).await.unwrap_err();
-        assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("of 1800 keys"), "{refusal}");
-        for part in 0..parts {
-            let (request, mut revision) = (delete(&format!("{DELETED}{part}/")), 0);
-            // The member measures its disk ten times a second.
-            until(&mut member, "a part is deleted", async |_| {
-                let deleted = client.kv.delete_range(request.clone()).await;
-                deleted.map(|deleted| revision = deleted.into_inner().header.unwrap().revision).is_ok()
-            })
-            .await;
-            client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-            client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
-        }
-        assert_eq!(count(&client, DELETED).await, 0);
-    });
-}
-
-#[test]
-fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_stay() {
-    block_on(async {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let Some(disk) = Small::DataDirectory.mount(&mut member, DISK_MIB) else { return };
-        member.start();
-        let mut client = member.ready().await;
-        let id = client.kv.put(Noise::new(1).put("a", 1 << 20)).await.unwrap().into_inner().header.unwrap().member_id;
-        fill_until_refused(&mut member, &disk, 0).await;
-        assert_eq!(alarms(&client).await, [LOW_DISKS]);
-
-        // Now the store is over its quota too, and an operator raises an alarm.
-        member.kill();
-        member.flags.push("--quota-backend-bytes=500000".to_owned());
-        member.start();
-        let client = member.ready().await;
-        until(&mut member, "the quota has its alarm", async |_| {
-            is_refused(&client).await && alarms(&client).await.contains(&id)
+#[tokio::test]
+async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    member.start();
+    // Long keys that do not compress: their tombstones take more than the ballast.
+    let (mut noise, parts) = (Noise::new(1), 9);
+    let puts: Vec<_> = (0..parts * 200)
+        .map(|number| {
+            let key = [format!("{DELETED}{}/", number % parts).as_bytes(), &noise.put("", 2_000).value].concat();
+            kv::put(key, "")
+        })
+        .collect();
+    write(&mut member, &puts).await;
+    fill_until_refused(&mut member, &disk, 0).await;
+    let mut client = member.ready().await;
+    let delete = |prefix: &str| pb::DeleteRangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: prefix_end(prefix),
+        prev_kv: false,
+    };
+    let refusal = client.kv.delete_range(delete(DELETED)).await.unwrap_err();
+    assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("of 1800 keys"), "{refusal}");
+    for part in 0..parts {
+        let (request, mut revision) = (delete(&format!("{DELETED}{part}/")), 0);
+        // The member measures its disk ten times a second.
+        until(&mut member, "a part is deleted", async |_| {
+            let deleted = client.kv.delete_range(request.clone()).await;
+            deleted.map(|deleted| revision = deleted.into_inner().header.unwrap().revision).is_ok()
         })
         .await;
-        alarm(&client, AlarmAction::Activate, 7).await;
-        member.kill();
-        member.flags.pop();
-        disk.clear();
-        member.start();
-        let client = member.ready().await;
-        until(&mut member, "the alarm is cleared", async |_| !alarms(&client).await.contains(&LOW_DISKS)).await;
-        assert_eq!((alarms(&client).await, is_refused(&client).await), (vec![7, id], true));
-        for id in [7, id] {
-            alarm(&client, AlarmAction::Deactivate, id).await;
-        }
-        assert!(!is_refused(&client).await);
-    });
+        client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+        client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+    }
+    assert_eq!(client.count(range(DELETED)).await, 0);
 }
 
-#[test]
-fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_clear() {
-    block_on(async {
-        let Some((mut cluster, disks)) = overfill_a_follower(Small::DataDirectory).await else { return };
-        super::said(&mut cluster.members[2], "the WAL takes no entries").await;
-        cluster.client(2).kv.range(pb::RangeRequest { serializable: true, limit: 1, ..range(KEPT) }).await.unwrap();
-        disks[2].resize(4 * DISK_MIB);
-        cluster.aligned_by_status().await;
+#[tokio::test]
+async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_stay() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let Some(disk) = Small::DataDirectory.mount(&mut member, DISK_MIB) else { return };
+    let mut client = member.start_ready().await;
+    let id = client.kv.put(Noise::new(1).put("a", 1 << 20)).await.unwrap().into_inner().header.unwrap().member_id;
+    fill_until_refused(&mut member, &disk, 0).await;
+    assert_eq!(alarms(&client).await, [LOW_DISKS]);
 
-        // Whichever of the two has raised the alarm, a quorum without the first one clears it.
-        let client = cluster.client(2);
-        until(&mut cluster.members[2], "the alarm is raised", async |_| {
-            disks[..2].iter().for_each(|disk| disk.fill(0));
-            try_alarms(&client).await == Some(vec![LOW_DISKS])
-        })
-        .await;
-        cluster.members[0].kill();
-        disks[1].clear();
-        writes_work_again(&mut cluster.members[2]).await;
-    });
+    // Now the store is over its quota too, and an operator raises an alarm.
+    member.kill();
+    member.flags.push("--quota-backend-bytes=500000".to_owned());
+    let client = member.start_ready().await;
+    until(&mut member, "the quota has its alarm", async |_| {
+        is_refused(&client).await && alarms(&client).await.contains(&id)
+    })
+    .await;
+    alarm(&client, AlarmAction::Activate, 7).await;
+    member.kill();
+    member.flags.pop();
+    disk.clear();
+    let client = member.start_ready().await;
+    until(&mut member, "the alarm is cleared", async |_| !alarms(&client).await.contains(&LOW_DISKS)).await;
+    assert_eq!((alarms(&client).await, is_refused(&client).await), (vec![7, id], true));
+    for id in [7, id] {
+        alarm(&client, AlarmAction::Deactivate, id).await;
+    }
+    assert!(!is_refused(&client).await);
 }
 
-#[test]
-fn a_follower_whose_store_waits_for_space_stops_when_asked_and_catches_up_later() {
-    block_on(async {
-        let Some((mut cluster, disks)) = overfill_a_follower(Small::StoreAlone).await else { return };
-        cluster.members[2].signal("TERM");
-        assert!(cluster.members[2].exited_within(ENDED_WITHIN).expect("it stops").success());
-        cluster.members[2].start();
-        disks[2].resize(4 * DISK_MIB);
-        let client = cluster.members[2].ready().await;
-        cluster.aligned_by_status().await;
-        assert_eq!(count(&client, KEPT).await, 50);
-    });
+#[tokio::test]
+async fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_clear() {
+    let Some((mut cluster, disks)) = overfill_a_follower(Small::DataDirectory).await else { return };
+    super::said(&mut cluster.members[2], "the WAL takes no entries").await;
+    cluster.client(2).kv.range(pb::RangeRequest { serializable: true, limit: 1, ..range(KEPT) }).await.unwrap();
+    disks[2].resize(4 * DISK_MIB);
+    cluster.aligned_by_status().await;
+
+    // Whichever of the two has raised the alarm, a quorum without the first one clears it.
+    let client = cluster.client(2);
+    until(&mut cluster.members[2], "the alarm is raised", async |_| {
+        disks[..2].iter().for_each(|disk| disk.fill(0));
+        try_alarms(&client).await == Some(vec![LOW_DISKS])
+    })
+    .await;
+    cluster.members[0].kill();
+    disks[1].clear();
+    writes_work_again(&mut cluster.members[2]).await;
+}
+
+#[tokio::test]
+async fn a_follower_whose_store_waits_for_space_stops_when_asked_and_catches_up_later() {
+    let Some((mut cluster, disks)) = overfill_a_follower(Small::StoreAlone).await else { return };
+    assert!(cluster.members[2].stop().success());
+    cluster.members[2].start();
+    disks[2].resize(4 * DISK_MIB);
+    let client = cluster.members[2].ready().await;
+    cluster.aligned_by_status().await;
+    assert_eq!(client.count(range(KEPT)).await, 50);
 }
 
 /// Starts three members, and fills the disk of the last. The others then take more than its ballast, its WAL and its write buffer
@@ -251,7 +239,7 @@ async fn overfill_a_follower(small: Small) -> Option<(Cluster, Vec<SmallDisk>)> 
     cluster.start().await;
     disks[2].fill(0);
     until(&mut cluster.members[2], "it follows", async |member| {
-        let status = member.client().maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
+        let status = member.client().status().await;
         status.leader != status.header.unwrap().member_id
     })
     .await;
@@ -263,13 +251,12 @@ async fn overfill_a_follower(small: Small) -> Option<(Cluster, Vec<SmallDisk>)> 
 }
 
 #[test]
-fn every_kind_of_delete_works_without_a_free_byte_and_makes_room() {
+fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
     for (small, mebibytes) in [(Small::DataDirectory, 2 * DISK_MIB), (Small::LogAlone, DISK_MIB)] {
         block_on(async {
             let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
             let Some(disk) = small.mount(&mut member, mebibytes) else { return };
-            member.start();
-            let mut client = member.ready().await;
+            let mut client = member.start_ready().await;
             client.lease.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 3_600 }).await.unwrap();
             let put = |number: usize| PutRequest {
                 lease: if number % 4 == 1 { 5 } else { 0 },
@@ -282,75 +269,68 @@ fn every_kind_of_delete_works_without_a_free_byte_and_makes_room() {
             // These take more than the WAL has preallocated.
             for _ in 0..10 {
                 let absent = (0..40).map(|_| Request::RequestDeleteRange(delete(noise.bytes(25_000), Bytes::new())));
-                client.kv.txn(txn(absent)).await.unwrap();
+                client.kv.txn(kv::txn(absent)).await.unwrap();
             }
             client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 5 }).await.unwrap();
-            client.kv.txn(txn([Request::RequestDeleteRange(delete("txn".into(), prefix_end("txn")))])).await.unwrap();
+            client
+                .kv
+                .txn(kv::txn([Request::RequestDeleteRange(delete("txn".into(), prefix_end("txn")))]))
+                .await
+                .unwrap();
             client.kv.delete_range(delete("plain".into(), prefix_end("plain"))).await.unwrap();
             compact(&client).await;
             writes_work_again(&mut member).await;
-            assert_eq!(count(&client, "kept").await, 640);
+            assert_eq!(client.count(range("kept")).await, 640);
             let dir = if matches!(small, Small::LogAlone) { "wal" } else { "data/member" };
             until(&mut member, "the ballast is back", async |_| disk.path().join(dir).join("ballast").exists()).await;
         });
     }
 }
 
-#[test]
-fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
-    block_on(async {
-        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-        let Some(_disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
-        member.start();
-        let mut client = member.ready().await;
-        // Keys in random order, so that each merge rewrites all tables.
-        while alarms(&client).await.is_empty() {
-            let keys: Vec<_> = (0..128).map(|_| format!("{DELETED}{:016x}", noise.random.number())).collect();
-            let puts = keys.into_iter().map(|key| Request::RequestPut(noise.put(key, 1_900)));
-            if let Err(status) = client.kv.txn(txn(puts)).await {
-                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-            }
+#[tokio::test]
+async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
+    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+    let Some(_disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    let mut client = member.start_ready().await;
+    // Keys in random order, so that each merge rewrites all tables.
+    while alarms(&client).await.is_empty() {
+        let keys: Vec<_> = (0..128).map(|_| format!("{DELETED}{:016x}", noise.random.number())).collect();
+        let puts = keys.into_iter().map(|key| Request::RequestPut(noise.put(key, 1_900)));
+        if let Err(status) = client.kv.txn(kv::txn(puts)).await {
+            assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
         }
-        let written = count(&client, DELETED).await;
-        member.kill();
-        member.start();
-        assert_eq!(count(&member.ready().await, DELETED).await, written);
-        follow_the_manual(&member);
-        writes_work_again(&mut member).await;
-    });
+    }
+    let written = client.count(range(DELETED)).await;
+    member.kill();
+    member.start();
+    assert_eq!(member.ready().await.count(range(DELETED)).await, written);
+    follow_the_manual(&member);
+    writes_work_again(&mut member).await;
 }
 
-#[test]
-fn the_status_of_an_upgrade_shows_a_conversion_that_waits_for_space() {
-    block_on(async {
-        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &["--max-feature-level=2"]), Noise::new(1));
-        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
-        member.start();
-        write(&mut member, &[noise.put("large", 100_000)]).await;
-        member.kill();
-        member.flags.remove(0);
-        member.start();
-        member.ready().await;
-        disk.fill(0);
-        let upgrade = |member: &Member, command| {
-            let mut program = std::process::Command::new(&member.subject.binary);
-            let output = program.args(["upgrade", command, "--endpoints", &member.endpoint()]).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-            String::from_utf8(output.stdout).unwrap()
-        };
-        // Marking the data directory needs the ballast.
-        upgrade(&member, "finalize");
-        until(&mut member, "the status shows it", async |member| {
-            let status = upgrade(member, "status");
-            status.contains(": waiting for space") && status.contains("next: free disk space on member n1")
-        })
-        .await;
-    });
-}
-
-fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
-    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
-    pb::TxnRequest { success, ..pb::TxnRequest::default() }
+#[tokio::test]
+async fn the_status_of_an_upgrade_shows_a_conversion_that_waits_for_space() {
+    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &["--max-feature-level=2"]), Noise::new(1));
+    let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    member.start();
+    write(&mut member, &[noise.put("large", 100_000)]).await;
+    member.kill();
+    member.flags.remove(0);
+    member.start_ready().await;
+    disk.fill(0);
+    let upgrade = |member: &Member, command| {
+        let mut program = std::process::Command::new(&member.subject.binary);
+        let output = program.args(["upgrade", command, "--endpoints", &member.endpoint()]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    // Marking the data directory needs the ballast.
+    upgrade(&member, "finalize");
+    until(&mut member, "the status shows it", async |member| {
+        let status = upgrade(member, "status");
+        status.contains(": waiting for space") && status.contains("next: free disk space on member n1")
+    })
+    .await;
 }
 
 /// Writes in transactions. A merge may take the free space for a moment, so a refused one is repeated.
@@ -364,13 +344,13 @@ async fn write(member: &mut Member, mut puts: &[PutRequest]) {
         };
         let batch;
         (batch, puts) = puts.split_at(puts.iter().take(128).take_while(fits).count());
-        let request = txn(batch.iter().cloned().map(Request::RequestPut));
+        let request = kv::txn(batch.iter().cloned().map(Request::RequestPut));
         until(member, "the data is written", async |_| client.kv.txn(request.clone()).await.is_ok()).await;
     }
 }
 
 async fn compact(client: &Client) {
-    let status = client.maintenance.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status = client.status().await;
     let request = pb::CompactionRequest { revision: status.header.unwrap().revision, physical: true };
     let compacted = tokio::time::timeout(ENDED_WITHIN, client.kv.clone().compact(request)).await;
     compacted.expect("the compaction ends").unwrap();
@@ -389,12 +369,12 @@ async fn fill_until_refused(member: &mut Member, disk: &SmallDisk, free_bytes: u
 /// Waits until the member takes writes, without disarming anything.
 async fn writes_work_again(member: &mut Member) {
     let mut client = member.client();
-    let put = PutRequest { key: "probe".into(), value: vec![1; 100_000].into(), ..PutRequest::default() };
+    let put = kv::put("probe", vec![1; 100_000]);
     until(member, "writes work again", async |_| client.kv.put(put.clone()).await.is_ok()).await;
 }
 
 async fn is_refused(client: &Client) -> bool {
-    let put = client.kv.clone().put(PutRequest { key: "probe".into(), ..PutRequest::default() }).await;
+    let put = client.kv.clone().put(kv::put("probe", "")).await;
     put.is_err_and(|status| status.code() == Code::ResourceExhausted)
 }
 

@@ -12,7 +12,6 @@ use kuorum_tests::subject::Subject;
 
 use super::site::Site;
 use super::{commits, isolate};
-use crate::block_on;
 
 /// How long writes may fail before the status must say so.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
@@ -27,30 +26,28 @@ enum Fault {
     Fill,
 }
 
-#[test]
-fn status_agrees_with_the_writes() {
+#[tokio::test]
+async fn status_agrees_with_the_writes() {
     let (mut random, home) = (Random::new(random::seed("status_agrees_with_the_writes")), tempfile::tempdir().unwrap());
     let disks = ["a", "b", "c"].map(|name| SmallDisk::mount(home.path().join(name), 400));
     let faults = [Fault::Kill, Fault::Pause, Fault::Cut, Fault::Hold, Fault::Hang, Fault::Fill];
     let faults = &faults[..faults.len() - usize::from(disks[0].is_none())];
-    block_on(async {
-        let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &[]);
-        cluster
-            .members
-            .iter_mut()
-            .zip(disks.iter().flatten())
-            .for_each(|(member, disk)| member.set_data_dir(disk.path().join("data")));
-        let mut site = Site::of(cluster).start().await;
-        network.introduce(site.cluster.ids().await);
-        for _ in 0..random::count("KUORUM_STATUS_ROUNDS", 1) {
-            let members = *random.pick::<&[usize]>(&[&[0], &[1], &[0, 1], &[0, 2], &[1, 2]]);
-            let chosen = Vec::from_iter(members.iter().map(|member| (*member, *random.pick(faults))));
-            chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, true));
-            check(&site, &chosen).await;
-            chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, false));
-            site.recovers().await;
-        }
-    });
+    let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &[]);
+    cluster
+        .members
+        .iter_mut()
+        .zip(disks.iter().flatten())
+        .for_each(|(member, disk)| member.set_data_dir(disk.path().join("data")));
+    let mut site = Site::of(cluster).start().await;
+    network.introduce(site.cluster.ids().await);
+    for _ in 0..random::count("KUORUM_STATUS_ROUNDS", 1) {
+        let members = *random.pick::<&[usize]>(&[&[0], &[1], &[0, 1], &[0, 2], &[1, 2]]);
+        let chosen = Vec::from_iter(members.iter().map(|member| (*member, *random.pick(faults))));
+        chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, true));
+        check(&site, &chosen).await;
+        chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, false));
+        site.recovers().await;
+    }
 }
 
 fn set(

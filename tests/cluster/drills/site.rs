@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::files;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
@@ -46,15 +47,10 @@ pub(super) struct Site {
 impl Site {
     /// Takes members that do not run yet.
     pub(super) fn of(mut cluster: Cluster) -> Site {
-        let [source, library] = ["faults.c", "faults.so"].map(|name| cluster.members[0].home().join(name));
-        fs::write(&source, FAULTS).unwrap();
-        assert!(
-            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap().success()
-        );
+        let library = files::compile_library(cluster.members[0].home(), FAULTS);
         let prepare = |member: &mut Member| {
-            let variables =
-                [format!("LD_PRELOAD={}", library.display()), format!("FAULTS={}", member.home().display())];
-            member.wrapper = ["env".to_owned()].into_iter().chain(variables).map(Into::into).collect();
+            let home = member.home().to_owned();
+            member.preload(&library, "FAULTS", &home);
             let (port, _) = free_ports();
             member.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{port}"));
             port

@@ -7,11 +7,10 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use serde::Deserialize;
-
-use crate::put;
 
 pub(super) const DONE_WITHIN: Duration = Duration::from_secs(60);
 pub(super) const POLL: Duration = Duration::from_millis(20);
@@ -36,7 +35,7 @@ pub(super) struct Site {
     pub(super) kuorum: Cluster,
     pub(super) etcd: Cluster,
     /// The limit of each wait for a follower.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl Site {
@@ -44,7 +43,7 @@ impl Site {
     pub(super) async fn of(mut etcd: Cluster) -> Site {
         etcd.start().await;
         let kuorum = Cluster { members: etcd.members.iter().map(follower_of).collect() };
-        Site { kuorum, etcd, patience: DONE_WITHIN }
+        Site { kuorum, etcd, timeout: DONE_WITHIN }
     }
 
     /// Makes one etcd member that is not started yet.
@@ -82,7 +81,7 @@ impl Site {
 
     /// Waits for a status. Panics if the follower ends or takes over instead.
     pub(super) async fn reports(&mut self, number: usize, is_wanted: impl Fn(&Status) -> bool) -> Status {
-        let deadline = Deadline::after(self.patience);
+        let deadline = Deadline::after(self.timeout);
         loop {
             let text = std::fs::read(self.path(number, "takeover/status.json")).ok();
             let status = text.map(|text| serde_json::from_slice::<Status>(&text).expect("a status is always whole"));
@@ -109,16 +108,16 @@ impl Site {
 
     /// Waits until a follower has applied all writes so far.
     pub(super) async fn catches_up(&mut self, number: usize) -> Status {
-        let mut client = self.etcd.client(number);
-        let revision = put(&mut client, "mark", "1").await.unwrap();
+        let client = self.etcd.client(number);
+        let revision = client.put("mark", "1").await.unwrap();
         // etcd writes a commit index to its WAL only with the next entry.
-        put(&mut client, "mark", "2").await.unwrap();
+        client.put("mark", "2").await.unwrap();
         self.reports(number, |status| status.state == "ready" && status.revision >= revision).await
     }
 
     /// Sends a signal to an etcd, and waits for its end without blocking the clients.
     pub(super) async fn stop_etcd(&mut self, number: usize, signal: &str) {
-        let (etcd, deadline) = (&mut self.etcd.members[number], Deadline::after(self.patience));
+        let (etcd, deadline) = (&mut self.etcd.members[number], Deadline::after(self.timeout));
         etcd.signal(signal);
         while etcd.is_running() {
             assert!(!deadline.has_passed(), "etcd {number} does not stop");
@@ -129,18 +128,18 @@ impl Site {
 
     /// Waits for a takeover. Returns whether it was warm.
     pub(super) async fn takes_over(&mut self, number: usize) -> bool {
-        let line = logs(&mut self.kuorum.members[number], TOOK_OVER, self.patience).await;
+        let line = logs(&mut self.kuorum.members[number], TOOK_OVER, self.timeout).await;
         line["warm"].as_bool().expect("the line says whether the takeover was warm")
     }
 
     /// Kills the etcd members that still run. Checks that all takeovers are warm, and that the members then agree.
     pub(super) async fn switch_warm(&mut self) {
-        self.etcd.members.iter_mut().for_each(Member::kill);
+        self.etcd.kill();
         for number in 0..self.kuorum.members.len() {
             assert!(self.takes_over(number).await, "the takeover of member {number} is cold");
         }
         for member in &mut self.kuorum.members {
-            member.ready().await.put_for_sure(pb::PutRequest { key: "switched".into(), ..Default::default() }).await;
+            member.ready().await.put_for_sure(kv::put("switched", "")).await;
         }
         self.kuorum.aligned().await;
     }
@@ -190,10 +189,10 @@ impl Content {
     }
 
     async fn at(client: &mut Client, revision: i64) -> Content {
-        let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
+        let all = pb::RangeRequest { revision, ..kv::range("\0", "\0") };
         let found = client.kv.range(all).await.unwrap().into_inner();
         let revision = if revision == 0 { found.header.unwrap().revision } else { revision };
-        let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner().hash;
+        let hash = client.hash_kv(revision).await.hash;
         Content { revision, pairs: found.kvs, hash }
     }
 }

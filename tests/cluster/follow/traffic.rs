@@ -10,13 +10,13 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
+use kuorum_tests::{eventually, kv};
 use pb::request_op::Request;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
-use super::site::{DONE_WITHIN, POLL};
-use crate::put;
+use super::site::POLL;
 
 /// The writer turns to the next member when one takes longer. This time is part of the measured pause.
 const WRITTEN_WITHIN: Duration = Duration::from_millis(250);
@@ -74,7 +74,7 @@ impl Traffic {
             self.goes_on().await;
             let count = self.writes.borrow().len();
             let last = self.writes.borrow()[count - 1].revision;
-            until("the watcher sees the last write", || self.watched.get() >= last).await;
+            eventually!(self.watched.get() >= last, "timeout until the watcher sees the last write");
             for write in &self.writes.borrow()[..count] {
                 assert_eq!(self.events.borrow().get(&write.key), Some(&write.revision), "event of {:?}", write.key);
             }
@@ -89,13 +89,13 @@ impl Traffic {
     /// Waits until some more writes are acknowledged.
     pub(super) async fn goes_on(&self) {
         let before = self.writes.borrow().len();
-        until("writes are acknowledged", || self.writes.borrow().len() >= before + WRITES).await;
+        eventually!(self.writes.borrow().len() >= before + WRITES, "timeout until writes are acknowledged");
     }
 
     /// Waits for one more compaction.
     pub(super) async fn compacts(&self) {
         let before = self.compactions.get();
-        until("a compaction is acknowledged", || self.compactions.get() > before).await;
+        eventually!(self.compactions.get() > before, "timeout until a compaction is acknowledged");
     }
 
     /// The longest time between two acknowledged writes, of which the second came after `start`.
@@ -106,8 +106,7 @@ impl Traffic {
     }
 
     async fn check(&self, client: &mut Client) {
-        let written = pb::RangeRequest { key: "written/".into(), range_end: "written0".into(), ..Default::default() };
-        let pairs = client.kv.range(written).await.unwrap().into_inner().kvs;
+        let pairs = client.kv.range(kv::range("written/", "written0")).await.unwrap().into_inner().kvs;
         let stored: BTreeMap<Bytes, i64> = pairs.into_iter().map(|pair| (pair.key, pair.mod_revision)).collect();
         for write in self.writes.borrow().iter() {
             assert_eq!(stored.get(&write.key), Some(&write.revision), "acknowledged write of {:?}", write.key);
@@ -137,7 +136,7 @@ impl Traffic {
     async fn write(&self) {
         self.repeat((WRITTEN_WITHIN, BETWEEN_WRITES), async |client: &mut Client, round: i64| {
             let key = format!("written/{round}");
-            let revision = put(client, &key, "x").await?;
+            let revision = client.put(&key, "x").await?;
             self.writes.borrow_mut().push(Write { key: key.into(), revision, acknowledged: now() });
             Ok(())
         })
@@ -181,14 +180,8 @@ impl Traffic {
     async fn watch(&self) {
         self.repeat((ANSWERED_WITHIN, POLL), async |client: &mut Client, _: i64| {
             let start_revision = self.watched.get() + 1;
-            let all = pb::WatchCreateRequest {
-                key: "\0".into(),
-                range_end: "\0".into(),
-                start_revision,
-                ..Default::default()
-            };
-            let create = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(all)) };
-            let requests = tokio_stream::once(create).chain(tokio_stream::pending());
+            let all = pb::WatchCreateRequest { start_revision, ..kv::watch("\0", "\0") };
+            let requests = tokio_stream::once(kv::create_watch(all)).chain(tokio_stream::pending());
             let mut responses = client.watch.watch(requests).await?.into_inner();
             while let Some(response) = responses.message().await? {
                 assert!(!response.canceled, "{response:?}");
@@ -218,13 +211,5 @@ impl Traffic {
 }
 
 pub(super) fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
-    requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect()
-}
-
-pub(super) async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Deadline::after(DONE_WITHIN);
-    while !holds() {
-        assert!(!deadline.has_passed(), "not within {DONE_WITHIN:?}: {what}");
-        sleep(POLL).await;
-    }
+    requests.into_iter().map(kv::op).collect()
 }

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use kuorum_tests::block_on;
 use kuorum_tests::certificates::{Authority, Holder, Secured};
 use kuorum_tests::http1::Answer;
 use kuorum_tests::login::{Call, enable, told};
@@ -15,7 +16,6 @@ use serde_json::json;
 use tonic::transport::Channel;
 
 use super::{FLAGS, Pair, compare_all, fill};
-use crate::block_on;
 
 const USERS: [&str; 5] = ["roleless", "reader", "writer", "both", "root"];
 
@@ -57,23 +57,21 @@ const PATHS: [(&str, &str); 34] = [
     ("RoleGrantPermission", "auth/role/grant"),
 ];
 
-#[test]
-fn users_with_signed_tokens_may_do_the_same() {
-    block_on(async {
-        let key = crate::own_directory("keys").join("secret.txt");
-        let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", key.display());
-        let mut pair = Pair::started(&["--bcrypt-cost=4", &tokens]).await;
-        fill(&pair).await;
-        pair.done(&enable(), "nobody").await;
-        compare_all(&USERS, async |call, asker, number| {
-            // A change by root invalidates all tokens.
-            if number == 0 || asker == "root" {
-                pair.log_in(asker).await;
-            }
-            pair.told(call, asker).await
-        })
-        .await;
-    });
+#[tokio::test]
+async fn users_with_signed_tokens_may_do_the_same() {
+    let key = crate::own_directory("keys").join("secret.txt");
+    let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", key.display());
+    let mut pair = Pair::started(&["--bcrypt-cost=4", &tokens]).await;
+    fill(&pair).await;
+    pair.done(&enable(), "nobody").await;
+    compare_all(&USERS, async |call, asker, number| {
+        // A change by root invalidates all tokens.
+        if number == 0 || asker == "root" {
+            pair.log_in(asker).await;
+        }
+        pair.told(call, asker).await
+    })
+    .await;
 }
 
 #[test]
@@ -121,30 +119,28 @@ fn put_in_json(member: &Member, secured: &Secured) -> serde_json::Value {
     serde_json::from_slice(&done.stdout).unwrap_or_else(|error| panic!("{error}: {done:?}"))
 }
 
-#[test]
-fn users_may_do_the_same_over_the_gateway() {
-    block_on(async {
-        let mut pair = Pair::started(&FLAGS).await;
-        fill(&pair).await;
-        pair.done(&enable(), "nobody").await;
-        let askers = [&["nobody", "forger"][..], &USERS].concat();
-        compare_all(&askers, async |call, asker, number| {
-            if number % 64 == 0 && USERS.contains(&asker) {
-                pair.log_in(asker).await;
-            }
-            let method = call.method.rsplit('/').next().unwrap_or_default();
-            let Some((_, path)) = PATHS.iter().find(|(known, _)| *known == method) else { return Default::default() };
-            let body = in_json(call).to_string();
-            [0, 1].map(|number| {
-                let token =
-                    if asker == "forger" { Some("x.1") } else { pair.tokens[number].get(asker).map(String::as_str) };
-                let header = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
-                let port = pair.members[number].client_port;
-                shown(method, Answer::ask(port, "POST", &format!("/v3/{path}"), &header, body.as_bytes()))
-            })
+#[tokio::test]
+async fn users_may_do_the_same_over_the_gateway() {
+    let mut pair = Pair::started(&FLAGS).await;
+    fill(&pair).await;
+    pair.done(&enable(), "nobody").await;
+    let askers = [&["nobody", "forger"][..], &USERS].concat();
+    compare_all(&askers, async |call, asker, number| {
+        if number % 64 == 0 && USERS.contains(&asker) {
+            pair.log_in(asker).await;
+        }
+        let method = call.method.rsplit('/').next().unwrap_or_default();
+        let Some((_, path)) = PATHS.iter().find(|(known, _)| *known == method) else { return Default::default() };
+        let body = in_json(call).to_string();
+        [0, 1].map(|number| {
+            let token =
+                if asker == "forger" { Some("x.1") } else { pair.tokens[number].get(asker).map(String::as_str) };
+            let header = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+            let port = pair.members[number].client_port;
+            shown(method, Answer::ask(port, "POST", &format!("/v3/{path}"), &header, body.as_bytes()))
         })
-        .await;
-    });
+    })
+    .await;
 }
 
 /// The comparable part of an answer.

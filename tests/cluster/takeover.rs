@@ -1,22 +1,20 @@
 //! etcd migration: real etcd members are stopped, and restarted as Kuorum members with the same flags and directories.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{block_on, eventually, files};
 
-use crate::damage::rebuild;
-use crate::{block_on, get, put};
+use crate::corruption::rebuild;
+use crate::get;
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A client turns to the next member when one takes longer.
@@ -44,7 +42,7 @@ impl Writer {
         let mut client = clients.next().expect("there are members");
         for number in 1.. {
             let (key, value) = (Writer::key(number), number.to_string());
-            while !matches!(tokio::time::timeout(ANSWERED_WITHIN, put(&mut client, &key, &value)).await, Ok(Ok(_))) {
+            while !matches!(tokio::time::timeout(ANSWERED_WITHIN, client.put(&key, &value)).await, Ok(Ok(_))) {
                 client = clients.next().expect("there are members");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -57,37 +55,19 @@ impl Writer {
 
     /// Waits until some more writes are confirmed.
     async fn goes_on(&self) {
-        let (deadline, before) = (Deadline::after(DONE_WITHIN), self.confirmed.load(Ordering::Relaxed));
-        while self.confirmed.load(Ordering::Relaxed) < before + WRITES {
-            assert!(!deadline.has_passed(), "the client is not served after write {before}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let before = self.confirmed.load(Ordering::Relaxed);
+        eventually!(
+            every = Duration::from_millis(10),
+            self.confirmed.load(Ordering::Relaxed) >= before + WRITES,
+            "the client is not served after write {before}"
+        );
     }
-}
-
-/// The files below a directory, by their path from there, with their content.
-pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let name = PathBuf::from(entry.unwrap().file_name());
-        let path = dir.join(&name);
-        match path.is_dir() {
-            true => found.extend(files(&path).into_iter().map(|(below, content)| (name.join(below), content))),
-            false => drop(found.insert(name, std::fs::read(&path).unwrap())),
-        }
-    }
-    found
-}
-
-async fn hash_at(cluster: &Cluster, number: usize, revision: i64) -> u32 {
-    let hash = cluster.client(number).maintenance.hash_kv(pb::HashKvRequest { revision }).await;
-    hash.unwrap_or_else(|error| panic!("member {number}: {error}")).into_inner().hash
 }
 
 /// Makes history, some of it compacted, and a lease with a key.
 async fn fill(client: &mut Client) {
     for number in 0..40 {
-        put(client, &format!("old/{}", number % 7), &number.to_string()).await.unwrap();
+        client.put(&format!("old/{}", number % 7), &number.to_string()).await.unwrap();
     }
     client.kv.compact(pb::CompactionRequest { revision: 20, physical: true }).await.unwrap();
     client.lease.lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 5_000 }).await.unwrap();
@@ -97,7 +77,7 @@ async fn fill(client: &mut Client) {
 
 #[test]
 fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
-    let mut random = Random::new(seed("predecessor"));
+    let mut random = Random::new(seed("takeover"));
     block_on(tokio::task::LocalSet::new().run_until(async {
         let mut cluster = Cluster::started(&Subject::etcd(), 3, &[]).await;
         fill(&mut cluster.client(0)).await;
@@ -125,7 +105,8 @@ fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
             }
             tokio::time::sleep(Duration::from_millis(random.below(APART_MAX))).await;
         }
-        let etcds: Vec<_> = cluster.members.iter().map(|member| files(&member.data_dir().join("member"))).collect();
+        let etcds: Vec<_> =
+            cluster.members.iter().map(|member| files::contents(&member.data_dir().join("member"))).collect();
         order.rotate_left(usize::try_from(random.below(3)).unwrap());
         for number in &order {
             cluster.members[*number].subject = Subject::kuorum();
@@ -139,8 +120,7 @@ fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
         // A later start finds the data as the member left it.
         cluster.members[order[0]].kill();
         writer.goes_on().await;
-        cluster.members[order[0]].start();
-        cluster.members[order[0]].ready().await;
+        cluster.members[order[0]].start_ready().await;
         writer.stops.store(true, Ordering::Relaxed);
         writing.await.unwrap();
 
@@ -156,84 +136,79 @@ fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
             let lease = client.lease.lease_time_to_live(query).await.unwrap().into_inner();
             assert_eq!((lease.granted_ttl, lease.keys), (5_000, vec!["leased".into()]));
             for old in (21..=revision).step_by(7) {
-                assert_eq!(hash_at(&cluster, number, old).await, hash_at(&cluster, 0, old).await, "revision {old}");
+                let hash = cluster.client(number).hash_kv(old).await.hash;
+                assert_eq!(hash, cluster.client(0).hash_kv(old).await.hash, "revision {old}");
             }
             let log = cluster.members[number].log();
             assert_eq!(log.matches("took over the data of etcd").count(), 1, "{}", cluster.members[number].log_tail());
         }
         for (member, before) in cluster.members.iter().zip(&etcds) {
             assert!(
-                files(&member.data_dir().join("member/before-takeover")) == *before,
+                files::contents(&member.data_dir().join("member/before-takeover")) == *before,
                 "a file of etcd's has changed"
             );
         }
     }));
 }
 
-#[test]
-fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
-    block_on(async {
-        let mut member = Member::started(&Subject::etcd(), &[]).await;
-        put(&mut member.client(), "a", "1").await.unwrap();
-        let mut heir = Member::new(&Subject::kuorum(), &[]);
-        heir.set_data_dir(member.data_dir().to_owned());
-        let refused = |heir: &mut Member, words: &str| {
-            heir.start();
-            let status = heir.exited_within(DONE_WITHIN).expect("it does not start");
-            let log = heir.log();
-            let said = log.lines().last().unwrap_or_default();
-            assert!(!status.success() && said.contains(words), "{said}");
-        };
-        refused(&mut heir, "an etcd runs on this data directory: stop it first");
-        member.kill();
+#[tokio::test]
+async fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
+    let mut member = Member::started(&Subject::etcd(), &[]).await;
+    member.client().put("a", "1").await.unwrap();
+    let mut heir = Member::new(&Subject::kuorum(), &[]);
+    heir.set_data_dir(member.data_dir().to_owned());
+    let refused = |heir: &mut Member, words: &str| {
+        heir.start();
+        let status = heir.exited_within(DONE_WITHIN).expect("it does not start");
+        let log = heir.log();
+        let said = log.lines().last().unwrap_or_default();
+        assert!(!status.success() && said.contains(words), "{said}");
+    };
+    refused(&mut heir, "an etcd runs on this data directory: stop it first");
+    member.kill();
 
-        // Whenever the takeover is killed, the next start resumes it.
-        let mut random = Random::new(seed("taking over"));
-        member.subject = Subject::kuorum();
-        for _ in 0..4 {
-            member.start();
-            tokio::time::sleep(Duration::from_millis(random.below(600))).await;
-            member.kill();
-        }
+    // Whenever the takeover is killed, the next start resumes it.
+    let mut random = Random::new(seed("taking over"));
+    member.subject = Subject::kuorum();
+    for _ in 0..4 {
         member.start();
-        let mut client = member.ready().await;
-        assert_eq!(get(&mut client, "a", false).await.unwrap(), "1");
-        put(&mut client, "a", "2").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(random.below(600))).await;
         member.kill();
-        member.start();
-        assert_eq!(get(&mut member.ready().await, "a", false).await.unwrap(), "2");
-        assert!(etcdctl(&member.endpoint(), &["member", "list"]).stdout.contains("started"));
-    });
+    }
+    let mut client = member.start_ready().await;
+    assert_eq!(get(&mut client, "a", false).await.unwrap(), "1");
+    client.put("a", "2").await.unwrap();
+    member.kill();
+    member.start();
+    assert_eq!(get(&mut member.ready().await, "a", false).await.unwrap(), "2");
+    assert!(etcdctl(&member.endpoint(), &["member", "list"]).stdout.contains("started"));
 }
 
-#[test]
-fn a_member_with_a_damaged_etcd_gets_the_data_of_the_others() {
-    block_on(async {
-        let mut cluster = Cluster::started(&Subject::etcd(), 3, &[]).await;
-        put(&mut cluster.client(0), "a", "1").await.unwrap();
-        for member in &mut cluster.members {
-            member.kill();
-            member.subject = Subject::kuorum();
-        }
-        let etcds = cluster.members[2].data_dir().join("member");
-        let database = etcds.join("snap").join("db");
-        let mut bytes = std::fs::read(&database).unwrap();
-        // The headers stay, so that the file still looks like a database.
-        bytes[8_192..].fill(0xff);
-        std::fs::write(&database, bytes).unwrap();
-        let before = files(&etcds);
-        cluster.members.iter_mut().for_each(Member::start);
-        let damaged = &mut cluster.members[2];
-        let status = damaged.exited_within(DONE_WITHIN).expect("it does not start");
-        assert!(!status.success() && damaged.log().contains("run `kuorum member rebuild`"), "{}", damaged.log_tail());
-        for member in &mut cluster.members[..2] {
-            member.ready().await;
-        }
-        rebuild(&cluster.members[2]);
-        cluster.members[2].start();
-        cluster.members[2].ready().await;
-        cluster.aligned().await;
-        assert_eq!(get(&mut cluster.client(2), "a", true).await.unwrap(), "1");
-        assert!(files(&etcds.join("before-takeover")) == before, "a file of etcd's has changed");
-    });
+#[tokio::test]
+async fn a_member_with_a_corrupt_etcd_gets_the_data_of_the_others() {
+    let mut cluster = Cluster::started(&Subject::etcd(), 3, &[]).await;
+    cluster.client(0).put("a", "1").await.unwrap();
+    for member in &mut cluster.members {
+        member.kill();
+        member.subject = Subject::kuorum();
+    }
+    let etcds = cluster.members[2].data_dir().join("member");
+    let database = etcds.join("snap").join("db");
+    let mut bytes = std::fs::read(&database).unwrap();
+    // The headers stay, so that the file still looks like a database.
+    bytes[8_192..].fill(0xff);
+    std::fs::write(&database, bytes).unwrap();
+    let before = files::contents(&etcds);
+    cluster.members.iter_mut().for_each(Member::start);
+    let corrupt = &mut cluster.members[2];
+    let status = corrupt.exited_within(DONE_WITHIN).expect("it does not start");
+    assert!(!status.success() && corrupt.log().contains("run `kuorum member rebuild`"), "{}", corrupt.log_tail());
+    for member in &mut cluster.members[..2] {
+        member.ready().await;
+    }
+    rebuild(&cluster.members[2]);
+    cluster.members[2].start_ready().await;
+    cluster.aligned().await;
+    assert_eq!(get(&mut cluster.client(2), "a", true).await.unwrap(), "1");
+    assert!(files::contents(&etcds.join("before-takeover")) == before, "a file of etcd's has changed");
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
+use kuorum_tests::{block_on, kv};
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The number of clients of each member.
@@ -18,8 +18,8 @@ const CLIENTS: usize = 8;
 /// The time between two puts of a client.
 const PACE: Duration = Duration::from_millis(20);
 /// A put without an answer within this time counts as an error. etcd's own clients wait for seven seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PREFIX: &str = "bystander/";
+const PUT_TIMEOUT: Duration = Duration::from_secs(10);
+const PREFIX: &str = "workloads/";
 /// The number of leases of each member's clients.
 const LEASES: i64 = 20;
 /// The TTL of each lease.
@@ -114,23 +114,20 @@ impl Seen {
 }
 
 /// The running clients, on a thread of their own.
-pub(crate) struct Bystanders {
+pub(crate) struct Workload {
     notes: Shared,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
-impl Bystanders {
-    pub(crate) fn start(endpoints: Vec<String>) -> Bystanders {
+impl Workload {
+    pub(crate) fn start(endpoints: Vec<String>) -> Workload {
         let (notes, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
         let thread = std::thread::spawn({
             let (notes, stop) = (notes.clone(), Arc::clone(&stop));
-            move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime.expect("the system gives a runtime").block_on(run(&endpoints, &notes, &stop));
-            }
+            move || block_on(run(&endpoints, &notes, &stop))
         });
-        Bystanders { notes, stop, thread }
+        Workload { notes, stop, thread }
     }
 
     /// The figures since the last call.
@@ -189,9 +186,7 @@ async fn put_steadily(client: Client, number: usize, watches: i64, notes: &Share
     while !stop.load(Ordering::Acquire) {
         pace.tick().await;
         let begun = now();
-        let put =
-            pb::PutRequest { key: format!("{PREFIX}{number}").into(), value: "steady".into(), ..Default::default() };
-        let answer = tokio::time::timeout(PATIENCE, kv.put(put)).await;
+        let answer = tokio::time::timeout(PUT_TIMEOUT, kv.put(kv::put(format!("{PREFIX}{number}"), "steady"))).await;
         let ended = now();
         let mut notes = notes.lock();
         match answer {
@@ -244,8 +239,7 @@ async fn watch(client: Client, notes: Shared, ready: tokio::sync::oneshot::Sende
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
     let range_end = format!("{}0", &PREFIX[..PREFIX.len() - 1]).into();
     let create = pb::WatchCreateRequest { key: PREFIX.into(), range_end, ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.send(request).await.expect("the receiver is here");
+    requests.send(kv::create_watch(create)).await.expect("the receiver is here");
     let mut watch = client.watch;
     let opened = watch.watch(ReceiverStream::new(receiver)).await;
     let mut responses = opened.expect("a watch is opened on a healthy member").into_inner();

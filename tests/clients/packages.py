@@ -31,16 +31,24 @@ def only(directory: Path, pattern: str) -> Path:
     return path
 
 
+def native() -> str:
+    return run("dpkg", "--print-architecture").strip()
+
+
 def build(packages: Path, umask: str = "022") -> None:
     script = WORKSPACE / "node/packaging/build.sh"
     run("sh", "-c", f'umask {umask} && GZIP_LEVEL=1 exec "$@"', "sh", script, os.environ["KUORUM_BIN"], packages)
 
 
-def unpack_image(packages: Path, bundle: Path) -> Path:
-    """Unpacks with umoci, which verifies every digest. Returns the root directory."""
+def unpack_image(packages: Path, bundle: Path, number: int = 0) -> Path:
+    """Unpacks one image of the index with umoci, which verifies every digest. Returns the root directory."""
     layout = bundle.with_suffix(".layout")
     layout.mkdir()
     run("tar", "-xf", only(packages, "*.oci.tar"), "-C", layout)
+    # umoci cannot choose an architecture.
+    (named,) = json.loads((layout / "index.json").read_text())["manifests"]
+    index = json.loads((layout / "blobs" / named["digest"].replace(":", "/")).read_text())
+    (layout / "index.json").write_text(json.dumps(index | {"manifests": [named | index["manifests"][number]]}))
     rootless = ["--rootless"] if os.getuid() else []
     run("umoci", "unpack", *rootless, "--image", f"{layout}:{run('umoci', 'list', '--layout', layout).strip()}", bundle)
     return bundle / "rootfs"
@@ -72,7 +80,7 @@ def check_put(command: list[str | Path], log: Path, data: Path) -> None:
 def check_tarball(packages: Path, scratch: Path) -> None:
     prefix = scratch / "prefix"
     prefix.mkdir()
-    run("tar", "-xf", only(packages, "*.tar.gz"), "-C", prefix, "--strip-components=1")
+    run("tar", "-xf", only(packages, f"*-{native()}.tar.gz"), "-C", prefix, "--strip-components=1")
     for name in ["man/man1/kuorum.1.gz", "bash-completion/completions/kuorum", "doc/kuorum/LICENSE"]:
         assert (prefix / "share" / name).stat().st_size > 0, name
     assert ".symtab" not in run("readelf", "--sections", prefix / "bin/kuorum")
@@ -80,7 +88,7 @@ def check_tarball(packages: Path, scratch: Path) -> None:
 
 
 def check_deb(packages: Path, scratch: Path) -> None:
-    root, deb = scratch / "deb", only(packages, "*.deb")
+    root, deb = scratch / "deb", only(packages, f"*_{native()}.deb")
     run("dpkg-deb", "--raw-extract", deb, root)
     run("md5sum", "--check", "DEBIAN/md5sums", cwd=root)
     assert "libc6 (>= " in run("dpkg-deb", "--field", deb, "Depends")

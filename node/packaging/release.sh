@@ -1,0 +1,119 @@
+#!/usr/bin/env bash
+# Usage: release.sh DIRECTORY
+#        release.sh --build amd64|arm64
+#
+# Makes the packages for distribution, on Debian on amd64. With --build it only builds one binary, and prints its path.
+# node/docs/installing.md lists the variables.
+set -euo pipefail
+shopt -s inherit_errexit
+
+# That of RHEL 8.
+readonly GLIBC=${GLIBC:-2.28}
+readonly PROFILE=${PROFILE:-dist}
+readonly -A TRIPLES=([amd64]=x86_64-unknown-linux-gnu [arm64]=aarch64-unknown-linux-gnu)
+
+fail() {
+  echo "make release: $*" >&2
+  exit 1
+}
+
+install_zig() {
+  [ -x "$tools/zig/bin/pip" ] || python3 -m venv "$tools/zig"
+  "$tools/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.17.1 >&2
+}
+
+install_crate() { # install_crate SUBCOMMAND VERSION FLAG...
+  [[ $(cargo "$1" --version 2>/dev/null) = *" $2" ]] || cargo install --locked --root "$tools/cargo" "cargo-$1@$2" "${@:3}"
+}
+
+build() ( # build ARCHITECTURE prints the path of the binary
+  local triple=${TRIPLES[$1]} changes
+  cd "$root"
+  changes=$(git status --porcelain)
+  [ -z "$changes" ] || fail "the tree has changes, and the binary would name a commit without them: commit them"
+  [ -d "$(rustc --print target-libdir --target "$triple")" ] || rustup target add "$triple" >&2
+  # jemalloc aborts if the kernel's pages are larger than those that it was built for. RHEL 8 has 64 KiB on arm64.
+  if [ "$1" = arm64 ]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi
+  RUSTFLAGS=$(printf -- '--remap-path-prefix=%s ' "$root=/kuorum" "$target=/target" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust") \
+    CFLAGS=-ffile-prefix-map=$cargo_home=/cargo CARGO_TARGET_DIR=$target \
+    cargo zigbuild --locked --profile "$PROFILE" -p kuorum --bin kuorum --target "$triple.$GLIBC" >&2
+  echo "$target/$triple/$PROFILE/kuorum"
+)
+
+check_binary() { # check_binary FILE MACHINE
+  local needed
+  [[ $(readelf --file-header "$1") = *"$2"* ]] || fail "$1 is no binary for $2"
+  needed=$({ echo "$GLIBC" && readelf --version-info "$1" | grep -oP 'GLIBC_\K[0-9.]+'; } | sort -V | tail -n 1)
+  [ "$needed" = "$GLIBC" ] || fail "$1 needs glibc $needed, and a release must run on $GLIBC"
+  llvm-strip -o "$work/stripped" "$1"
+  if grep -qF -e "$cargo_home/registry/" -e "$target/${TRIPLES[amd64]}" -e "$target/${TRIPLES[arm64]}" "$work/stripped"; then
+    fail "$1 has paths of this machine: build it with $0 --build"
+  fi
+}
+
+# The image's glibc for arm64. Debian's libc6-arm64-cross gets no security updates. Separate lists need no root.
+fetch_arm64_glibc() (
+  local apt=(apt-get -qq -o "Dir::State::Lists=$tools/apt" -o "Dir::Cache=$tools/apt" -o APT::Architecture=arm64 -o APT::Architectures=arm64)
+  mkdir -p "$tools/apt/partial" "$work/arm64/var/lib/dpkg"
+  cd "$work/arm64"
+  "${apt[@]}" update
+  "${apt[@]}" download libc6:arm64
+  dpkg-deb --extract libc6_*.deb .
+  [ -e lib ] || ln -s usr/lib lib
+  { dpkg-deb --field libc6_*.deb && echo 'Status: install ok installed'; } >var/lib/dpkg/status
+)
+
+# Works on a copy, since cargo-cyclonedx writes beside each manifest.
+describe_source() ( # describe_source COMMIT
+  mkdir "$work/source" "$work/notices"
+  git -C "$root" archive "$1" | tar -x -C "$work/source"
+  for workspace in plugins/admission-rules plugin-sdk/js/engine .; do
+    cd "$work/source/$workspace"
+    cargo fetch --quiet --locked
+    cargo about generate --config "$here/about.toml" --workspace --frozen --fail --format json --output-file /dev/null \
+      "${TRIPLES[@]/#/--target=}" --target=wasm32-unknown-unknown || fail "a crate has no licence that about.toml accepts"
+    SOURCE_DATE_EPOCH=$(git -C "$root" log -1 --format=%ct "$1") \
+      cargo cyclonedx -qq --format json --spec-version 1.5 --target all --override-filename bom
+  done
+  "$here/notices.py" "$tools"/zig/lib/python*/site-packages/ziglang "$work/notices"
+)
+
+here=$(dirname "$(realpath "$0")")
+root=$(realpath "$here/../..")
+target=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
+cargo_home=${CARGO_HOME:-$HOME/.cargo}
+tools=$target/tools
+export PATH=$tools/zig/bin:$tools/cargo/bin:$PATH
+
+if [[ $* =~ ^--build\ (amd64|arm64)$ ]]; then
+  install_zig
+  build "$2"
+  exit
+fi
+[[ $# = 1 && $1 != -* ]] || fail "usage: $0 DIRECTORY, or $0 --build amd64|arm64"
+[ "$(dpkg --print-architecture)" = amd64 ] || fail "a release is made on Debian on amd64"
+for tool in llvm-strip:llvm qemu-aarch64:qemu-user ${MINISIGN_KEY:+minisign:minisign}; do
+  command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing: install ${tool#*:}"
+done
+[[ -z ${MINISIGN_KEY:-} || -r $MINISIGN_KEY ]] || fail "the key $MINISIGN_KEY is not readable"
+[ -n "${DEBEMAIL:-$(git -C "$root" config user.email)}" ] || fail "the .deb needs a maintainer: set DEBFULLNAME and DEBEMAIL"
+install_zig
+install_crate about 0.9.3 --features cli
+install_crate cyclonedx 0.5.10
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+amd64=${AMD64_BIN:-$(build amd64)}
+check_binary "$amd64" X86-64
+arm64=${ARM64_BIN:-$(build arm64)}
+check_binary "$arm64" AArch64
+fetch_arm64_glibc
+report=$("$(realpath "$amd64")" --version | grep -v Arch)
+diff - <(qemu-aarch64 -L "$work/arm64" "$arm64" --version | grep -v Arch) <<<"$report" || fail "the binaries are not of one commit"
+describe_source "$(sed -n 's/^Git SHA: //p' <<<"$report")"
+NOTICES=$work/notices "$here/build.sh" "$amd64" "$1" "$arm64" "$work/arm64"
+if [ -n "${MINISIGN_KEY:-}" ]; then
+  minisign -S -s "$MINISIGN_KEY" -m "$1/SHA256SUMS"
+else
+  echo "SHA256SUMS is not signed: MINISIGN_KEY names no key" >&2
+fi

@@ -13,88 +13,6 @@ pub enum StreamingType {
     BidiStream,
 }
 
-/// A gRPC method that the server routes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[repr(u8)]
-pub enum Method {
-    Range,
-    Put,
-    Txn,
-    DeleteRange,
-    Compact,
-    RangeStream,
-    Watch,
-    LeaseGrant,
-    LeaseRevoke,
-    LeaseKeepAlive,
-    LeaseTimeToLive,
-    LeaseLeases,
-    MemberAdd,
-    MemberRemove,
-    MemberUpdate,
-    MemberList,
-    MemberPromote,
-    Alarm,
-    Status,
-    Defragment,
-    Hash,
-    HashKv,
-    Snapshot,
-    MoveLeader,
-    Downgrade,
-    AuthEnable,
-    AuthDisable,
-    AuthStatus,
-    Authenticate,
-    UserAdd,
-    UserGet,
-    UserList,
-    UserDelete,
-    UserChangePassword,
-    UserGrantRole,
-    UserRevokeRole,
-    RoleAdd,
-    RoleGet,
-    RoleList,
-    RoleDelete,
-    RoleGrantPermission,
-    RoleRevokePermission,
-    Campaign,
-    Proclaim,
-    Leader,
-    Observe,
-    Resign,
-    Lock,
-    Unlock,
-    HealthCheck,
-    HealthList,
-    HealthWatch,
-    PluginUpload,
-    PluginLoad,
-    PluginList,
-    PluginInspect,
-    PluginSetMode,
-    PluginRollback,
-    PluginRemove,
-    PluginTail,
-    PluginRecord,
-    PluginExport,
-    BackupTake,
-    BackupList,
-    QuotaSet,
-    QuotaShow,
-    UpgradeStatus,
-    UpgradeFinalize,
-    PluginDescribe,
-    KeysChildren,
-    KeysSearch,
-    KeysHistory,
-    MonitorStatus,
-    MonitorTop,
-    MonitorRefusals,
-    MonitorIdentity,
-}
-
 /// Who may call a method while authentication is enabled, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MethodAccess {
@@ -106,106 +24,106 @@ pub enum MethodAccess {
     Root,
 }
 
-/// One entry for each method, in the order of the enum.
-///
-/// Some methods that [`MethodAccess::Anyone`] may call are checked later. For KV, Keys, `Watch` and `LeaseKeepAlive`, the permissions
-/// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
-/// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
-const TABLE: [(Method, &str, StreamingType, MethodAccess); 76] = {
-    use Method::*;
-    use MethodAccess::{Anyone, Authenticated, Root};
-    use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
-    [
-        (Range, "/etcdserverpb.KV/Range", Unary, Anyone),
-        (Put, "/etcdserverpb.KV/Put", Unary, Anyone),
-        (Txn, "/etcdserverpb.KV/Txn", Unary, Anyone),
-        (DeleteRange, "/etcdserverpb.KV/DeleteRange", Unary, Anyone),
-        (Compact, "/etcdserverpb.KV/Compact", Unary, Root),
-        (RangeStream, "/etcdserverpb.KV/RangeStream", ServerStream, Anyone),
-        (Watch, "/etcdserverpb.Watch/Watch", BidiStream, Anyone),
-        (LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Unary, Authenticated),
-        (LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Unary, Authenticated),
-        (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BidiStream, Anyone),
-        (LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Unary, Authenticated),
-        (LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Unary, Authenticated),
-        (MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Unary, Root),
-        (MemberRemove, "/etcdserverpb.Cluster/MemberRemove", Unary, Root),
-        (MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", Unary, Root),
-        (MemberList, "/etcdserverpb.Cluster/MemberList", Unary, Authenticated),
-        (MemberPromote, "/etcdserverpb.Cluster/MemberPromote", Unary, Root),
-        (Alarm, "/etcdserverpb.Maintenance/Alarm", Unary, Authenticated),
-        (Status, "/etcdserverpb.Maintenance/Status", Unary, Authenticated),
-        (Defragment, "/etcdserverpb.Maintenance/Defragment", Unary, Root),
-        (Hash, "/etcdserverpb.Maintenance/Hash", Unary, Root),
-        (HashKv, "/etcdserverpb.Maintenance/HashKV", Unary, Root),
-        (Snapshot, "/etcdserverpb.Maintenance/Snapshot", ServerStream, Root),
-        (MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", Unary, Root),
-        (Downgrade, "/etcdserverpb.Maintenance/Downgrade", Unary, Root),
-        (AuthEnable, "/etcdserverpb.Auth/AuthEnable", Unary, Root),
-        (AuthDisable, "/etcdserverpb.Auth/AuthDisable", Unary, Root),
-        (AuthStatus, "/etcdserverpb.Auth/AuthStatus", Unary, Anyone),
-        (Authenticate, "/etcdserverpb.Auth/Authenticate", Unary, Anyone),
-        (UserAdd, "/etcdserverpb.Auth/UserAdd", Unary, Root),
-        (UserGet, "/etcdserverpb.Auth/UserGet", Unary, Anyone),
-        (UserList, "/etcdserverpb.Auth/UserList", Unary, Root),
-        (UserDelete, "/etcdserverpb.Auth/UserDelete", Unary, Root),
-        (UserChangePassword, "/etcdserverpb.Auth/UserChangePassword", Unary, Root),
-        (UserGrantRole, "/etcdserverpb.Auth/UserGrantRole", Unary, Root),
-        (UserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", Unary, Root),
-        (RoleAdd, "/etcdserverpb.Auth/RoleAdd", Unary, Root),
-        (RoleGet, "/etcdserverpb.Auth/RoleGet", Unary, Anyone),
-        (RoleList, "/etcdserverpb.Auth/RoleList", Unary, Root),
-        (RoleDelete, "/etcdserverpb.Auth/RoleDelete", Unary, Root),
-        (RoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", Unary, Root),
-        (RoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", Unary, Root),
-        (Campaign, "/v3electionpb.Election/Campaign", Unary, Anyone),
-        (Proclaim, "/v3electionpb.Election/Proclaim", Unary, Anyone),
-        (Leader, "/v3electionpb.Election/Leader", Unary, Anyone),
-        (Observe, "/v3electionpb.Election/Observe", ServerStream, Anyone),
-        (Resign, "/v3electionpb.Election/Resign", Unary, Anyone),
-        (Lock, "/v3lockpb.Lock/Lock", Unary, Anyone),
-        (Unlock, "/v3lockpb.Lock/Unlock", Unary, Anyone),
-        (HealthCheck, "/grpc.health.v1.Health/Check", Unary, Anyone),
-        (HealthList, "/grpc.health.v1.Health/List", Unary, Anyone),
-        (HealthWatch, "/grpc.health.v1.Health/Watch", ServerStream, Anyone),
-        (PluginUpload, "/kuorum.v1.Plugins/Upload", ClientStream, Root),
-        (PluginLoad, "/kuorum.v1.Plugins/Load", ServerStream, Root),
-        (PluginList, "/kuorum.v1.Plugins/List", Unary, Root),
-        (PluginInspect, "/kuorum.v1.Plugins/Inspect", Unary, Root),
-        (PluginSetMode, "/kuorum.v1.Plugins/SetMode", Unary, Root),
-        (PluginRollback, "/kuorum.v1.Plugins/Rollback", Unary, Root),
-        (PluginRemove, "/kuorum.v1.Plugins/Remove", Unary, Root),
-        (PluginTail, "/kuorum.v1.Plugins/Tail", ServerStream, Root),
-        (PluginRecord, "/kuorum.v1.Plugins/Record", ServerStream, Root),
-        (PluginExport, "/kuorum.v1.Plugins/Export", ServerStream, Root),
-        (BackupTake, "/kuorum.v1.Backups/Take", Unary, Root),
-        (BackupList, "/kuorum.v1.Backups/List", Unary, Root),
-        (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary, Root),
-        (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
-        (UpgradeStatus, "/kuorum.v1.Upgrade/Status", Unary, Root),
-        (UpgradeFinalize, "/kuorum.v1.Upgrade/Finalize", Unary, Root),
-        (PluginDescribe, "/kuorum.v1.Plugins/Describe", Unary, Root),
-        (KeysChildren, "/kuorum.v1.Keys/Children", Unary, Anyone),
-        (KeysSearch, "/kuorum.v1.Keys/Search", Unary, Anyone),
-        (KeysHistory, "/kuorum.v1.Keys/History", Unary, Anyone),
-        (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Root),
-        (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
-        (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
-        (MonitorIdentity, "/kuorum.v1.Monitor/Identity", Unary, Anyone),
-    ]
-};
+/// Declares the enum and its table from one list.
+macro_rules! methods {
+    ($(($method:ident, $path:literal, $kind:ident, $access:ident),)*) => {
+        /// A gRPC method that the server routes.
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+        #[repr(u8)]
+        pub enum Method { $($method,)* }
+
+        impl Method {
+            pub const ALL: [Self; TABLE.len()] = [$(Self::$method,)*];
+        }
+
+        const TABLE: &[(Method, &str, StreamingType, MethodAccess)] =
+            &[$((Method::$method, $path, StreamingType::$kind, MethodAccess::$access),)*];
+    };
+}
+
+// Some methods that anyone may call are checked later. For KV, Keys, `Watch` and `LeaseKeepAlive`, the permissions
+// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
+// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
+methods! {
+    (Range, "/etcdserverpb.KV/Range", Unary, Anyone),
+    (Put, "/etcdserverpb.KV/Put", Unary, Anyone),
+    (Txn, "/etcdserverpb.KV/Txn", Unary, Anyone),
+    (DeleteRange, "/etcdserverpb.KV/DeleteRange", Unary, Anyone),
+    (Compact, "/etcdserverpb.KV/Compact", Unary, Root),
+    (RangeStream, "/etcdserverpb.KV/RangeStream", ServerStream, Anyone),
+    (Watch, "/etcdserverpb.Watch/Watch", BidiStream, Anyone),
+    (LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Unary, Authenticated),
+    (LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Unary, Authenticated),
+    (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BidiStream, Anyone),
+    (LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Unary, Authenticated),
+    (LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Unary, Authenticated),
+    (MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Unary, Root),
+    (MemberRemove, "/etcdserverpb.Cluster/MemberRemove", Unary, Root),
+    (MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", Unary, Root),
+    (MemberList, "/etcdserverpb.Cluster/MemberList", Unary, Authenticated),
+    (MemberPromote, "/etcdserverpb.Cluster/MemberPromote", Unary, Root),
+    (Alarm, "/etcdserverpb.Maintenance/Alarm", Unary, Authenticated),
+    (Status, "/etcdserverpb.Maintenance/Status", Unary, Authenticated),
+    (Defragment, "/etcdserverpb.Maintenance/Defragment", Unary, Root),
+    (Hash, "/etcdserverpb.Maintenance/Hash", Unary, Root),
+    (HashKv, "/etcdserverpb.Maintenance/HashKV", Unary, Root),
+    (Snapshot, "/etcdserverpb.Maintenance/Snapshot", ServerStream, Root),
+    (MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", Unary, Root),
+    (Downgrade, "/etcdserverpb.Maintenance/Downgrade", Unary, Root),
+    (AuthEnable, "/etcdserverpb.Auth/AuthEnable", Unary, Root),
+    (AuthDisable, "/etcdserverpb.Auth/AuthDisable", Unary, Root),
+    (AuthStatus, "/etcdserverpb.Auth/AuthStatus", Unary, Anyone),
+    (Authenticate, "/etcdserverpb.Auth/Authenticate", Unary, Anyone),
+    (UserAdd, "/etcdserverpb.Auth/UserAdd", Unary, Root),
+    (UserGet, "/etcdserverpb.Auth/UserGet", Unary, Anyone),
+    (UserList, "/etcdserverpb.Auth/UserList", Unary, Root),
+    (UserDelete, "/etcdserverpb.Auth/UserDelete", Unary, Root),
+    (UserChangePassword, "/etcdserverpb.Auth/UserChangePassword", Unary, Root),
+    (UserGrantRole, "/etcdserverpb.Auth/UserGrantRole", Unary, Root),
+    (UserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", Unary, Root),
+    (RoleAdd, "/etcdserverpb.Auth/RoleAdd", Unary, Root),
+    (RoleGet, "/etcdserverpb.Auth/RoleGet", Unary, Anyone),
+    (RoleList, "/etcdserverpb.Auth/RoleList", Unary, Root),
+    (RoleDelete, "/etcdserverpb.Auth/RoleDelete", Unary, Root),
+    (RoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", Unary, Root),
+    (RoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", Unary, Root),
+    (Campaign, "/v3electionpb.Election/Campaign", Unary, Anyone),
+    (Proclaim, "/v3electionpb.Election/Proclaim", Unary, Anyone),
+    (Leader, "/v3electionpb.Election/Leader", Unary, Anyone),
+    (Observe, "/v3electionpb.Election/Observe", ServerStream, Anyone),
+    (Resign, "/v3electionpb.Election/Resign", Unary, Anyone),
+    (Lock, "/v3lockpb.Lock/Lock", Unary, Anyone),
+    (Unlock, "/v3lockpb.Lock/Unlock", Unary, Anyone),
+    (HealthCheck, "/grpc.health.v1.Health/Check", Unary, Anyone),
+    (HealthList, "/grpc.health.v1.Health/List", Unary, Anyone),
+    (HealthWatch, "/grpc.health.v1.Health/Watch", ServerStream, Anyone),
+    (PluginUpload, "/kuorum.v1.Plugins/Upload", ClientStream, Root),
+    (PluginLoad, "/kuorum.v1.Plugins/Load", ServerStream, Root),
+    (PluginList, "/kuorum.v1.Plugins/List", Unary, Root),
+    (PluginInspect, "/kuorum.v1.Plugins/Inspect", Unary, Root),
+    (PluginSetMode, "/kuorum.v1.Plugins/SetMode", Unary, Root),
+    (PluginRollback, "/kuorum.v1.Plugins/Rollback", Unary, Root),
+    (PluginRemove, "/kuorum.v1.Plugins/Remove", Unary, Root),
+    (PluginTail, "/kuorum.v1.Plugins/Tail", ServerStream, Root),
+    (PluginRecord, "/kuorum.v1.Plugins/Record", ServerStream, Root),
+    (PluginExport, "/kuorum.v1.Plugins/Export", ServerStream, Root),
+    (BackupTake, "/kuorum.v1.Backups/Take", Unary, Root),
+    (BackupList, "/kuorum.v1.Backups/List", Unary, Root),
+    (QuotaSet, "/kuorum.v1.Plugins/SetQuota", Unary, Root),
+    (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
+    (UpgradeStatus, "/kuorum.v1.Upgrade/Status", Unary, Root),
+    (UpgradeFinalize, "/kuorum.v1.Upgrade/Finalize", Unary, Root),
+    (PluginDescribe, "/kuorum.v1.Plugins/Describe", Unary, Root),
+    (KeysChildren, "/kuorum.v1.Keys/Children", Unary, Anyone),
+    (KeysSearch, "/kuorum.v1.Keys/Search", Unary, Anyone),
+    (KeysHistory, "/kuorum.v1.Keys/History", Unary, Anyone),
+    (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Root),
+    (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
+    (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
+    (MonitorIdentity, "/kuorum.v1.Monitor/Identity", Unary, Anyone),
+}
 
 impl Method {
-    pub const ALL: [Self; TABLE.len()] = {
-        let mut all = [Self::Range; TABLE.len()];
-        let mut number = 0;
-        while number < TABLE.len() {
-            all[number] = TABLE[number].0;
-            number += 1;
-        }
-        all
-    };
-
     /// The method with this path.
     // A linear scan is enough: most entries differ in length, and the most frequent methods come first.
     pub fn from_path(path: &str) -> Result<Self, UnknownMethod> {
@@ -304,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_table_is_in_the_order_of_the_enum() {
-        for (number, (method, path, kind, access)) in TABLE.into_iter().enumerate() {
+        for (number, (method, path, kind, access)) in TABLE.iter().copied().enumerate() {
             assert_eq!(method.index(), number, "{path}");
             assert_eq!((method.kind(), method.access()), (kind, access));
             assert_eq!(Method::from_path(path), Ok(method));

@@ -158,8 +158,6 @@ impl Metrics {
         let recorder = registrar::recorder();
         let handle = recorder.handle();
         let registrar = Registrar::new(recorder);
-        PeerMetrics::describe(&registrar);
-        PluginMetrics::describe(&registrar);
         Self {
             server: ServerMetrics::register(&registrar),
             mvcc: MvccMetrics::register(&registrar),
@@ -202,7 +200,8 @@ impl Metrics {
     /// number of versions.
     pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
         let labels = [("type", kind), ("client_api_version", version)];
-        self.registrar.per_worker(self.registrar.labelled_counter("etcd_server_client_requests_total", labels))
+        let requests = ("etcd_server_client_requests_total", "Requests by the API version the client states.");
+        self.registrar.per_worker(self.registrar.labelled_counter(requests, labels))
     }
 
     /// Records a change of the cluster version.
@@ -263,8 +262,8 @@ impl Metrics {
     /// Counts a learner promotion that this leader refused. The set of reasons is small.
     pub fn count_learner_refused(&self, reason: &str) {
         let name = "etcd_server_learner_promote_failures";
-        self.registrar.describe_counter(name, "Learner promotions that this member refused as the leader.");
-        self.registrar.labelled_counter(name, [("Reason", reason)]).increment(1);
+        let help = "Learner promotions that this member refused as the leader.";
+        self.registrar.labelled_counter((name, help), [("Reason", reason)]).increment(1);
     }
 
     pub fn set_feature_gate(&self, name: &str, stage: &str, is_on: bool) {
@@ -286,7 +285,7 @@ impl Metrics {
         exported.extend(raised);
     }
 
-    /// The counter of calls missing from the audit log. The first loss registers it.
+    /// The counter of calls missing from the audit log. The first call registers it.
     pub fn audit_lines_lost(&self) -> &Counter {
         let help = "Calls missing from the audit log because it could not be written in time.";
         self.audit_lines_lost.get_or_init(|| self.registrar.counter("kuorum_audit_lines_lost_total", help))
@@ -350,7 +349,8 @@ impl Metrics {
             self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", endpoint), ("name", check)]);
         latest.set(if passed { 1.0 } else { 0.0 });
         let labels = [("type", endpoint), ("name", check), ("status", if passed { "success" } else { "error" })];
-        self.registrar.labelled_counter("etcd_server_healthchecks_total", labels).increment(1);
+        let help = "Health checks by endpoint, check and outcome.";
+        self.registrar.labelled_counter(("etcd_server_healthchecks_total", help), labels).increment(1);
     }
 
     /// Renders all metrics, including the process metrics, in Prometheus' text format.

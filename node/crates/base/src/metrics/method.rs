@@ -40,10 +40,6 @@ struct MethodSeries {
 
 impl MethodCounts {
     pub(super) fn register(r: &Registrar, extensive: bool) -> Self {
-        r.describe_counter("grpc_server_started_total", "RPCs started.");
-        r.describe_counter("grpc_server_msg_received_total", "Messages received from clients.");
-        r.describe_counter("grpc_server_msg_sent_total", "Messages sent to clients.");
-        r.describe_counter("grpc_server_handled_total", "RPCs completed, by status code.");
         Self(Method::ALL.iter().map(|method| MethodSeries::register(r, *method, extensive)).collect())
     }
 
@@ -85,12 +81,16 @@ impl MethodSeries {
         let labels = [("grpc_type", kind), ("grpc_service", method.service()), ("grpc_method", method.name())];
         let [kind, service, name] = labels;
         Self {
-            started: r.per_worker(r.labelled_counter("grpc_server_started_total", labels)),
-            received: r.per_worker(r.labelled_counter("grpc_server_msg_received_total", labels)),
-            sent: r.per_worker(r.labelled_counter("grpc_server_msg_sent_total", labels)),
+            started: r.per_worker(r.labelled_counter(("grpc_server_started_total", "RPCs started."), labels)),
+            received: r.per_worker(
+                r.labelled_counter(("grpc_server_msg_received_total", "Messages received from clients."), labels),
+            ),
+            sent: r.per_worker(r.labelled_counter(("grpc_server_msg_sent_total", "Messages sent to clients."), labels)),
             handled: CODES.map(|code| {
-                let counter =
-                    r.labelled_counter("grpc_server_handled_total", [kind, service, name, ("grpc_code", code)]);
+                let counter = r.labelled_counter(
+                    ("grpc_server_handled_total", "RPCs completed, by status code."),
+                    [kind, service, name, ("grpc_code", code)],
+                );
                 if code == CODES[0] { r.per_worker(counter) } else { counter }
             }),
             seconds: extensive.then(|| {

@@ -2,15 +2,18 @@
 
 use ::metrics::{Counter, Gauge, Histogram};
 
-use super::registrar::Registrar;
+use super::registrar::{Described, Registrar};
 use crate::clock::Stopwatch;
 
-const SENT: &str = "etcd_network_peer_sent_bytes_total";
-const SENT_FAILURES: &str = "etcd_network_peer_sent_failures_total";
-const RECEIVED: &str = "etcd_network_peer_received_bytes_total";
-const RECEIVED_FAILURES: &str = "etcd_network_peer_received_failures_total";
-pub(super) const KNOWN: (&str, &str) = ("etcd_network_known_peers", "1 for each member, including this one.");
-const DISCONNECTED: &str = "etcd_network_disconnected_peers_total";
+const SENT: Described = ("etcd_network_peer_sent_bytes_total", "Bytes sent to the peer.");
+const SENT_FAILURES: Described =
+    ("etcd_network_peer_sent_failures_total", "Messages to the peer that were dropped before they were sent.");
+const RECEIVED: Described = ("etcd_network_peer_received_bytes_total", "Bytes received from the peer.");
+const RECEIVED_FAILURES: Described =
+    ("etcd_network_peer_received_failures_total", "Connections from the peer that ended with an error.");
+pub(super) const KNOWN: Described = ("etcd_network_known_peers", "1 for each member, including this one.");
+const DISCONNECTED: Described =
+    ("etcd_network_disconnected_peers_total", "How often the connection to the peer was lost.");
 
 /// Metrics of the connections to one peer.
 #[derive(Clone)]
@@ -26,14 +29,6 @@ pub struct PeerMetrics {
 }
 
 impl PeerMetrics {
-    pub(super) fn describe(r: &Registrar) {
-        r.describe_counter(SENT, "Bytes sent to the peer.");
-        r.describe_counter(SENT_FAILURES, "Messages to the peer that were dropped before they were sent.");
-        r.describe_counter(RECEIVED, "Bytes received from the peer.");
-        r.describe_counter(RECEIVED_FAILURES, "Connections from the peer that ended with an error.");
-        r.describe_counter(DISCONNECTED, "How often the connection to the peer was lost.");
-    }
-
     /// Registers the series of one peer. `local` and `remote` are member ids in hexadecimal.
     pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> Self {
         let (to, both) = ([("To", remote)], [("Local", local), ("Remote", remote)]);
@@ -86,11 +81,9 @@ impl TransferMetrics {
             ],
         };
         let member = [(if direction == TransferDirection::Outgoing { "To" } else { "From" }, remote)];
-        r.describe_counter(successes, "Raft snapshot transfers that completed.");
-        r.describe_counter(failures, "Raft snapshot transfers that failed.");
         Self {
-            successes: r.labelled_counter(successes, member),
-            failures: r.labelled_counter(failures, member),
+            successes: r.labelled_counter((successes, "Raft snapshot transfers that completed."), member),
+            failures: r.labelled_counter((failures, "Raft snapshot transfers that failed."), member),
             in_flight: r.labelled_gauge(in_flight, "Raft snapshot transfers in progress.", member),
             seconds: r.labelled_histogram(seconds, "Duration of completed Raft snapshot transfers.", member),
         }

@@ -6,20 +6,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use ::metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 
-use super::registrar::Registrar;
+use super::registrar::{Described, Registrar};
 
-const CALLS: &str = "plugin_calls_total";
-const VERDICTS: &str = "plugin_verdicts_total";
-const SHADOW_DIFFERS: &str = "plugin_shadow_differs_total";
-const UNCHECKED: &str = "plugin_unjudged_requests_total";
-const TRAPS: &str = "plugin_traps_total";
-const TIMEOUTS: &str = "plugin_timeouts_total";
-const FAILURES: &str = "plugin_failures_total";
-const LINES_DROPPED: &str = "plugin_log_lines_dropped_total";
-const PLANS: &str = "plugin_plans_total";
-const DEFRAGMENTS: &str = "plugin_defragments_total";
-pub(super) const QUOTA_DECISIONS: &str = "plugin_quota_decisions_total";
-const SERIES_REFUSED: &str = "plugin_user_series_refused_total";
+const CALLS: Described = ("plugin_calls_total", "Calls to the plugin.");
+const VERDICTS: Described = ("plugin_verdicts_total", "The plugin's verdicts on requests.");
+const SHADOW_DIFFERS: Described =
+    ("plugin_shadow_differs_total", "Verdicts in shadow mode that differ from the request's real outcome.");
+const UNCHECKED: Described =
+    ("plugin_unjudged_requests_total", "Requests that the plugin should have checked but did not.");
+const TRAPS: Described = ("plugin_traps_total", "Calls that trapped, including those that ran out of fuel or time.");
+const TIMEOUTS: Described = ("plugin_timeouts_total", "Calls that ran out of fuel or time.");
+const FAILURES: Described = ("plugin_failures_total", "Calls in which the plugin returned an error.");
+const LINES_DROPPED: Described =
+    ("plugin_log_lines_dropped_total", "Log lines of the plugin that the rate limit dropped.");
+const PLANS: Described = ("plugin_plans_total", "The plugin's compaction plans, by outcome.");
+const DEFRAGMENTS: Described = ("plugin_defragments_total", "Defragmentations of members that the plugin requested.");
+pub(super) const QUOTA_DECISIONS: Described =
+    ("plugin_quota_decisions_total", "The plugin's quota decisions, by the alarm that it chose.");
+const SERIES_REFUSED: Described =
+    ("plugin_user_series_refused_total", "Refused updates of the plugin's custom metrics.");
 
 /// The most plugin names that get their own series. The bound covers the life of the process, because a series can't be
 /// removed.
@@ -45,10 +50,8 @@ pub struct PolicyMetrics {
 
 impl PolicyMetrics {
     pub(super) fn register(r: &Registrar) -> Self {
-        const RECHECKED: &str = "plugin_judged_again_total";
         let help = "Admission checks repeated because the policy epoch or the read set changed before apply.";
-        r.describe_counter(RECHECKED, help);
-        let rechecked = |cause| r.labelled_counter(RECHECKED, [("cause", cause)]);
+        let rechecked = |cause| r.labelled_counter(("plugin_judged_again_total", help), [("cause", cause)]);
         Self {
             epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is active on this member."),
             stale_epochs: rechecked("policy-epoch"),
@@ -148,21 +151,6 @@ pub struct VerdictCounters {
 }
 
 impl PluginMetrics {
-    pub(super) fn describe(r: &Registrar) {
-        r.describe_counter(CALLS, "Calls to the plugin.");
-        r.describe_counter(VERDICTS, "The plugin's verdicts on requests.");
-        r.describe_counter(SHADOW_DIFFERS, "Verdicts in shadow mode that differ from the request's real outcome.");
-        r.describe_counter(UNCHECKED, "Requests that the plugin should have checked but did not.");
-        r.describe_counter(TRAPS, "Calls that trapped, including those that ran out of fuel or time.");
-        r.describe_counter(TIMEOUTS, "Calls that ran out of fuel or time.");
-        r.describe_counter(FAILURES, "Calls in which the plugin returned an error.");
-        r.describe_counter(PLANS, "The plugin's compaction plans, by outcome.");
-        r.describe_counter(DEFRAGMENTS, "Defragmentations of members that the plugin requested.");
-        r.describe_counter(QUOTA_DECISIONS, "The plugin's quota decisions, by the alarm that it chose.");
-        r.describe_counter(LINES_DROPPED, "Log lines of the plugin that the rate limit dropped.");
-        r.describe_counter(SERIES_REFUSED, "Refused updates of the plugin's custom metrics.");
-    }
-
     pub(super) fn register(r: &Registrar, plugin: &str) -> Self {
         let with = |name, label, value| r.labelled_counter(name, [("plugin", plugin), (label, value)]);
         let seconds = |kind| {

@@ -59,6 +59,9 @@ pub(super) fn doubled(first: f64, step: i32) -> f64 {
     format!("{:.4}", first * 2_f64.powi(step)).parse().expect("a formatted float is a float")
 }
 
+/// The name and the help text of a metric.
+pub(super) type Described = (&'static str, &'static str);
+
 const METADATA: Metadata<'static> = Metadata::new("kuorum", Level::INFO, None);
 
 pub(super) struct Registrar {
@@ -84,8 +87,7 @@ impl Registrar {
     }
 
     pub(super) fn counter(&self, name: &'static str, help: &'static str) -> Counter {
-        self.describe_counter(name, help);
-        self.recorder.register_counter(&Key::from_static_name(name), &METADATA)
+        self.labelled_counter((name, help), [])
     }
 
     pub(super) fn gauge(&self, name: &'static str, help: &'static str) -> Gauge {
@@ -99,11 +101,16 @@ impl Registrar {
         self.labelled_histogram(name, help, [("", ""); 0])
     }
 
-    pub(super) fn describe_counter(&self, name: &'static str, help: &'static str) {
-        self.recorder.describe_counter(name.into(), None, help.into());
+    pub(super) fn per_worker_counter(&self, name: &'static str, help: &'static str) -> Counter {
+        self.per_worker(self.counter(name, help))
     }
 
-    pub(super) fn labelled_counter<const N: usize>(&self, name: &'static str, labels: [(&str, &str); N]) -> Counter {
+    pub(super) fn labelled_counter<const N: usize>(
+        &self,
+        (name, help): Described,
+        labels: [(&str, &str); N],
+    ) -> Counter {
+        self.recorder.describe_counter(name.into(), None, help.into());
         self.recorder.register_counter(&key(name, labels), &METADATA)
     }
 

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use kuorum_api::{http, rpc};
 use kuorum_backup::{backup, snapshot};
+use kuorum_net::tls;
 use kuorum_raft::transport::frame::FrameKind;
 use kuorum_raft::{consensus, snapshot_transfer, transport};
 use kuorum_state::command;
@@ -20,7 +21,8 @@ struct Target {
     check: fn(&[u8]) -> bool,
 }
 
-const TARGETS: [Target; 7] = [
+const TARGETS: [Target; 8] = [
+    Target { name: "certificates", seeds: tls::fuzz::seeds, check: tls::fuzz::check },
     Target { name: "wal", seeds: wal::fuzz::seeds, check: wal::fuzz::check },
     Target { name: "bbolt", seeds: snapshot::fuzz::seeds, check: snapshot::fuzz::check },
     Target { name: "peer_frames", seeds: peer_seeds, check: check_peer_frames },

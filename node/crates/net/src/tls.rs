@@ -24,6 +24,8 @@ mod chain;
 mod crl;
 mod extensions;
 mod files;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 mod keys;
 mod names;
 mod pem;

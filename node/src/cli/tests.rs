@@ -1,5 +1,6 @@
 //! Tests of the whole command tree: spellings, usage errors, and the generated documents.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStringExt as _;
@@ -177,7 +178,7 @@ fn the_reference_page_is_current() {
         .to_owned();
     let mut tree = syntax::tree();
     tree.build();
-    describe(&mut tree, &mut page);
+    describe(&mut tree, &mut page, &mut BTreeMap::new());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/cli.md");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
         std::fs::write(&path, &page).unwrap();
@@ -185,8 +186,8 @@ fn the_reference_page_is_current() {
     assert!(std::fs::read_to_string(path).unwrap() == page, "cli.md is stale: rerun with UPDATE_GOLDENFILES=1");
 }
 
-/// Appends a command and its subcommands as Markdown.
-fn describe(command: &mut Command, page: &mut String) {
+/// Appends a command and its subcommands as Markdown. `shown` has the first command with each group of flags.
+fn describe(command: &mut Command, page: &mut String, shown: &mut BTreeMap<String, String>) {
     let usage = command.render_usage().to_string().replace("Usage: ", "");
     let name = command.get_bin_name().unwrap_or("kuorum").to_owned();
     let level = "#".repeat(name.split(' ').count().max(2));
@@ -215,7 +216,13 @@ fn describe(command: &mut Command, page: &mut String) {
         writeln!(tables[index].1, "| {short}`{argument}` | {text} |").unwrap();
     }
     for (heading, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {
-        write!(page, "\n| {heading} | Description |\n|---|---|\n{rows}").unwrap();
+        let first = shown.entry(rows.clone()).or_insert_with(|| name.clone());
+        if *first == name || heading == "Argument" {
+            write!(page, "\n| {heading} | Description |\n|---|---|\n{rows}").unwrap();
+        } else {
+            let group = heading.split(" (").next().unwrap();
+            writeln!(page, "\n{group}: as for [`{first}`](#{}).", first.replace(' ', "-")).unwrap();
+        }
     }
-    command.get_subcommands_mut().for_each(|subcommand| describe(subcommand, page));
+    command.get_subcommands_mut().for_each(|subcommand| describe(subcommand, page, shown));
 }

@@ -45,6 +45,8 @@ const MEMORY_DIVISOR: u64 = 2;
 /// The CPU time limit: a base, plus an amount per MiB of the file. An interpreter or a program in Go takes up to 5 s per MiB.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 12;
+/// Unoptimized, Cranelift needs this much longer.
+const CPU_FACTOR: u64 = if cfg!(slow_compiler) { 10 } else { 1 };
 /// The SCHED_IDLE attempt may last for the CPU time limit divided by this. That is three seconds for a small component.
 const IDLE_DIVISOR: u64 = 3;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -226,7 +228,7 @@ pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
         let mut file = Vec::new();
         let read = io::stdin().lock().take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file);
         read.map_err(|error| error.to_string())?;
-        limit(Resource::Cpu, cpu_seconds(file.len())).map_err(|error| error.to_string())?;
+        limit(Resource::Cpu, CPU_FACTOR * cpu_seconds(file.len())).map_err(|error| error.to_string())?;
         let code = compile_file(&file)?;
         io::stdout().lock().write_all(&code).map_err(|error| error.to_string())
     });

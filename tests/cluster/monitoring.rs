@@ -72,6 +72,21 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
 }
 
 #[tokio::test]
+async fn status_sees_a_split_brain_from_the_forced_side() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.members[follower].kill();
+    cluster.members[follower].flags.push("--force-new-cluster".to_owned());
+    cluster.members[follower].start_ready().await;
+    let endpoints = [follower, leader].map(|member| cluster.members[member].endpoint()).join(",");
+    let is_seen = || {
+        let printed = run_with(&[], &["status", "--endpoints", &endpoints]);
+        printed.code == 1 && printed.out.contains("both sides take writes")
+    };
+    kuorum_tests::eventually!(is_seen(), "the status does not name the other side");
+}
+
+#[tokio::test]
 async fn status_looks_at_the_backup_target() {
     let target = tempfile::tempdir().unwrap();
     let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", target.path().display())]).await;

@@ -16,6 +16,8 @@ use crate::client::race::{Candidate, race};
 
 /// The time after which the wait for a first answer is explained.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// The wait for a named endpoint that no member advertises. It may itself wait a second for its peers.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct View {
     status: ClusterStatusResponse,
@@ -66,9 +68,33 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<(ClusterStatusR
         .answers
         .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|it| it.is_reachable).count()));
     let (unknown, mut status) = (finish.failures.clone(), finish.first()?.status);
+    if let Some(problem) = split_brain(members, &status).await {
+        status.health = problem.severity;
+        status.problems.insert(0, problem);
+    }
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     status.problems.iter_mut().for_each(|problem| problem.advice = for_this_shell(&problem.advice, members, is_set));
     Ok((status, unknown))
+}
+
+/// Finds a named endpoint that serves under this cluster's ID, but is no member. Only a client can see both sides.
+async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse) -> Option<Problem> {
+    let is_listed = |url: &String| status.members.iter().any(|member| member.client_urls.contains(url));
+    let unlisted = members.endpoints.iter().filter(|url| members.endpoints.len() > 1 && !is_listed(url));
+    let views = unlisted.map(async |url| {
+        let other = tokio::time::timeout(UNLISTED_TIMEOUT, ask(members, url)).await.ok()?.ok()?;
+        let leader = other.members.iter().find(|member| member.is_leader && member.is_reachable)?.id;
+        (other.cluster_id == status.cluster_id && status.members.iter().all(|member| member.id != leader))
+            .then_some(url)
+    });
+    let url = futures::future::join_all(views).await.into_iter().flatten().next()?;
+    Some(Problem {
+        severity: Severity::Critical.into(),
+        code: "split-brain".to_owned(),
+        member: String::new(),
+        text: format!("{url} has the same cluster ID, but other members and another leader: both sides take writes"),
+        advice: "save a snapshot of each side, then stop the side that was started with --force-new-cluster".to_owned(),
+    })
 }
 
 async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusResponse> {

@@ -71,6 +71,22 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0}
             exp_annotations: {summary: "m0 will soon refuse writes: compact, defragment, or raise the quota"}
+  - name: backups without a verification, and the first lost audit lines
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_timestamp_seconds{state="whole", instance="m0"}', values: 200000x400}
+      - {series: 'kuorum_backup_timestamp_seconds{state="verified", instance="m0"}', values: 0x400}
+      - {series: 'kuorum_audit_lines_lost_total{instance="m0"}', values: 0 7x400}
+    alert_rule_test:
+      - alertname: KuorumBackupsUnverified
+        eval_time: 390m
+        exp_alerts:
+          - exp_annotations: {summary: "Two days of backups are not verified: the members' logs tell why"}
+      - alertname: KuorumAuditLinesLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {instance: m0}
+            exp_annotations: {summary: "The audit log of m0 has lost lines: check its disk"}
   - name: backups that fail
     interval: 1m
     input_series:

@@ -52,6 +52,15 @@ groups:
         for: 15m
         annotations:
           summary: "The newest backup is older than two days"
+      - alert: KuorumBackupsUnverified
+        expr: max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="whole"}) - max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="verified"}) > 172800
+        for: 6h
+        annotations:
+          summary: "Two days of backups are not verified: the members' logs tell why"
+      - alert: KuorumAuditLinesLost
+        expr: increase(kuorum_audit_lines_lost_total[1h]) > 0
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} has lost lines: check its disk"
       - alert: KuorumBackupTargetLost
         expr: kuorum_backup_target_lost == 1 or ignoring (code) kuorum_problem{code="backup-lost"} > 1
         annotations:

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,6 +38,12 @@ impl AuditOutput {
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        // Lines in a deleted file would be lost unnoticed.
+        if let Self::File(path, file) = self
+            && file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+        {
+            *self = Self::open(Some(path.clone()))?;
+        }
         match self {
             Self::Stdout => {
                 let mut stdout = io::stdout().lock();
@@ -125,5 +131,19 @@ impl AuditWriter {
         if !std::mem::replace(&mut self.is_broken, true) {
             error!(message, error = error.to_string());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deleted_file_is_created_again() {
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let mut output = AuditOutput::open(Some(path.to_path_buf())).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        output.write(b"line").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"line");
     }
 }

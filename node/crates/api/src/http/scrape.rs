@@ -64,6 +64,8 @@ fn sample(node: &Node) {
         Some((MemberId(raised.member_id).to_string(), alarm.as_str_name()))
     });
     metrics.set_alarms(named.collect());
+    // An alert sees the first loss only if the zero was exported.
+    metrics.audit_lines_lost().increment(0);
     let client_buffer = metrics.client_buffer();
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);

@@ -11,10 +11,10 @@ use tonic::{Code, Response, Status};
 
 use super::UsageError;
 use super::usage::redact;
-use crate::client::block_on;
 use crate::client::connection::{ClusterEndpoints, MemberConnection};
 use crate::client::tls::ClientTls;
 use crate::client::units::seconds;
+use crate::client::{block_on, output};
 
 #[derive(Args, Debug)]
 pub(super) struct TlsFlags {
@@ -59,6 +59,9 @@ pub(super) const CONNECTION_HEADING: &str = "Connection (with authentication on,
 /// The value of `--endpoints`, or its default.
 pub(super) fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
+    if named.is_none() && std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(|value| !value.ends_with("127.0.0.1:2379")) {
+        output::say("warning: ETCDCTL_ENDPOINTS does not apply, so this goes to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
+    }
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
 }
 

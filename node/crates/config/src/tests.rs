@@ -690,3 +690,13 @@ fn following_is_asked_for_beside_the_config_file_of_etcd() {
     assert_eq!(served(&["--config-file", path], &[]).0.member.follow_etcd, None);
     assert!(run(&["--follow-only"], &[]).is_err());
 }
+
+#[test]
+fn settings_that_are_seldom_meant_get_a_warning() {
+    for flag in ["--unsafe-no-fsync", "--auto-compaction-mode=revision", "--auto-compaction-retention=10000"] {
+        let Ok(Command::Serve(_, warnings)) = crate::parse([flag.into()].into_iter(), std::iter::empty()) else {
+            panic!("{flag}")
+        };
+        assert!(warnings.iter().any(|warning| warning.message.contains(flag.split('=').next().unwrap())), "{flag}");
+    }
+}

@@ -51,6 +51,7 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config> {
     let auth = auth::auth(settings)?;
     let audit = audit::audit(settings)?;
     let member = member(settings)?;
+    warn_of_slips(settings, &member, &compaction);
     let tls = security::security(settings, &member.data_dir, &listen)?;
     Ok(Config {
         member,
@@ -305,6 +306,23 @@ fn raft(settings: &Settings) -> Result<RaftConfig> {
         snapshot_entries: or_default("snapshot-count", 10_000),
         catch_up_entries: or_default("snapshot-catchup-entries", 5_000),
     })
+}
+
+/// Warns of settings that etcd accepts, and that are seldom meant.
+fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &CompactionConfig) {
+    if !member.fsync {
+        settings.warn("with --unsafe-no-fsync, a crash of the machine loses acknowledged writes", Vec::new());
+    }
+    let message = match compaction.auto {
+        AutoCompaction::Off if settings.text("auto-compaction-mode") == "revision" => {
+            "--auto-compaction-mode compacts nothing without --auto-compaction-retention"
+        }
+        AutoCompaction::Periodic(retention) if retention >= Duration::from_hours(1_000) => {
+            "--auto-compaction-retention keeps 1,000 hours or more; to count revisions, add --auto-compaction-mode=revision"
+        }
+        AutoCompaction::Off | AutoCompaction::Periodic(_) | AutoCompaction::Revision(_) => return,
+    };
+    settings.warn(message, Vec::new());
 }
 
 fn compaction(settings: &Settings) -> Result<CompactionConfig> {

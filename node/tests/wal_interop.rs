@@ -34,7 +34,7 @@ fn describe(recovered: &Recovered) -> String {
     writeln!(out, "mark {} {} [{}]", recovered.snapshot.index, recovered.snapshot.term, voters.join(" ")).unwrap();
     writeln!(out, "state {term} {vote} {commit}").unwrap();
     for entry in &recovered.entries {
-        let hash: String = Sha1::digest(&entry.data).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash: String = kuorum_base::hex(&Sha1::digest(&entry.data));
         writeln!(out, "entry {} {} {} {} {hash}", entry.term, entry.index, entry.kind as u8, entry.data.len()).unwrap();
     }
     out

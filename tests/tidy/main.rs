@@ -25,7 +25,7 @@ struct Edge {
 
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
-    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "node/client", "api/rpc", "api/service/status"] },
+    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "node/client", "api/rpc", "api/service/errors"] },
     Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server", "node/cli/console"] },
     Edge {
         name: "hyper",
@@ -120,7 +120,7 @@ const PURE: [&str; 5] = ["store/mvcc", "state/apply", "state/lease", "state/auth
 const IMPURE: [&str; 6] = ["tokio", "async", ".await", "rand", "SystemTime", "Instant"];
 
 /// Files of the node that have only tests.
-const TEST_FILES: [&str; 4] = ["/tests.rs", "/fuzz.rs", "/model.rs", "/golden.rs"];
+const TEST_FILES: [&str; 4] = ["/tests.rs", "/fuzz.rs", "/model.rs", "/state_scripts.rs"];
 
 /// A source file, with its code and its unit tests apart.
 struct Source {

@@ -56,7 +56,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
     let is_in_memory = u32::try_from(kind).is_ok_and(|kind| IN_MEMORY.contains(&kind));
     let syncs = crate::client::block_on(measure_until_signal(dir.clone(), duration))?;
     let [p50, p99, longest] = percentiles(syncs.clone());
-    let problem = judge(p99, is_in_memory);
+    let problem = assess(p99, is_in_memory);
     let [p50_us, p99_us, max_us] = [p50, p99, longest].map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     match output {
         OutputFormat::Json => output::json(&json!({
@@ -82,7 +82,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
     Ok(problem.is_none())
 }
 
-fn judge(p99: Duration, is_in_memory: bool) -> Option<&'static str> {
+fn assess(p99: Duration, is_in_memory: bool) -> Option<&'static str> {
     match p99 {
         _ if is_in_memory => Some("the directory is in memory, so a reboot loses all data; choose one on a disk"),
         p99 if p99 > P99_MAX => Some(
@@ -153,10 +153,10 @@ mod tests {
     fn two_slow_syncs_in_a_hundred_fail_the_check_and_one_does_not() {
         let check = |slow: usize| {
             let times = (0..100).map(|number| Duration::from_millis(if number < slow { 11 } else { 10 }));
-            judge(percentiles(times.collect())[1], false).is_none()
+            assess(percentiles(times.collect())[1], false).is_none()
         };
         assert_eq!([0, 1, 2].map(check), [true, true, false]);
         assert_eq!(percentiles(vec![P99_MAX]), [P99_MAX; 3]);
-        assert!(judge(Duration::ZERO, true).is_some());
+        assert!(assess(Duration::ZERO, true).is_some());
     }
 }

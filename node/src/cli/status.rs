@@ -1,4 +1,4 @@
-//! `kuorum status`: the state of all members, and each problem with what to do. The serving member judges; this module prints.
+//! `kuorum status`: the state of all members, and each problem with what to do. The serving member finds the problems; this module prints.
 
 mod survey;
 

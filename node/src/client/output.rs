@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use kuorum_base::hex;
 use kuorum_base::logging::escaped;
 use kuorum_proto::kuorum::v1::{PluginMode, PluginStanding};
 use parking_lot::Mutex;
@@ -101,10 +102,6 @@ pub(crate) fn mode_text(mode: PluginMode) -> &'static str {
 
 pub(crate) fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) -> Option<&'a PluginStanding> {
     statuses.iter().find(|status| status.name == name && status.revision == revision)
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A key as `--kv-read` takes it.

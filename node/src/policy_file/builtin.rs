@@ -9,11 +9,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use kuorum_base::hex;
 use kuorum_plugin_host::{PolicyKind, describe_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-
-use crate::client::output::hex;
 
 pub(crate) const SCHEME: &str = "builtin:";
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_base::hex;
 use kuorum_proto::kuorum::v1::{Plugin, PluginLimits, PluginLoad, PluginMode, PluginRevision, QuotaSize};
 use serde_json::{Map, Value, json};
 
@@ -160,14 +161,14 @@ fn fields(content: PluginLoad, mode: PluginMode) -> Value {
     let PluginLoad { sha256, config, kv_read, limits, signature, outside, .. } = plan::normalized(content);
     let mut fields = json!({
         "mode": output::mode_text(mode),
-        "component": format!("sha256:{}", output::hex(&sha256)),
+        "component": format!("sha256:{}", hex(&sha256)),
         "config": plan::config_value(&config),
     });
     if !kv_read.is_empty() {
         fields["kv_read"] = output::keys(&kv_read).into();
     }
     if !signature.is_empty() {
-        fields["signature"] = output::hex(&signature).into();
+        fields["signature"] = hex(&signature).into();
     }
     let PluginLimits { fuel, memory_bytes, deadline_ms } = limits.unwrap_or_default();
     let limits = [("fuel", fuel), ("memory_bytes", memory_bytes), ("deadline_ms", deadline_ms)];

@@ -9,7 +9,7 @@ use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::cluster::Feature;
 
 use super::plan::{self, ClusterState};
-use super::{diff, unasked};
+use super::{diff, unmatched};
 
 /// The fields that one warning names.
 const FIELDS_SHOWN_MAX: usize = 8;
@@ -111,7 +111,7 @@ pub(crate) fn of_revision(
     let (Some(facts), name, mut warnings) = (state.facts, &content.name, Vec::new()) else { return Vec::new() };
     if kinds.contains(&PolicyKind::Admission)
         && !facts.auth_enabled
-        && unasked::names_users(&plan::config_value(&content.config))
+        && unmatched::names_users(&plan::config_value(&content.config))
     {
         warnings.push(format!(
             "{name} has rules about users or roles, but authentication is off, so no client has any: run `etcdctl auth enable`"

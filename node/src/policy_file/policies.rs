@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::content::{self, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
-use super::{unasked, wildcard};
+use super::{unmatched, wildcard};
 use crate::client::output;
 use crate::client::scratch_dir::ScratchDir;
 
@@ -93,7 +93,7 @@ impl WantedPlugin {
             outside: (outside != PluginOutside::default()).then_some(outside),
         };
         check_load(&content).map_err(Error::msg)?;
-        unasked::warn(&component, &manifest, &content.config);
+        unmatched::warn(&component, &manifest, &content.config);
         let kinds = PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect();
         Ok(Self { place, content, mode, component: Some(component), kinds, has_config, warnings })
     }

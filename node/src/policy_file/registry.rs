@@ -18,6 +18,7 @@ use http_body_util::Full;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode, Uri};
+use kuorum_base::hex;
 use kuorum_plugin_host::{Interfaces, Manifest};
 use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
 use serde::Deserialize;
@@ -25,7 +26,6 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use self::http::RegistryResponse;
-use crate::client::output::hex;
 
 const SCHEME: &str = "oci://";
 const DEFAULT_TAG: &str = "latest";

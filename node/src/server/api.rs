@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc::{self, ApiServer, BoundListeners, ClientOpener};
+use kuorum_api::service::authorization::Users;
 use kuorum_api::service::upgrade::LocalBuild;
-use kuorum_api::service::users::Users;
 use kuorum_api::service::{self, Node};
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;

@@ -4,11 +4,11 @@
 //! member/founding    this member has seen all founders without data, and has not started since
 //! ```
 //!
-//! [`kuorum_state::cluster::auto_join`] has the rules. `peers` has the requests, and `upkeep` the part of a running member.
+//! [`kuorum_state::cluster::auto_join`] has the rules. `peers` has the requests, and `reconcile` the part of a running member.
 //! The waits here have no timeout: a restart would only wait again.
 
 mod peers;
-mod upkeep;
+mod reconcile;
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use kuorum_store::storage;
 use parking_lot::Mutex;
 
 use self::peers::{Poll, WaitingFounder};
-pub(super) use self::upkeep::{read_desired, start, wait_until_spare};
+pub(super) use self::reconcile::{read_desired, start, wait_until_spare};
 use super::data_dir::{self, DataDir, RemovedError};
 use super::takeover::{self, DataLocation};
 use super::{corruption, current, known_peers, rebuild, restore, write_synced};

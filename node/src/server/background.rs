@@ -11,7 +11,7 @@ use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
 use kuorum_maintenance::background::corruption::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
-use kuorum_maintenance::background::{clock, space};
+use kuorum_maintenance::background::{space, timers};
 use kuorum_policy::jobs::{JobContext, compaction_plan, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
@@ -45,7 +45,7 @@ pub(super) fn start(
         free_space: space.free_space.clone(),
         stop: stop.clone(),
     })?;
-    let clock = clock::start(clock::ClockParts {
+    let clock = timers::start(timers::TimerParts {
         store: state.store.clone(),
         consensus: handles.links.handle.clone(),
         admitter: space.admitter.clone(),

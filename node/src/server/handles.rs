@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use kuorum_api::service::authorization::TokenProvider;
 use kuorum_api::service::repair::Repair;
-use kuorum_api::service::users::TokenProvider;
 use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::memory::memory_bytes;

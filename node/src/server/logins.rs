@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
+use kuorum_api::service::authorization::TokenProvider;
 use kuorum_api::service::jwt::Jwt;
-use kuorum_api::service::users::TokenProvider;
 use kuorum_base::files;
 use kuorum_config::TokenConfig;
 use kuorum_state::auth::token::SimpleTokens;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use kuorum_raft::consensus::driver::{DriverOptions, RaftDriver};
-use kuorum_raft::consensus::tail::LogTail;
+use kuorum_raft::consensus::memory_log::MemoryLog;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::{self, Applier};
 use kuorum_state::auth::Auth;
@@ -85,5 +85,5 @@ pub(super) fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) 
 /// # Errors
 /// If the WAL and the store contradict each other.
 pub(crate) fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver, String> {
-    RaftDriver::new(LogTail::recovered(recovered, members, options.applied), options)
+    RaftDriver::new(MemoryLog::recovered(recovered, members, options.applied), options)
 }

@@ -17,7 +17,7 @@ use kuorum_wal::{LogEntry, MemDisk, Reader};
 use crate::sim::random::Random;
 use crate::sim::snapshots::SimSnapshot;
 
-/// How long a prepared snapshot is held for Raft to request it, as in `catch_up`.
+/// How long a prepared snapshot is held for Raft to request it, as in `snapshot_transfer`.
 const READY_TIMEOUT_MS: u64 = 10_000;
 
 /// The externally visible effects of a round.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, bounded};
 use kuorum_base::budget::Budget;
 use kuorum_base::inbox::Inbox;
-use kuorum_maintenance::background::clock;
+use kuorum_maintenance::background::timers;
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_raft::consensus::driver::{DriverStatus, RaftDriver};
@@ -424,10 +424,10 @@ impl Process {
     }
 
     pub(super) fn clock_tick(&mut self, now_ms: u64) {
-        clock::expire_leases(&self.handle, &self.leases, &self.admitter, self.clock_ms(now_ms));
-        clock::checkpoint_leases(&self.handle, &self.leases, self.clock_ms(now_ms));
+        timers::expire_leases(&self.handle, &self.leases, &self.admitter, self.clock_ms(now_ms));
+        timers::checkpoint_leases(&self.handle, &self.leases, self.clock_ms(now_ms));
         let (current, times) = (self.store().revision(), (self.clock_ms(now_ms), || now_ms));
-        clock::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, times);
+        timers::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, times);
     }
 
     /// The disk thread: compactions, and the store made durable.

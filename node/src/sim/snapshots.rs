@@ -1,4 +1,4 @@
-//! Simulated snapshot transfer: what `catch_up` does with threads, files and a dedicated connection.
+//! Simulated snapshot transfer: what `snapshot_transfer` does with threads, files and a dedicated connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 /// The records that a compaction removes in one batch. Few, so that crashes hit half-done compactions.
 const COMPACTION_RECORDS_MAX: usize = 5;
 
-/// The received snapshots that are kept, as in `catch_up`: the newest and the one before.
+/// The received snapshots that are kept, as in `snapshot_transfer`: the newest and the one before.
 const ARRIVALS_MAX: usize = 2;
 
 /// A member's store in use, as the file `current` names it. Outlives processes.

@@ -2,9 +2,9 @@
 //!
 //! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`], [`lock`],
 //! [`health`], [`plugin`], [`quota`], [`upgrade`], [`keys`], [`monitor`]) are functions over messages. They know nothing of
-//! connections or framing, so gRPC and the JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
+//! connections or framing, so gRPC and the JSON gateway share them. Only [`errors`] maps a refusal to a gRPC code and text.
 //!
-//! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
+//! - [`authorization`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
 //! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
@@ -17,12 +17,14 @@
 
 pub mod activity;
 pub mod auth;
+pub mod authorization;
 pub mod backup;
 mod backup_health;
 pub(crate) mod caller;
 pub mod cluster;
 pub mod election;
 pub(crate) mod encoded;
+pub mod errors;
 pub(crate) mod full_disk;
 pub mod health;
 pub mod jwt;
@@ -43,12 +45,10 @@ pub(crate) mod range_stream;
 mod reads;
 pub mod repair;
 pub mod snapshot;
-pub mod status;
 pub(crate) mod stream_rights;
 mod stream_slots;
 pub mod thread_pool;
 pub mod upgrade;
-pub mod users;
 mod wait_queue;
 pub mod watch;
 mod writes;
@@ -99,7 +99,7 @@ pub struct Node {
     pub alarms: Alarms,
     pub members: Members,
     pub build: upgrade::LocalBuild,
-    pub users: users::Users,
+    pub users: authorization::Users,
     pub watch: WatchHub,
     pub background: DiskHandle,
     pub admitter: Admitter,

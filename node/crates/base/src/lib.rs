@@ -8,7 +8,7 @@
 //! - [`io_worker`]: whether the calling thread may wait for peers
 //! - [`failpoint`]: failpoints for the simulation, absent from releases
 //!
-//! Knows nothing of keys, Raft, requests or plugins, and opens no network connection.
+//! Has the names and bounds that layers share, but none of their logic, and opens no network connection.
 
 pub mod bounds;
 pub mod budget;
@@ -22,3 +22,8 @@ pub mod method;
 pub mod metrics;
 pub mod position;
 pub mod progress;
+
+/// Bytes in lower-case hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,6 +1,6 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
-//! - Threads: [`clock`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
+//! - Threads: [`timers`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
 //!   [`disk`] (physical compaction and defragmentation), `checkpoint` (syncs the store, and checkpoints the key index) and
 //!   [`scrub`] (verifies this member's tables).
 //! - Jobs on the [`scheduler`]: [`corruption`] (compares the members' hashes), and those of [`kuorum_policy::jobs`].
@@ -8,12 +8,12 @@
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 
 mod checkpoint;
-pub mod clock;
 pub mod corruption;
 pub mod disk;
 pub mod scheduler;
 pub mod scrub;
 pub mod space;
+pub mod timers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! The upkeep of a member's store.
+//! The maintenance of a member's store.
 //!
 //! Owns the background jobs that no plugin decides: physical compaction, lease expiry, checkpoints, disk space and corruption checks.
 //!

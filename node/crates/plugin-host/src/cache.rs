@@ -67,7 +67,7 @@ impl CodeCache {
 
     fn path(&self, file: &[u8]) -> PathBuf {
         let key = Sha256::new().chain_update(self.fingerprint).chain_update(file).finalize();
-        let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let name: String = kuorum_base::hex(&key);
         self.dir.join(name).with_extension(EXTENSION)
     }
 

@@ -7,4 +7,4 @@
 pub mod backup_id;
 pub mod jobs;
 pub mod loaded_plugins;
-pub mod simulation;
+pub mod plugin_simulator;

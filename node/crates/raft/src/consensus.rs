@@ -15,6 +15,7 @@ pub mod evicted;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod handle;
+pub mod memory_log;
 pub mod peer_handler;
 pub mod pending;
 #[cfg(any(test, feature = "testing"))]
@@ -23,7 +24,6 @@ pub mod proposals;
 mod read_index;
 pub mod round;
 pub mod runner;
-pub mod tail;
 pub mod wal_writer;
 pub mod wire;
 

@@ -235,7 +235,7 @@ impl Peers {
             GUESTS_MAX.. => "too many others that are not known either are connected",
             _ => return Ok(()),
         };
-        Err((RefusalReason::Stranger, format!("member {} is not known here, and {obstacle}", hello.from)))
+        Err((RefusalReason::UnknownMember, format!("member {} is not known here, and {obstacle}", hello.from)))
     }
 
     /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start. Returns
@@ -401,17 +401,17 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
              all members the same --initial-cluster, --initial-cluster-token and --restore-from, or another peer URL",
             hello.cluster
         );
-        return Err((RefusalReason::Stranger, detail));
+        return Err((RefusalReason::UnknownMember, detail));
     }
     if hello.to != member_id {
         let detail =
             format!("member {from} asks for member {}, but here is member {member_id}; correct its peer URL", hello.to);
-        return Err((RefusalReason::Stranger, detail));
+        return Err((RefusalReason::UnknownMember, detail));
     }
     if from == member_id || from.0 == 0 {
         let detail =
             format!("here is member {member_id} itself; correct the peer URL at which member {from} looks for another");
-        return Err((RefusalReason::Stranger, detail));
+        return Err((RefusalReason::UnknownMember, detail));
     }
     if members.was_removed(from) {
         let detail = format!(

@@ -1,6 +1,6 @@
 //! Every reason to refuse a request, shared by the API layer, Raft and apply.
 //!
-//! The API layer's `service::status` alone turns these into gRPC codes and etcd's texts. Refusals of `apply` are deterministic: every member
+//! The API layer's `service::errors` alone turns these into gRPC codes and etcd's texts. Refusals of `apply` are deterministic: every member
 //! refuses the same entry alike, and the entry counts as applied.
 
 use std::fmt;

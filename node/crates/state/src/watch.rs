@@ -21,8 +21,6 @@ mod core;
 mod encode;
 mod event_bytes;
 mod excerpt;
-#[cfg(test)]
-mod golden;
 mod groups;
 mod intervals;
 mod lag;
@@ -31,6 +29,8 @@ mod model;
 mod outbox;
 mod reads;
 mod recent;
+#[cfg(test)]
+mod state_scripts;
 mod stream;
 mod watcher;
 

@@ -20,9 +20,9 @@ mod record;
 mod recovery;
 mod refused;
 mod segment;
-mod tail;
 #[cfg(test)]
 mod tests;
+mod torn_write;
 
 pub use disk::{Disk, DiskFile, FileDisk};
 pub use error::LogError;

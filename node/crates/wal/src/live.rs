@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::record::{self, FrameLayout, RecordKind};
 use super::recovery::{self, EntryLimit};
 use super::segment::{ScanResult, SegmentName, SegmentScanner};
-use super::tail::NewestSeen;
+use super::torn_write::NewestSeen;
 use super::{Disk, DiskFile, HardState, Index, LogEntry, LogError, Recovered, SkippedItem, SnapshotMark};
 
 /// The unread segments that are held open. They take up to 4 GiB of the writer's disk.

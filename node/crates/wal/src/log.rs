@@ -379,7 +379,7 @@ impl Log {
         }
         self.encoder.start(self.chain);
         if self.tail == TailState::Synced && !self.options.unsafe_no_fsync {
-            // The sync marker says that everything before it is durable. See `tail`.
+            // The sync marker says that everything before it is durable. See `torn_write`.
             self.encoder.crc();
         }
     }

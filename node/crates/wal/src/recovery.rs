@@ -1,6 +1,6 @@
 //! WAL recovery. Reads every segment once, in order, through a bounded buffer.
 //!
-//! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `tail`), and refuses all other
+//! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `torn_write`), and refuses all other
 //! corruption. It changes the disk only at the end, to clean the tail, so a refused WAL stays unchanged.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::error::LogError;
 use super::reader::Position;
 use super::record::{self, FrameLayout, RecordKind};
 use super::segment::{ScanResult, SegmentName, SegmentScanner, read};
-use super::tail::{self, NewestSeen, TailKind};
+use super::torn_write::{self, NewestSeen, TailKind};
 use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
 
 /// Zeros read after the last byte in use. A small record that ends in zeros is then classified as a whole.
@@ -170,7 +170,7 @@ pub(super) fn classify_tail(
     let count = read(&*scanner.file, &scanner.name, &mut rest, scanner.offset)?;
     rest.truncate(count);
     let offset = scanner.offset;
-    match tail::classify(&rest, offset, scanner.chain.unwrap_or(0), newest) {
+    match torn_write::classify(&rest, offset, scanner.chain.unwrap_or(0), newest) {
         TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, damage })),
         TailKind::Corrupt { later } => {
             let evidence = format!("a record at offset {} was written after it", offset + later as u64);
@@ -220,7 +220,7 @@ fn bytes_of(entry: &LogEntry) -> u64 {
 
 /// The reason why a record cannot follow the ones before it.
 enum RecordError {
-    /// The bytes cannot be what was written. `tail` decides between a torn write and corruption.
+    /// The bytes cannot be what was written. `torn_write` decides between a torn write and corruption.
     Invalid(&'static str),
     /// The bytes are intact, but the record contradicts the ones before it.
     Inconsistent(String),

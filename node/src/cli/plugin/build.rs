@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_base::hex;
 use kuorum_plugin_host::{Manifest, PolicyKind, describe_component, make_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -18,10 +19,10 @@ use sha2::{Digest as _, Sha256};
 use super::arguments::BuildArgs;
 use super::language::Language;
 use super::toolchain::{self, TARGET, Toolchain};
-use crate::client::output::{self, OutputFormat, hex};
+use crate::client::output::{self, OutputFormat};
 use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::read;
-use crate::policy_file::{unasked, wildcard};
+use crate::policy_file::{unmatched, wildcard};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
 
@@ -64,7 +65,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
     let (_, kinds) = describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
-    unasked::warn(&component, &manifest, "");
+    unmatched::warn(&component, &manifest, "");
 
     let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
     let sha256 = hex(&Sha256::digest(&component));

@@ -15,7 +15,7 @@ use crate::policy_file::content::ConfigFlags;
 use crate::policy_file::plan::{self, Plan, Unnamed};
 use crate::policy_file::policies::{self, Policies, WantedPlugin};
 use crate::policy_file::rollout::{self, Rollout, RolloutFlags};
-use crate::policy_file::{diff, unasked};
+use crate::policy_file::{diff, unmatched};
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("new").args(["config", "config_json"]).required(true)))]
@@ -67,7 +67,7 @@ pub(super) async fn configure(
     if let Ok(component) = export::component_of(connection, name, now).await
         && let Ok(manifest) = Manifest::of_file(&component)
     {
-        unasked::warn(&component, &manifest, &now.config);
+        unmatched::warn(&component, &manifest, &now.config);
     }
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),

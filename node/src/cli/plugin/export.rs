@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
+use kuorum_base::hex;
 use kuorum_proto::kuorum::v1::{Plugin, PluginExportRequest, PluginInspectRequest, PluginRevision};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use crate::cli::access::ClusterFlags;
 use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat, hex};
+use crate::client::output::{self, OutputFormat};
 use crate::client::units::positive;
 use crate::policy_file::builtin;
 

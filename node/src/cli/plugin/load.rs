@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
+use kuorum_base::hex;
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation};
 use kuorum_state::cluster::Feature;
@@ -16,14 +17,14 @@ use sha2::{Digest as _, Sha256};
 
 use super::arguments::{LoadArgs, PushArgs};
 use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat, hex};
+use crate::client::output::{self, OutputFormat};
 use crate::policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
 use crate::policy_file::diff::{self, FieldChange};
 use crate::policy_file::effects::{self, InForce};
 use crate::policy_file::loading::{self, is_ready, label, state, upload};
 use crate::policy_file::plan::{self, ClusterState};
 use crate::policy_file::rollout::read_plugins;
-use crate::policy_file::{builtin, policies, registry, unasked, wildcard};
+use crate::policy_file::{builtin, policies, registry, unmatched, wildcard};
 
 pub(super) async fn load(
     connection: &mut MemberConnection,
@@ -146,7 +147,7 @@ impl Attempt<'_> {
 
     /// Prints the warnings. Returns those that depend on the cluster.
     fn warn(&self, content: &PluginLoad, last: &PluginLoadProgress) -> Vec<String> {
-        unasked::warn(&self.component, &self.manifest, &content.config);
+        unmatched::warn(&self.component, &self.manifest, &content.config);
         let mut after = InForce::of(self.state);
         after.0.insert(content.name.clone(), (content.clone(), self.kinds.clone()));
         let mut warnings = effects::of_revision(self.state, &after, content, &self.kinds);

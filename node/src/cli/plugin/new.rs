@@ -37,7 +37,7 @@ const ADMISSION_MANIFEST: &str = r#"
 # Keys that the plugin may read, if an operator grants them.
 # kv_read = ["/limits/"]
 
-# The requests that the plugin judges. Each rule names operations and a prefix of their keys. An empty prefix stands for
+# The requests that the plugin checks. Each rule names operations and a prefix of their keys. An empty prefix stands for
 # all keys.
 #   "put"           every put
 #   "plain-delete"  every delete, also `etcdctl del` and those of Kubernetes

@@ -1,4 +1,4 @@
-//! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_policy::simulation`] does the work.
+//! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_policy::plugin_simulator`] does the work.
 
 mod description;
 mod recorded;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
-use kuorum_policy::simulation::{self, Report};
+use kuorum_policy::plugin_simulator::{self, Report};
 use kuorum_proto::kuorum::v1::PluginOutside;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -90,7 +90,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
         kinds: kinds.into_iter().map(PolicyKind::as_str).collect(),
         load: load_text,
         quota_bytes: load.quota_bytes,
-        report: simulation::run(&prepared, &load, args.period.0),
+        report: plugin_simulator::run(&prepared, &load, args.period.0),
     };
 
     match format {
@@ -118,7 +118,8 @@ fn period(text: &str) -> Result<Span, String> {
 
 /// The kinds that are simulated. Without one, the error names the command that tries the plugin.
 fn simulated_kinds(kinds: &[PolicyKind]) -> Result<Vec<PolicyKind>> {
-    let simulated: Vec<PolicyKind> = kinds.iter().copied().filter(|kind| simulation::KINDS.contains(kind)).collect();
+    let simulated: Vec<PolicyKind> =
+        kinds.iter().copied().filter(|kind| plugin_simulator::KINDS.contains(kind)).collect();
     let advice = match kinds.contains(&PolicyKind::Admission) {
         true => {
             "try an admission plugin with `kuorum plugin test`, or on recorded requests with `kuorum plugin replay`"

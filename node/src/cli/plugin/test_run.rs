@@ -28,7 +28,7 @@ use super::target_test::{self, LargeBackup, TargetTestFlags};
 use crate::client::output::{self, OutputFormat, key_text};
 use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::{read, source};
-use crate::policy_file::{unasked, wildcard};
+use crate::policy_file::{unmatched, wildcard};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
@@ -82,7 +82,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    unasked::warn(&component, &manifest, &source(limits).config);
+    unmatched::warn(&component, &manifest, &source(limits).config);
     let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
     let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
     let target_result =

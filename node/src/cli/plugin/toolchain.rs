@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_base::hex;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::client::output::{self, hex};
+use crate::client::output;
 use crate::client::path_variable;
 
 pub(super) const TARGET: &str = "wasm32-unknown-unknown";

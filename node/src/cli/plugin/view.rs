@@ -1,5 +1,6 @@
 //! A plugin's state as JSON and in words.
 
+use kuorum_base::hex;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginBackupFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside, PluginRevision,
     PluginStanding,
@@ -7,7 +8,7 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 
 use super::grants;
-use crate::client::output::{hex, keys, mode_text, status_of};
+use crate::client::output::{keys, mode_text, status_of};
 
 pub(super) fn health_text(health: PluginHealth) -> &'static str {
     match health {

@@ -2,7 +2,7 @@
 //!
 //! - `etcd` knows etcd's files, and tells by its locks whether it runs.
 //! - `replica` is the copy: a store and a WAL, which follow etcd's WAL.
-//! - `upkeep` compacts that store, and compares its hash with etcd's.
+//! - `maintenance` compacts that store, and compares its hash with etcd's.
 //! - `status` reports to the operator.
 //!
 //! The store is made where the member will use it, in `member/store`, so that it stays open during the takeover. The WAL and a
@@ -13,9 +13,9 @@
 //! without this flag.
 
 mod etcd;
+mod maintenance;
 mod replica;
 mod status;
-mod upkeep;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -35,9 +35,9 @@ use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_wal::LiveWal;
 
 use self::etcd::EtcdFiles;
+use self::maintenance::Maintenance;
 use self::replica::Replica;
 use self::status::{Hashes, State, StatusReport};
-use self::upkeep::Upkeep;
 use super::move_in::{self, DirMove};
 use crate::server::data_dir::{self, DataDir};
 use crate::server::restore::{self, InitialRaftState, RestoreInput};
@@ -122,14 +122,14 @@ pub(in crate::server) fn run(
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);
     let (member_dir, status) = (config.member.data_dir.join("member"), StatusReport::new(&staged.member.data_dir));
-    let mut follower = Follower { config, security, signals, etcd, staged, member_dir, status, ports_refused: None };
-    follower.signals.set_deferred(true);
+    let mut mirror = EtcdMirror { config, security, signals, etcd, staged, member_dir, status, ports_refused: None };
+    mirror.signals.set_deferred(true);
     let outcome = thread::scope(|scope| {
         let builder = thread::Builder::new().name("follow".into()).stack_size(TXN_STACK_BYTES);
-        builder.spawn_scoped(scope, || follower.run())?.join().expect("a panic ends the process")
+        builder.spawn_scoped(scope, || mirror.run())?.join().expect("a panic ends the process")
     });
-    let (listeners, data) = outcome.inspect_err(|_| follower.remove_files())?;
-    follower.signals.set_deferred(false);
+    let (listeners, data) = outcome.inspect_err(|_| mirror.remove_files())?;
+    mirror.signals.set_deferred(false);
     notify_systemd("STATUS=took over from etcd");
     drop(lock);
     Ok(match data {
@@ -138,7 +138,7 @@ pub(in crate::server) fn run(
     })
 }
 
-struct Follower<'a> {
+struct EtcdMirror<'a> {
     config: &'a Config,
     security: &'a MemberTls,
     signals: &'a mut Signals,
@@ -151,7 +151,7 @@ struct Follower<'a> {
     ports_refused: Option<Stopwatch>,
 }
 
-impl Follower<'_> {
+impl EtcdMirror<'_> {
     /// Returns no data directory if etcd has stopped while there was no valid copy.
     fn run(&mut self) -> Result<(BoundListeners, Option<DataDir>)> {
         let mut delay = Duration::ZERO;
@@ -225,13 +225,13 @@ impl Follower<'_> {
 
     /// Follows etcd's WAL, and takes over when etcd stops.
     fn follow(&mut self, mut replica: Replica) -> Result<(BoundListeners, DataDir)> {
-        let mut upkeep = Upkeep::new(self.config, replica.store.clone(), self.etcd.database.clone())?;
-        match self.follow_until_stopped(&mut replica, &mut upkeep) {
+        let mut maintenance = Maintenance::new(self.config, replica.store.clone(), self.etcd.database.clone())?;
+        match self.follow_until_stopped(&mut replica, &mut maintenance) {
             Ok((listeners, _lock, stopped)) => Ok((listeners, self.take_over(replica, stopped)?)),
             Err(error) => {
                 // The store must be closed before the next one is made in its place.
                 let stop = || {
-                    upkeep.stop();
+                    maintenance.stop();
                     Ok(())
                 };
                 self.status.set_state(State::Copying);
@@ -245,13 +245,13 @@ impl Follower<'_> {
     fn follow_until_stopped(
         &mut self,
         replica: &mut Replica,
-        upkeep: &mut Upkeep,
+        maintenance: &mut Maintenance,
     ) -> Result<(BoundListeners, File, Stopwatch)> {
         let (mut polled, mut checked, mut is_behind) = (Stopwatch::start(), Stopwatch::start(), true);
         loop {
             if let Some(lock) = self.lock_if_stopped()? {
                 let stopped = Stopwatch::start();
-                self.status.record_hashes(upkeep.take_hashes(), 0)?;
+                self.status.record_hashes(maintenance.take_hashes(), 0)?;
                 replica.finish(&self.etcd.database)?;
                 if let Some(listeners) = self.bind() {
                     return Ok((listeners, lock, stopped));
@@ -269,9 +269,9 @@ impl Follower<'_> {
                 if self.ports_refused.is_some_and(|since| since.elapsed() < BLOCKED_FOR) {
                     self.status.set_state(State::Blocked);
                 }
-                upkeep.allow_hashes(self.status.state() == State::Ready);
+                maintenance.allow_hashes(self.status.state() == State::Ready);
                 // A difference is checked once more before the copy is given up.
-                self.status.record_hashes(upkeep.take_hashes(), 1)?;
+                self.status.record_hashes(maintenance.take_hashes(), 1)?;
             }
             if is_behind { self.report() } else { self.pause() }
         }

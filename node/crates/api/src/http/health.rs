@@ -16,7 +16,7 @@ use kuorum_store::mvcc::query::RangeQuery;
 
 use self::HealthProbe::{DataCorruption, LinearizableRead, NonLearner, SerializableRead};
 use super::{TEXT, error, not_found, plain_text, query_values, typed};
-use crate::service::{Node, status};
+use crate::service::{Node, errors};
 
 /// An arbitrary key. The probe only checks that a read succeeds.
 const PROBED_KEY: &[u8] = b"health";
@@ -181,7 +181,7 @@ async fn read(node: &Node, serializable: bool) -> Result<(), String> {
         node.store.get().range(&query).map_err(crate::service::refusal_of)?;
         Ok(())
     };
-    served.await.map_err(|refusal: Refusal| status::text(&refusal).into_owned())
+    served.await.map_err(|refusal: Refusal| errors::text(&refusal).into_owned())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use kuorum_store::mvcc::query::BadRevision;
 use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
-use crate::service::{self, Node, ReplaceError, status};
+use crate::service::{self, Node, ReplaceError, errors};
 
 /// Returns the hash of a member's KV data.
 pub const HASH_KV: &str = "/members/hashkv";
@@ -88,7 +88,7 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
     };
     let hash = match node.hash_for_members(revision).await {
         Ok(hash) => hash,
-        Err(refusal) => return error(StatusCode::SERVICE_UNAVAILABLE, &status::text(&refusal)),
+        Err(refusal) => return error(StatusCode::SERVICE_UNAVAILABLE, &errors::text(&refusal)),
     };
     match hash {
         Ok(hash) => {
@@ -146,8 +146,8 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
         Err(ReplaceError::Unchanged(Refusal::MemberNotFound)) => {
             error(StatusCode::NOT_FOUND, "no member is at these peer URLs")
         }
-        Err(ReplaceError::Unchanged(refusal)) => error(StatusCode::CONFLICT, &status::text(&refusal)),
-        Err(ReplaceError::MaybeRemoved(refusal)) => error(StatusCode::SERVICE_UNAVAILABLE, &status::text(&refusal)),
+        Err(ReplaceError::Unchanged(refusal)) => error(StatusCode::CONFLICT, &errors::text(&refusal)),
+        Err(ReplaceError::MaybeRemoved(refusal)) => error(StatusCode::SERVICE_UNAVAILABLE, &errors::text(&refusal)),
     }
 }
 

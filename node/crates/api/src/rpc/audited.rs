@@ -10,8 +10,8 @@ use tonic::Code;
 
 use super::context::ApiContext;
 use crate::audit::{AuditEntry, AuditLog};
+use crate::service::authorization::name_of;
 use crate::service::caller::Caller;
-use crate::service::users::name_of;
 
 /// Bytes of a long-running call's request that are kept until it ends.
 const KEPT_BYTES_MAX: usize = 64 << 10;

@@ -125,7 +125,7 @@ impl Call {
 
     /// Refuses the call if the caller may not use the method.
     pub(super) async fn authorize(&self) -> Result<(), RpcError> {
-        Ok(service::users::authorize_method(&self.api.node, &self.caller, self.method).await?)
+        Ok(service::authorization::authorize_method(&self.api.node, &self.caller, self.method).await?)
     }
 
     /// Resolves when a stream must be aborted: at shutdown, on loss of a required leader, or at the deadline.

@@ -1,6 +1,6 @@
 //! Errors of a gRPC call, and the status that the client gets for each.
 //!
-//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::status`] has the texts
+//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::errors`] has the texts
 //! for the handlers' refusals.
 
 use std::fmt;
@@ -11,7 +11,7 @@ use kuorum_state::refusal::Refusal;
 use tonic::{Code, Status};
 
 use crate::http::ForeignOrigin;
-use crate::service::status;
+use crate::service::errors;
 
 #[derive(Debug)]
 pub(crate) enum RpcError {
@@ -107,7 +107,7 @@ impl RpcError {
             Self::DeadlineExceeded => Status::deadline_exceeded("context deadline exceeded"),
             Self::Canceled => Status::cancelled("context canceled"),
             Self::Refused(refusal) => {
-                let (code, text) = status::describe(refusal);
+                let (code, text) = errors::describe(refusal);
                 Status::new(code, text)
             }
         }

@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
 use super::caller::Caller;
-use super::{Node, status, users};
+use super::{Node, authorization, errors};
 
 /// Calls in one reservoir. A caller with 1% of the calls of five minutes is estimated within about a tenth.
 const SAMPLES_MAX: usize = 1_024;
@@ -161,7 +161,7 @@ pub(super) fn refused(node: &Node, caller: &Caller, write: &WriteRequest, refusa
         caller: Some(name(node, caller)),
         operation: first.as_ref().and_then(|first| first.write).unwrap_or(other).to_owned(),
         key: first.map(|first| first.key).unwrap_or_default(),
-        message: status::text(refusal).into_owned(),
+        message: errors::text(refusal).into_owned(),
         plugin,
         ..RefusedWrite::default()
     });
@@ -254,7 +254,7 @@ impl Activity {
 }
 
 pub(crate) fn name(node: &Node, caller: &Caller) -> CallerName {
-    let user = node.users.auth.is_enabled().then(|| users::known_name(node, caller, TokenUse::Check)).flatten();
+    let user = node.users.auth.is_enabled().then(|| authorization::known_name(node, caller, TokenUse::Check)).flatten();
     caller_name(user.as_deref(), caller.certificate.as_deref(), caller.peer)
 }
 

@@ -23,8 +23,8 @@ use kuorum_state::auth::change::AuthChange;
 use kuorum_state::auth::{AuthError, AuthState, AuthView, Author, NAME_BYTES_MAX, password, token};
 use kuorum_state::refusal::Refusal;
 
+use super::authorization::{TokenProvider, permit};
 use super::caller::Caller;
-use super::users::{TokenProvider, permit};
 use super::{Node, Result, unexpected};
 
 /// Attempts of one login. It is retried if users or roles change while its password is verified.

@@ -9,8 +9,7 @@ use kuorum_state::cluster::Feature;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::member_space::call_member;
-use super::peer_rpc::PeerMethod;
+use super::peer_rpc::{PeerMethod, call_member};
 use super::{Node, Result};
 
 /// A member that does not answer within this time is left out.

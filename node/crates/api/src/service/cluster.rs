@@ -23,7 +23,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::peer_rpc::{self, PeerMethod};
-use super::{Node, Result, status, unexpected};
+use super::{Node, Result, errors, unexpected};
 
 pub(crate) use self::replacement::{ReplaceError, join_as_learner, replace_member};
 
@@ -126,7 +126,7 @@ pub(super) async fn promote_on_leader(node: &Node, request: &MemberPromoteReques
             | Refusal::MemberNotLearner
             | Refusal::MemberNotFound
             | Refusal::NotEnoughStarted),
-        ) => metrics::get().count_learner_refused(&status::text(refusal)),
+        ) => metrics::get().count_learner_refused(&errors::text(refusal)),
         Err(_) => {}
     }
     promoted

@@ -26,10 +26,10 @@ use kuorum_store::mvcc::{ReadBudget, Store};
 use memchr::memmem::Finder;
 use tokio::time::Instant;
 
+use super::authorization::{self, Authorization};
 use super::caller::Caller;
 use super::encoded::EncodedResponse;
 use super::reads::run_with_budget;
-use super::users::{self, Authorization};
 use super::{Node, Result, refusal_of};
 
 const LIMIT_DEFAULT: usize = 100;
@@ -101,7 +101,7 @@ pub(crate) async fn history(node: Arc<Node>, caller: Arc<Caller>, request: Histo
         return Err(Refusal::EmptyKey);
     }
     node.consensus.read_barrier().await?;
-    let permit = users::permit_read(&node, &caller, &key, &[]).await?;
+    let permit = authorization::permit_read(&node, &caller, &key, &[]).await?;
     let (store, budget) = (node.store.get(), node.budget.clone());
     let read = move || {
         let through = (revision > 0).then_some(Revision(revision));
@@ -148,7 +148,7 @@ async fn visible_below(
     if !start.is_empty() && !start.starts_with(prefix) {
         return Err(Refusal::Invalid("`start` is not below the prefix; pass `next` of the previous page".to_owned()));
     }
-    let permit = users::permit_browsing(node, caller).await?;
+    let permit = authorization::permit_browsing(node, caller).await?;
     let (permit, visible) =
         node.pools.medium.run(caller.peer, || permit.readable().map(|keys| (permit, keys))).await??;
     let is_visible = visible.within(KeyRange::from_wire(prefix, &prefix_end(prefix))).next().is_some();

@@ -20,7 +20,7 @@ use super::caller::Caller;
 use super::encoded::EncodedResponse;
 use super::range_encoding::{EncodedKvs, RangeEncoder};
 use super::reads::{self, StoreRead};
-use super::{Node, Result, large_range, unexpected, users, writes};
+use super::{Node, Result, authorization, large_range, unexpected, writes};
 
 pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse> {
     let begun = Instant::now();
@@ -38,7 +38,7 @@ async fn serve_range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest
     if !serializable {
         node.consensus.read_barrier().await?;
     }
-    let permit = users::permit_read(&node, &caller, &query.key, &query.range_end).await?;
+    let permit = authorization::permit_read(&node, &caller, &query.key, &query.range_end).await?;
     let metrics = metrics::get();
     metrics.mvcc.ranges.increment(1);
     let begun = Instant::now();
@@ -110,7 +110,7 @@ pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnReques
             node.consensus.read_barrier().await?;
         }
         let begun = Instant::now();
-        let permit = users::permit_txn(&node, &caller, &request).await?;
+        let permit = authorization::permit_txn(&node, &caller, &request).await?;
         let response = reads::read(&node, &caller, ReadOnlyTxn { node: Arc::clone(&node), request }).await;
         metrics::get().latencies.requests.record("ReadonlyTxn", response.is_ok(), begun.elapsed());
         permit.confirm(&node)?;

@@ -22,7 +22,7 @@ use super::caller::Caller;
 use super::encoded::{EncodedResponse, MESSAGE_BYTES_MAX};
 use super::peer_rpc::{self, PeerMethod};
 use super::reads::run_with_budget;
-use super::{Node, Result, unexpected, users, writes};
+use super::{Node, Result, authorization, unexpected, writes};
 
 pub(crate) async fn grant(
     node: Arc<Node>,
@@ -72,7 +72,7 @@ pub(crate) const TTL_EXPIRED: i64 = -1;
 /// # Errors
 /// Also when the caller may not renew the first.
 pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>> {
-    let count = users::permit_renewals(node, caller, &ids).await?;
+    let count = authorization::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
     let response = peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
     match response.ttls.len() == count {
@@ -143,7 +143,7 @@ pub(crate) async fn time_to_live(
     // The keys are read locally, since they may not fit into a peer RPC. The barrier brings in the newest.
     node.consensus.read_barrier().await?;
     // Matters only if there are keys.
-    let permit = users::permit(&node, &caller, |_, _| Ok(())).await;
+    let permit = authorization::permit(&node, &caller, |_, _| Ok(())).await;
     let owned_node = Arc::clone(&node);
     let list = move || {
         let mut response = match owned_node.leases.keys(LeaseId(request.id)) {
@@ -190,7 +190,7 @@ pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _: LeaseLeasesR
         Ok(KeyRights::Some(permissions)) if node.leases.all_keys_within(&permissions.keys(KeyAccess::Read)) => Ok(()),
         Ok(KeyRights::Some(_)) => Err(AuthError::Denied),
     };
-    let permit = users::permit(&node, &caller, may_see).await?;
+    let permit = authorization::permit(&node, &caller, may_see).await?;
     let owned_node = Arc::clone(&node);
     let list = move || {
         let leases = owned_node.leases.list(now_ms(owned_node.started)).into_iter().map(|id| LeaseStatus { id: id.0 });

@@ -17,7 +17,7 @@ use kuorum_state::cluster::{self, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, Result, refusal_of, status, unexpected, users};
+use super::{Node, Result, authorization, errors, refusal_of, unexpected};
 
 pub(crate) use self::downgrade::downgrade;
 
@@ -29,7 +29,7 @@ pub(crate) async fn status(node: Arc<Node>, _: Arc<Caller>, _: StatusRequest) ->
     // Only errors that etcd reports too: Kubernetes tooling replaces a member that reports any.
     let mut errors = Vec::new();
     if raft.leader.is_none() {
-        errors.push(status::text(&Refusal::NoLeader).into_owned());
+        errors.push(errors::text(&Refusal::NoLeader).into_owned());
     }
     errors.extend(node.alarms.list(AlarmType::None.into()).iter().map(alarm_text));
     Ok(StatusResponse {
@@ -71,7 +71,7 @@ pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRe
         let alarms = node.alarms.list(request.alarm);
         return Ok(AlarmResponse { header: Some(node.header()), alarms });
     }
-    users::permit(&node, &caller, AuthState::check_root).await?;
+    authorization::permit(&node, &caller, AuthState::check_root).await?;
     let command = node.admitter.alarm(request)?;
     match node.consensus.propose(command).await? {
         Reply::Alarm(mut response) => {

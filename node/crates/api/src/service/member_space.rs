@@ -9,11 +9,10 @@ use kuorum_proto::etcdserverpb::{DefragmentRequest, DefragmentResponse};
 use kuorum_proto::kuorum::v1::{SpaceRequest, SpaceResponse};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
-use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::peer_rpc::PeerMethod;
+use super::peer_rpc::{PeerMethod, call_member};
 use super::{Node, Result};
 
 /// A member that does not report its space usage within this time counts as unhealthy.
@@ -44,21 +43,6 @@ pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(Mem
         });
     }
     calls.join_all().await.into_iter().flatten().collect()
-}
-
-/// Sends an RPC to a member, or calls `local` if that member is this one.
-pub(super) async fn call_member<Q: Message, A: Message + Default>(
-    node: &Node,
-    member: MemberId,
-    method: PeerMethod,
-    request: &Q,
-    local: impl AsyncFn(&Node, &Q) -> Result<A>,
-) -> Result<A> {
-    if member == node.header_fields.member_id {
-        return local(node, request).await;
-    }
-    let response = node.peer_rpcs.call(&node.peers, member, method, request).await?;
-    A::decode(response).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
 pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {

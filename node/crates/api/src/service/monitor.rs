@@ -33,15 +33,14 @@ pub use self::health::Monitor;
 pub use self::remedies::shell_word;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
-use super::member_space::call_member;
-use super::peer_rpc::PeerMethod;
+use super::peer_rpc::{PeerMethod, call_member};
 use super::thread_pool::PEER_CLIENT;
-use super::{Node, Result, backup, keys, upgrade, users};
+use super::{Node, Result, authorization, backup, keys, upgrade};
 
 /// A member that takes longer for an answer counts as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a member judges the cluster by itself, for its metrics and events: while all is well, and otherwise.
+/// How often a member assesses the cluster by itself, for its metrics and events: while all is well, and otherwise.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(1);
 const READABLE_RANGES_MAX: usize = 128;
@@ -57,12 +56,12 @@ pub(super) struct MemberAnswer {
 pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
     health::export(&[]);
     let opened = futures::FutureExt::shared(opened);
-    let judging = async {
+    let assessing = async {
         // A member that starts without a quorum has metrics too.
         timeout(HEALTHY_INTERVAL, opened.clone()).await.ok();
         let request = ClusterStatusRequest { with_load: true, skips_listing: true, ..Default::default() };
         loop {
-            let is_healthy = judge(&node, request.clone()).await.health() == Severity::Ok;
+            let is_healthy = assess(&node, request.clone()).await.health() == Severity::Ok;
             if node.activity.leases.has_fresh() {
                 let (owners, leases) = (Arc::clone(&node.activity.leases), node.leases.clone());
                 // A busy pool only puts this off.
@@ -71,7 +70,7 @@ pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
             tokio::time::sleep(if is_healthy { HEALTHY_INTERVAL } else { UNHEALTHY_INTERVAL }).await;
         }
     };
-    tokio::join!(judging, events::observe(&node, opened.clone()));
+    tokio::join!(assessing, events::observe(&node, opened.clone()));
 }
 
 pub(crate) async fn status(
@@ -79,10 +78,10 @@ pub(crate) async fn status(
     _: Arc<Caller>,
     request: ClusterStatusRequest,
 ) -> Result<ClusterStatusResponse> {
-    Ok(judge(&node, request).await)
+    Ok(assess(&node, request).await)
 }
 
-async fn judge(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
+async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
     // Taken before the members are asked, so that entries committed meanwhile do not count as lag.
     let raft = node.consensus.status();
     let answers = ask_all(node, &ReportRequest { status: Some(request.clone()), ..ReportRequest::default() }).await;
@@ -202,7 +201,7 @@ pub(crate) async fn identity(
     // Reads go on while disks hang.
     let is_stalled = problem.iter().flatten().any(|problem| problem.code == "stalled")
         || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
-    let permit = users::permit(&node, &caller, |_, _| Ok(())).await?;
+    let permit = authorization::permit(&node, &caller, |_, _| Ok(())).await?;
     let (auth_enabled, refuses_calls) = (node.users.auth.is_enabled(), node.is_learner() || node.is_corrupt());
     let public = IdentityResponse { auth_enabled, is_stalled, refuses_calls, ..IdentityResponse::default() };
     let member = node.members.get(node.header_fields.member_id).as_ref().map(label).unwrap_or_default();
@@ -237,7 +236,7 @@ async fn reports_for(
     caller: &Caller,
     request: ReportRequest,
 ) -> Result<(Vec<(String, ReportResponse)>, Vec<String>)> {
-    let permit = users::permit_browsing(node, caller).await?;
+    let permit = authorization::permit_browsing(node, caller).await?;
     let user = permit.limited_user().map(|author| author.user.clone());
     let request = ReportRequest { user, auth_revision: permit.author.revision, ..request };
     let _turn =
@@ -294,7 +293,7 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
         let rank = move || -> Result<_> {
             (window.holders, window.watchers) = (owners.census(&leases), watch.lagging());
             // Fails if this member's users are not those that the serving member checked.
-            let readable = author.map(|author| users::readable(&users, &author)).transpose()?;
+            let readable = author.map(|author| authorization::readable(&users, &author)).transpose()?;
             let viewer = user.zip(readable).map(|(user, readable)| Viewer { user, readable });
             let leases = if viewer.is_none() { leases.count() as u64 } else { 0 };
             Ok(TopResponse { leases, ..window.rank(&top, viewer.as_ref()) })

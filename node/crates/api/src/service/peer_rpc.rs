@@ -264,6 +264,21 @@ fn refusal_of(code: u8) -> Refusal {
     }
 }
 
+/// Sends an RPC to a member, or calls `local` if that member is this one.
+pub(super) async fn call_member<Q: Message, A: Message + Default>(
+    node: &Node,
+    member: MemberId,
+    method: PeerMethod,
+    request: &Q,
+    local: impl AsyncFn(&Node, &Q) -> Result<A>,
+) -> Result<A> {
+    if member == node.header_fields.member_id {
+        return local(node, request).await;
+    }
+    let response = node.peer_rpcs.call(&node.peers, member, method, request).await?;
+    A::decode(response).map_err(|error| Refusal::Internal(error.to_string()))
+}
+
 /// Runs a request on the leader: through `local` if this member leads, else by RPC. Retries across leader changes, since these
 /// requests are safe to repeat.
 ///

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
-use super::{Node, Result, backup_health, full_disk, status, unexpected, upgrade, users};
+use super::{Node, Result, authorization, backup_health, errors, full_disk, unexpected, upgrade};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -156,7 +156,7 @@ async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>
 async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Result<(ChangeOutcome, u64)> {
     let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
-    let user = users::permit(node, caller, AuthState::check_root).await?.author.user;
+    let user = authorization::permit(node, caller, AuthState::check_root).await?.author.user;
     let peer = caller.peer.to_string();
     let history = PluginChange {
         change: what.to_owned(),
@@ -187,7 +187,7 @@ async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Re
         }
         Err(refusal) => {
             // A change that timed out may still be applied.
-            let error = status::text(refusal).into_owned();
+            let error = errors::text(refusal).into_owned();
             info!(
                 "a change of a plugin was not confirmed",
                 change = what,

@@ -20,7 +20,7 @@ use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, Result, member_space, users};
+use super::{Node, Result, authorization, member_space};
 
 /// Prefixes that one request may ask about.
 const PREFIXES_MAX: usize = 1_024;
@@ -28,7 +28,7 @@ const PREFIXES_MAX: usize = 1_024;
 pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
-    let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;
+    let user = authorization::permit(&node, &caller, AuthState::check_root).await?.author.user;
     node.consensus.propose(Admitter::quota(quota_command::Change::Resize(size))).await?;
     let bytes = node.admitter.quota_bytes().unwrap_or(0);
     let (is_set, remote) = (size.bytes.is_some(), caller.peer.to_string());

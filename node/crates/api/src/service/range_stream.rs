@@ -21,10 +21,10 @@ use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
 use kuorum_store::mvcc::{ReadBudget, ReadError, RevisionPin, Store, range};
 use prost::Message as _;
 
+use super::authorization::{self, Authorization};
 use super::caller::Caller;
 use super::encoded::counted;
 use super::reads::{self, StoreRead};
-use super::users::{self, Authorization};
 use super::{Node, Result, refusal_of};
 
 /// From etcd (initialStreamChunkLimit).
@@ -64,7 +64,7 @@ impl RangeStream {
         if !serializable {
             node.consensus.read_barrier().await?;
         }
-        let permit = users::permit_read(&node, &caller, &query.key, &query.range_end).await?;
+        let permit = authorization::permit_read(&node, &caller, &query.key, &query.range_end).await?;
         // The bounds stay in memory for as long as the client reads.
         (query.key, query.range_end) = (truncated_bound(&query.key), truncated_bound(&query.range_end));
         let wanted = if query.limit > 0 { query.limit } else { i64::MAX };

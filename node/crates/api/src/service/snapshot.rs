@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use super::caller::Caller;
 use super::stream_slots::{StreamSlot, StreamSlots};
-use super::{Node, Result, users};
+use super::{Node, Result, authorization};
 
 /// Concurrent snapshots. Each may hold a copy of the store on disk, or the store's old files.
 const SNAPSHOTS_MAX: usize = 4;
@@ -62,7 +62,7 @@ pub struct SnapshotStream {
 impl SnapshotStream {
     /// Waits for a slot and starts the thread.
     pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _: SnapshotRequest) -> Result<Self> {
-        let author = users::permit(&node, &caller, AuthState::check_root).await?.author;
+        let author = authorization::permit(&node, &caller, AuthState::check_root).await?.author;
         let slot = node.snapshots.slots.take().await?;
         let read = timeout(READ_TIMEOUT, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
         let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;

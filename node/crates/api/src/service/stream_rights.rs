@@ -12,7 +12,7 @@ use kuorum_state::auth::token::TokenUse;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, Result, users};
+use super::{Node, Result, authorization};
 
 /// How often an idle stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,7 +25,7 @@ pub(crate) struct StreamRights {
 }
 
 impl StreamRights {
-    /// Starts checking a caller who has just passed [`users::authorize_method`].
+    /// Starts checking a caller who has just passed [`authorization::authorize_method`].
     pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<Self> {
         let mut rights = Self { node, caller, password: None };
         rights.check()?;
@@ -39,7 +39,7 @@ impl StreamRights {
             return Ok(());
         }
         let state = auth.view();
-        let author = users::identify(&self.node, &self.caller, &state, TokenUse::Check)?;
+        let author = authorization::identify(&self.node, &self.caller, &state, TokenUse::Check)?;
         state.check_root(&author)?;
         if self.caller.token.is_some()
             && let Ok(password) = state.password_of(&author.user)

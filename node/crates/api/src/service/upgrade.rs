@@ -19,9 +19,8 @@ use kuorum_state::refusal::Refusal;
 use tokio::time::{sleep, timeout};
 
 use super::caller::Caller;
-use super::member_space::call_member;
-use super::peer_rpc::PeerMethod;
-use super::{Node, Result, users};
+use super::peer_rpc::{PeerMethod, call_member};
+use super::{Node, Result, authorization};
 
 /// How often, and how many times, a member is checked for a connection, or for having applied the level. One that has just
 /// started is connected within half a second.
@@ -48,7 +47,7 @@ pub(crate) async fn finalize(
     caller: Arc<Caller>,
     _: UpgradeFinalizeRequest,
 ) -> Result<UpgradeFinalizeResponse> {
-    let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;
+    let user = authorization::permit(&node, &caller, AuthState::check_root).await?.author.user;
     // Without a quorum the barrier fails. The names of the members that are down help more, so they come first.
     let barrier = timeout(ANSWER_TIMEOUT, node.consensus.read_barrier()).await.unwrap_or(Err(Refusal::Timeout));
     let members = ask_all(&node, node.members.list(), Level(0)).await;

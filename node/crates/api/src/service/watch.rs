@@ -6,7 +6,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchRequests;
 
 use super::caller::Caller;
-use super::{Node, status, users};
+use super::{Node, authorization, errors};
 
 /// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller may not
 /// read the keys.
@@ -15,12 +15,12 @@ pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, req
         Some(RequestUnion::CreateRequest(create)) => {
             // etcd checks the revision before the permission.
             let refusal = (create.start_revision >= 0)
-                .then(|| users::refuse_read(node, caller, &create.key, &create.range_end))
+                .then(|| authorization::refuse_read(node, caller, &create.key, &create.range_end))
                 .flatten();
             match &refusal {
                 None => requests.create(create),
                 Some(refusal) => {
-                    let (code, text) = status::describe(refusal);
+                    let (code, text) = errors::describe(refusal);
                     requests.refuse(format!("rpc error: code = {code:?} desc = {text}"));
                 }
             }

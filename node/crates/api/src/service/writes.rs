@@ -14,8 +14,8 @@ use std::time::Duration;
 use kuorum_base::metrics;
 use kuorum_plugin_host::{AdmissionInput, Impact, Op, Space};
 use kuorum_policy::loaded_plugins::admission::{
-    AdmissionCaller, CallSite, Premises, RetainedValues, op_of_delete, op_of_put, ops_of_txn, retaining_puts_of_txn,
-    retains,
+    AdmissionCaller, CallSite, Preconditions, RetainedValues, op_of_delete, op_of_put, ops_of_txn,
+    retaining_puts_of_txn, retains,
 };
 use kuorum_policy::loaded_plugins::recorder::PendingRecord;
 use kuorum_policy::loaded_plugins::{self, PluginTable};
@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::thread_pool::ThreadPool;
-use super::{Node, Result, activity, full_disk, quota, reads, refusal_of, users};
+use super::{Node, Result, activity, authorization, full_disk, quota, reads, refusal_of};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const ATTEMPTS_MAX: usize = 16;
@@ -97,7 +97,7 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
         match propose_once(node, caller, &write, &retries).await {
             Err(Refusal::OverLimit(mut over)) => {
                 metrics::get().policies().over_limits.increment(1);
-                if users::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {
+                if authorization::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {
                     over.hide_usage();
                 }
                 break Refusal::OverLimit(over);
@@ -128,10 +128,10 @@ async fn propose_once(
     let checked = node.admitter.check(write.clone());
     if let Err(Refusal::NoSpace | Refusal::DiskFull) = checked {
         // An unauthorized write must not raise an alarm.
-        users::permit_write(node, caller, write).await?;
+        authorization::permit_write(node, caller, write).await?;
     }
     let checked = full_disk::alarm_if_full(node, checked).await?;
-    let permit = users::permit_write(node, caller, write).await?;
+    let permit = authorization::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
     full_disk::check_deletes(node, write)?;
     super::repair::admission::check(node, caller, write).await?;
@@ -149,7 +149,7 @@ async fn propose_once(
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
     let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
-    let permit = if write_permit.is_some() { users::permit_write(node, caller, write).await? } else { permit };
+    let permit = if write_permit.is_some() { authorization::permit_write(node, caller, write).await? } else { permit };
     let admitted = admitted.with_author(permit.author);
     let _latency = LatencyGuard(Instant::now());
     let Some(write_permit) = write_permit else { return node.consensus.propose(admitted).await };
@@ -281,7 +281,7 @@ async fn admit_in_pool(
             // Held to the end, even after the request has continued.
             let _guard = guard;
             let verdict = Cell::new(Some(verdict));
-            let on_verdict = |outcome: &Result<Premises>| {
+            let on_verdict = |outcome: &Result<Preconditions>| {
                 if let Some(verdict) = verdict.take() {
                     // The client may have given up.
                     verdict.send(outcome.clone()).ok();
@@ -311,12 +311,12 @@ struct AdmissionCheck<'a> {
     /// Weak, because recorders get the record when the request drops it. They must not wait for plugins in shadow mode.
     record: Option<Weak<PendingRecord>>,
     /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
-    on_verdict: &'a dyn Fn(&Result<Premises>),
+    on_verdict: &'a dyn Fn(&Result<Preconditions>),
 }
 
 impl AdmissionCheck<'_> {
     /// Runs the check, and returns what the verdict depends on.
-    fn run(&self) -> Result<Premises> {
+    fn run(&self) -> Result<Preconditions> {
         match self.write {
             WriteRequest::Put(put) => {
                 let retained = self.retained(Some(put).filter(|put| retains(put)))?;
@@ -376,7 +376,7 @@ impl AdmissionCheck<'_> {
         RetainedValues::of_puts(puts.filter(is_needed), newest)
     }
 
-    fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Premises> {
+    fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Preconditions> {
         self.call_with_part((ops, Impact::default()), retained, conditional)
     }
 
@@ -386,11 +386,11 @@ impl AdmissionCheck<'_> {
         (ops, deleted_before): (&[Op<'_>], Impact),
         retained: &RetainedValues,
         conditional: bool,
-    ) -> Result<Premises> {
+    ) -> Result<Preconditions> {
         let Self { node, caller, site, .. } = *self;
         let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.record.is_none() || ops.is_empty()) {
-            return Ok(Premises::default());
+            return Ok(Preconditions::default());
         }
         if table.as_ref().is_some_and(|table| table.has_too_many_ops(ops, CHECKED_OPERATIONS_MAX)) {
             return Err(Refusal::TooManyOperations);
@@ -421,8 +421,9 @@ impl AdmissionCheck<'_> {
         };
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };
-        let outcome =
-            table.as_ref().map_or_else(|| Ok(Premises::default()), |table| table.check(&invoker, &input, retained));
+        let outcome = table
+            .as_ref()
+            .map_or_else(|| Ok(Preconditions::default()), |table| table.check(&invoker, &input, retained));
         if outcome == Err(Refusal::SlowPolicy) {
             return outcome;
         }

@@ -235,7 +235,7 @@ impl Upload for DirectoryUpload<'_> {
     fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
         let DirectoryUpload { directory, final_path, part, file, bytes, meta, .. } = *self;
         let ObjectMeta { base, revision, raft_index, cluster, format, .. } = meta;
-        let sha256 = sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = kuorum_base::hex(&sha256);
         let cluster = format!("{cluster:x}");
         let mut meta_file = MetaFile { base, revision, raft_index, cluster, format, bytes, sha256, crc: 0 };
         meta_file.crc = crc32c::crc32c(&meta_file.to_json());

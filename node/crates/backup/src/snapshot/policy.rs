@@ -58,7 +58,7 @@ impl RecordsHash {
     }
 
     fn hex(self) -> String {
-        self.0.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+        kuorum_base::hex(&self.0.finalize())
     }
 }
 

@@ -1,6 +1,7 @@
 //! AWS Signature Version 4 (SigV4), which S3-compatible servers require.
 
 use hmac::{Hmac, KeyInit, Mac as _};
+use kuorum_base::hex;
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 
@@ -82,10 +83,6 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
     let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(key).expect("a key of this kind can have any length");
     mac.update(text.as_bytes());
     mac.finalize().into_bytes().to_vec()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -59,14 +59,14 @@ pub struct AdmissionCaller<'a> {
 
 /// The state that the verdicts on a request depend on. Apply validates it.
 #[derive(Clone, Default, PartialEq)]
-pub struct Premises {
+pub struct Preconditions {
     pub read_set: ReadSet,
     pub delete_bounds: Vec<DeleteBound>,
     /// The digest of a revoked lease's keys.
     pub lease_keys: Option<u64>,
 }
 
-impl Premises {
+impl Preconditions {
     pub fn is_empty(&self) -> bool {
         self.read_set.is_empty() && self.delete_bounds.is_empty()
     }
@@ -232,12 +232,12 @@ impl PluginTable {
         caller: &AdmissionCaller<'_>,
         input: &AdmissionInput<'_>,
         retained: &RetainedValues,
-    ) -> Result<Premises, Refusal> {
-        let mut premises = Premises { read_set: retained.read_set(), ..Premises::default() };
+    ) -> Result<Preconditions, Refusal> {
+        let mut preconditions = Preconditions { read_set: retained.read_set(), ..Preconditions::default() };
         for plugin in self.matching(Enforcement::Enforced, input) {
-            self.enforce(plugin, input, caller, &mut premises)?;
+            self.enforce(plugin, input, caller, &mut preconditions)?;
         }
-        Ok(premises)
+        Ok(preconditions)
     }
 
     fn enforce(
@@ -245,7 +245,7 @@ impl PluginTable {
         plugin: &ActivePlugin,
         input: &AdmissionInput<'_>,
         caller: &AdmissionCaller<'_>,
-        premises: &mut Premises,
+        preconditions: &mut Preconditions,
     ) -> Result<(), Refusal> {
         let broadcaster = caller.broadcaster;
         let prepared = match plugin.readiness() {
@@ -273,7 +273,7 @@ impl PluginTable {
         match outcome {
             Ok(mut result) => {
                 result.verdict.count(&prepared.counts().enforced);
-                premises.add(&mut result);
+                preconditions.add(&mut result);
                 match result.verdict {
                     Verdict::Allow => Ok(()),
                     Verdict::Warn(message) => {
@@ -282,7 +282,7 @@ impl PluginTable {
                     }
                     Verdict::Deny { code, message } => {
                         let (plugin, code) = (plugin.name.clone(), denial_code(code));
-                        let has_read = !premises.is_empty();
+                        let has_read = !preconditions.is_empty();
                         Err(Refusal::Denied(Box::new(Denial { plugin, code, message, has_read })))
                     }
                 }

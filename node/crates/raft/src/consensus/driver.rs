@@ -38,9 +38,9 @@ use self::submissions::Submission;
 use super::convert;
 use crate::consensus::effects::{CommittedEntry, Effects, WalAppend};
 use crate::consensus::event::RaftEvent;
+use crate::consensus::memory_log::MemoryLog;
 use crate::consensus::proposals::Proposals;
 use crate::consensus::read_index::PendingReads;
-use crate::consensus::tail::LogTail;
 
 /// Memory of the entries that wait for the WAL or for apply, including their overhead. Past it no more are accepted.
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
@@ -94,7 +94,7 @@ pub struct DriverOptions {
 }
 
 pub struct RaftDriver {
-    node: RawNode<LogTail>,
+    node: RawNode<MemoryLog>,
     options: DriverOptions,
     now_ticks: u64,
     proposals: Proposals,
@@ -214,7 +214,7 @@ impl RaftDriver {
     ///
     /// # Errors
     /// A message if the log, the commit index and the applied index contradict each other.
-    pub fn new(tail: LogTail, options: DriverOptions) -> Result<Self, String> {
+    pub fn new(tail: MemoryLog, options: DriverOptions) -> Result<Self, String> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             return Err(format!(
                 "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",

@@ -168,7 +168,7 @@ impl transport::PeerHandler for RaftPeerHandler {
             RefusalReason::Removed => {
                 !(self.is_removed)() && self.removal_reports.fetch_add(1, Ordering::Relaxed) >= REMOVAL_REPORTS_MAX
             }
-            RefusalReason::Stranger | RefusalReason::Protocol => false,
+            RefusalReason::UnknownMember | RefusalReason::Protocol => false,
         };
         if is_permanent && reason == RefusalReason::Removed {
             // Start scripts wait for this text of etcd's.

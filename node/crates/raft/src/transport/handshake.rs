@@ -56,7 +56,7 @@ pub struct Handshake {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RefusalReason {
     /// The sender belongs to another cluster, or meant another member.
-    Stranger,
+    UnknownMember,
     /// The sender was permanently removed from the cluster.
     Removed,
     /// The sender has another data directory than the one it joined with.
@@ -66,7 +66,7 @@ pub enum RefusalReason {
 }
 
 const REASONS: [RefusalReason; 4] =
-    [RefusalReason::Stranger, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
+    [RefusalReason::UnknownMember, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
 
 impl Handshake {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {

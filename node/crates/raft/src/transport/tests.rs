@@ -278,8 +278,8 @@ fn guests_are_bounded_and_leave_nothing_behind() {
     let [first, _second] = pair([5, 5], 7);
     let url = "http://127.0.0.1:1";
     let guests = GUESTS_MAX as u64;
-    let strangers: Vec<_> = (100..100 + guests).map(|id| handshake(&first, id, url)).collect();
-    assert!(strangers.iter().all(|(_, answer)| *answer == FrameKind::Welcome));
+    let non_members: Vec<_> = (100..100 + guests).map(|id| handshake(&first, id, url)).collect();
+    assert!(non_members.iter().all(|(_, answer)| *answer == FrameKind::Welcome));
     let known = || first.peers.0.links.read().len();
     while known() < GUESTS_MAX + 1 {
         std::thread::yield_now();
@@ -287,7 +287,7 @@ fn guests_are_bounded_and_leave_nothing_behind() {
     assert_eq!(handshake(&first, 99, url).1, FrameKind::Refused);
     assert_eq!(handshake(&first, 2, url).1, FrameKind::Welcome, "a member is always welcome");
     assert!(first.peers.member_metrics(MemberId(100)).is_none() && first.peers.member_metrics(MemberId(2)).is_some());
-    drop(strangers);
+    drop(non_members);
     while known() > 1 {
         std::thread::yield_now();
     }
@@ -325,9 +325,9 @@ fn silent_connections_lose_their_handshake_slots() {
 #[test]
 fn a_guests_refusal_is_not_trusted() {
     let [first, _second] = pair([5, 5], 7);
-    let (stranger, url) = listener();
+    let (non_member, url) = listener();
     let _connection = handshake(&first, 99, &url);
-    for connection in stranger.incoming().take(2) {
+    for connection in non_member.incoming().take(2) {
         let mut refusal = Vec::new();
         frame::write(&mut refusal, FrameKind::Refused, |out| {
             handshake::encode_refusal(RefusalReason::Wiped, "go away", out)
@@ -340,10 +340,10 @@ fn a_guests_refusal_is_not_trusted() {
 }
 
 #[test]
-fn strangers_and_members_with_another_directory_are_refused_with_a_reason() {
+fn non_members_and_members_with_another_directory_are_refused_with_a_reason() {
     let [first, second] = pair([5, 6], 7);
-    first.wait_for("refused by 2: Stranger");
-    second.wait_for("refused by 1: Stranger");
+    first.wait_for("refused by 2: UnknownMember");
+    second.wait_for("refused by 1: UnknownMember");
     let [_first, second] = pair([5, 5], 8);
     second.wait_for("refused by 1: Wiped");
 }

@@ -1,4 +1,4 @@
-//! The upkeep of value files: which values are live, their garbage collection, and the conversion of an older store.
+//! The maintenance of value files: which values are live, their garbage collection, and the conversion of an older store.
 //!
 //! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one scan of `kv`
 //! marks the live pointers, and no count of garbage has to survive a crash. The same scan measures the garbage in the tables.

@@ -1,7 +1,7 @@
 //! Slows commits down while flushes or merges are behind.
 //!
-//! Two things have a bound: the write buffer, and the runs in L0. Each leaves room for some more bytes. Below a threshold, commits
-//! get a rate in proportion to that room. So the delay grows smoothly, and a commit stops only if the disk does.
+//! Two things have a bound: the write buffer, and the runs in L0. Each leaves headroom for some more bytes. Below a threshold, commits
+//! get a rate in proportion to that headroom. So the delay grows smoothly, and a commit stops only if the disk does.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(super) const L0_RUNS_MANY: usize = 16;
 const L0_RUNS_MAX: usize = 28;
 /// This many more runs are allowed while no merge can run, so that deletes and compactions go on. A manifest holds 255.
 pub(super) const L0_RUNS_BLOCKED: usize = 200;
-/// The time for which the room should last: some flushes, or a merge of L0.
+/// The time for which the headroom should last: some flushes, or a merge of L0.
 const BUFFER_HORIZON: Duration = Duration::from_millis(250);
 const L0_HORIZON: Duration = Duration::from_secs(4);
 /// The longest delay of one commit. A very large batch would otherwise wait for longer than the work ahead of it takes.
@@ -30,25 +30,25 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Whether commits must wait.
     pub(super) fn is_full(self) -> bool {
-        self.buffer_room() == 0 || self.l0_room() == 0
+        self.buffer_headroom() == 0 || self.l0_headroom() == 0
     }
 
     /// The pause after a commit that has added this weight.
     pub(super) fn delay(self, added_bytes: u64) -> Duration {
         let l0_threshold = (L0_RUNS_MAX - L0_RUNS_MANY) as u64 * FULL_BYTES;
-        let delay = |room: u64, threshold: u64, horizon: Duration| {
-            let at = |room: u64| horizon.as_nanos() * u128::from(added_bytes) / u128::from(room.max(1));
-            Duration::from_nanos(u64::try_from(at(room).saturating_sub(at(threshold))).unwrap_or(u64::MAX))
+        let delay = |headroom: u64, threshold: u64, horizon: Duration| {
+            let at = |headroom: u64| horizon.as_nanos() * u128::from(added_bytes) / u128::from(headroom.max(1));
+            Duration::from_nanos(u64::try_from(at(headroom).saturating_sub(at(threshold))).unwrap_or(u64::MAX))
         };
-        let for_buffer = delay(self.buffer_room(), FULL_BYTES, BUFFER_HORIZON);
-        for_buffer.max(delay(self.l0_room(), l0_threshold, L0_HORIZON)).min(DELAY_MAX)
+        let for_buffer = delay(self.buffer_headroom(), FULL_BYTES, BUFFER_HORIZON);
+        for_buffer.max(delay(self.l0_headroom(), l0_threshold, L0_HORIZON)).min(DELAY_MAX)
     }
 
-    fn buffer_room(self) -> u64 {
+    fn buffer_headroom(self) -> u64 {
         (2 * FULL_BYTES).saturating_sub(self.buffer_bytes)
     }
 
-    fn l0_room(self) -> u64 {
+    fn l0_headroom(self) -> u64 {
         (L0_RUNS_MAX.saturating_sub(self.l0_runs) as u64 * FULL_BYTES).saturating_sub(self.buffer_bytes)
     }
 }

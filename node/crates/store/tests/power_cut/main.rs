@@ -1,7 +1,7 @@
 //! Cuts the power before every sync of a store that is created, flushed, converted, compacted, collected and defragmented.
 //!
 //! Each image must open at an entry that is no older than promised, with exactly that entry's data. It must then take the rest
-//! of the log and of the upkeep, and end like the store that never crashed.
+//! of the log and of the maintenance, and end like the store that never crashed.
 //!
 //! A second test fails each read, write and sync of such work in turn, with ENOSPC and with EIO, and then cuts the power.
 
@@ -123,7 +123,7 @@ fn all() -> RangeQuery {
     RangeQuery { key: "k".into(), range_end: "l".into(), ..RangeQuery::default() }
 }
 
-/// Runs the whole log with its upkeep. Returns the content after each entry.
+/// Runs the whole log with its maintenance. Returns the content after each entry.
 fn run(dir: &Path) -> Vec<Content> {
     let mut member = Member::open(dir);
     let (mut contents, mut copied_bytes) = (vec![member.content()], 0);

@@ -8,7 +8,7 @@ use clap::Args;
 use kuorum_base::files;
 use kuorum_config::Command;
 use kuorum_plugin_host::ManifestKey;
-use kuorum_policy::simulation::{Load, Pattern, Phase};
+use kuorum_policy::plugin_simulator::{Load, Pattern, Phase};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use kuorum_state::policy::compaction::AutoCompactionMode;
 use serde::Deserialize;

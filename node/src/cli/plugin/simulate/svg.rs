@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kuorum_policy::simulation::{AlarmLevel, EventKind, Report, Sample};
+use kuorum_policy::plugin_simulator::{AlarmLevel, EventKind, Report, Sample};
 
 use super::Outcome;
 use super::table::kind_text;

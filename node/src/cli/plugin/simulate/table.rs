@@ -1,6 +1,6 @@
 //! A simulation as tables with sparklines.
 
-use kuorum_policy::simulation::{AlarmLevel, EventKind, Report, Sample, SimulatedBackup, Tally};
+use kuorum_policy::plugin_simulator::{AlarmLevel, EventKind, Report, Sample, SimulatedBackup, Tally};
 
 use super::Outcome;
 use super::units::{span_text, time_text};

@@ -252,7 +252,7 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         return refuse(recorder, &error);
     }
     let node = Arc::clone(&call.api.node);
-    let caller = match service::users::authenticate_stream(&node, &call.caller).await {
+    let caller = match service::authorization::authenticate_stream(&node, &call.caller).await {
         Ok(caller) => caller,
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };

@@ -1,4 +1,4 @@
-//! What a member remembers between two judgements of the cluster: the last one, and what it last heard of each member.
+//! What a member remembers between two assessments of the cluster: the last one, and what it last heard of each member.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,7 +18,7 @@ pub struct Monitor {
     /// See the fields of `MemberReport`.
     pub(super) auto_compaction: String,
     pub(super) rebuild_flags: Vec<String>,
-    // A lock, since any I/O worker may judge.
+    // A lock, since any I/O worker may assess.
     memory: Mutex<Memory>,
 }
 
@@ -49,7 +49,7 @@ impl Monitor {
         std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().runs_etcd, runs_etcd)
     }
 
-    /// `None` before the first judgement.
+    /// `None` before the first assessment.
     pub(super) fn health(&self) -> Option<(Severity, Option<Problem>)> {
         self.memory.lock().health.clone()
     }
@@ -72,7 +72,7 @@ impl Monitor {
         }
     }
 
-    /// Turns a judgement into metrics and events. A member speaks for itself and for the cluster. It speaks for a member that can't,
+    /// Turns a assessment into metrics and events. A member speaks for itself and for the cluster. It speaks for a member that can't,
     /// unless it may be the one that is cut off.
     pub(super) fn publish(&self, status: &ClusterStatusResponse) {
         let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);

@@ -1,4 +1,4 @@
-//! Judges a cluster's status. `kuorum status` and the console both show these problems, so they can't disagree.
+//! Assesses a cluster's status. `kuorum status` and the console both show these problems, so they can't disagree.
 //!
 //! Advice that needs a quorum is given only with one. Advice that destroys data says so.
 

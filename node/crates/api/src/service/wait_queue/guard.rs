@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::{LocalClient, QueueKey, WaitQueue, created_at, found, revision_of};
-use crate::service::{Result, status, users};
+use crate::service::{Result, authorization, errors};
 
 /// Retries of a deletion, and the pause before each. Together they outlast several Raft elections.
 const RETRIES_MAX: usize = 30;
@@ -66,8 +66,10 @@ impl LocalClient {
             let existing = if response.succeeded { None } else { found(&response, 0) };
             let create_revision =
                 existing.map_or(revision_of(response.header.as_ref()), |existing| existing.create_revision);
-            let cleaner =
-                Self { caller: users::for_cleanup(&client.node, &client.caller), node: Arc::clone(&client.node) };
+            let cleaner = Self {
+                caller: authorization::for_cleanup(&client.node, &client.caller),
+                node: Arc::clone(&client.node),
+            };
             let stage = if response.succeeded { GuardStage::Created } else { GuardStage::Kept };
             Ok((QueueGuard { cleaner, queue, candidate: QueueKey { key, create_revision }, stage }, response))
         });
@@ -133,7 +135,7 @@ async fn delete_key(cleaner: LocalClient, first: TxnRequest, again: TxnRequest, 
         warn!(
             "the key of a waiter for a lock or an election stays until its lease ends",
             "remote-addr" = cleaner.caller.peer,
-            error = status::text(&refusal).into_owned()
+            error = errors::text(&refusal).into_owned()
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Checks a client's revocation of a lease as plain deletes of its keys.
 
 use kuorum_plugin_host::{Impact, Op};
-use kuorum_policy::loaded_plugins::admission::{Premises, RetainedValues};
+use kuorum_policy::loaded_plugins::admission::{Preconditions, RetainedValues};
 use kuorum_policy::loaded_plugins::reader::impact_in;
 use kuorum_state::cluster::Feature;
 use kuorum_state::command::AdmissionStamp;
@@ -25,7 +25,7 @@ pub(super) fn stamp(node: &Node, stamp: AdmissionStamp) -> AdmissionStamp {
 }
 
 impl AdmissionCheck<'_> {
-    pub(super) fn check_revocation(&self, lease: LeaseId) -> Result<Premises> {
+    pub(super) fn check_revocation(&self, lease: LeaseId) -> Result<Preconditions> {
         if !self.site.is_slow_pool() && self.node.leases.key_count(lease) > INLINE_KEYS_MAX {
             return Err(Refusal::SlowPolicy);
         }
@@ -35,16 +35,18 @@ impl AdmissionCheck<'_> {
             ops.retain(|op| table.matches_any(&[*op]));
         }
         // The digest fixes the number of keys, so the deletes need no bounds.
-        let mut premises =
-            Premises { lease_keys: table.checks_deletes().then(|| keys_digest(&keys)), ..Premises::default() };
+        let mut preconditions = Preconditions {
+            lease_keys: table.checks_deletes().then(|| keys_digest(&keys)),
+            ..Preconditions::default()
+        };
         // Only all calls together give the verdict.
         let check = AdmissionCheck { record: self.record.clone(), on_verdict: &|_| (), ..*self };
         let mut before = Impact::default();
         // The last call has the count of all keys. It is a full one, since a plugin may not count a few.
         for part in ops.rchunks(CALL_KEYS_MAX).rev() {
             let checked = check.call_with_part((part, before), &RetainedValues::default(), false);
-            premises.read_set.extend(checked?.read_set);
-            if premises.read_set.len() > CHECKED_OPERATIONS_MAX {
+            preconditions.read_set.extend(checked?.read_set);
+            if preconditions.read_set.len() > CHECKED_OPERATIONS_MAX {
                 return Err(Refusal::Invalid(format!(
                     "the policies read more than {CHECKED_OPERATIONS_MAX} keys for this lease: delete its keys first, or let it expire"
                 )));
@@ -52,6 +54,6 @@ impl AdmissionCheck<'_> {
             let deleted = impact_in(&self.node.store.get(), &part.iter().filter_map(Op::deleted).collect::<Vec<_>>());
             before = Impact { keys: before.keys + deleted.keys, bytes: before.bytes + deleted.bytes };
         }
-        Ok(premises)
+        Ok(preconditions)
     }
 }

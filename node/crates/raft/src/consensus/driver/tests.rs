@@ -45,13 +45,13 @@ fn position(index: u64, term: u64) -> EntryPosition {
 }
 
 /// A tail after the entry `before` (index, term).
-fn tail_after(before: (u64, u64), commit: u64, voters: &[u64], learners: &[u64]) -> LogTail {
+fn tail_after(before: (u64, u64), commit: u64, voters: &[u64], learners: &[u64]) -> MemoryLog {
     let hard_state = kuorum_wal::HardState { term: Term::new(1), vote: ME, commit: Index::new(commit) };
-    LogTail::new((Index::new(before.0), Term::new(before.1)), &hard_state, voters, learners)
+    MemoryLog::new((Index::new(before.0), Term::new(before.1)), &hard_state, voters, learners)
 }
 
 /// A tail after entry `before` of term 1 that holds `count` entries of term 1.
-fn tail(before: u64, count: u64, commit: u64, voters: &[u64]) -> LogTail {
+fn tail(before: u64, count: u64, commit: u64, voters: &[u64]) -> MemoryLog {
     let term_before = u64::from(before > 0);
     let mut tail = tail_after((before, term_before), commit, voters, &[]);
     tail.extend((before + 1..=before + count).map(|index| entry(index, 1, "old")).collect());
@@ -93,7 +93,7 @@ fn command(request_id: u64) -> ProposalPayload {
 }
 
 impl DriverHarness {
-    fn new(tail: LogTail, applied: u64) -> Self {
+    fn new(tail: MemoryLog, applied: u64) -> Self {
         let driver = RaftDriver::new(tail, options(applied)).unwrap();
         let mut harness = Self {
             driver,

@@ -24,10 +24,10 @@ use super::*;
 use crate::apply_thread;
 use crate::consensus::driver::DriverOptions;
 use crate::consensus::handle::RaftHandle;
+use crate::consensus::memory_log::MemoryLog;
 use crate::consensus::peer_handler::{PeerRpcHandler, RaftPeerHandler};
 use crate::consensus::pending::{Mailboxes, Waiter};
 use crate::consensus::proposals::{Proposal, ProposalPayload};
-use crate::consensus::tail::LogTail;
 use crate::transport::FrameKind;
 
 /// The length of a tick for the driver. Here it passes in a millisecond.
@@ -172,7 +172,7 @@ fn watch_options() -> watch::WatchOptions {
 }
 
 fn driver() -> RaftDriver {
-    let tail = LogTail::new((Index::new(0), Term::new(0)), &HardState::default(), &[1, 2, 3], &[]);
+    let tail = MemoryLog::new((Index::new(0), Term::new(0)), &HardState::default(), &[1, 2, 3], &[]);
     let options = DriverOptions {
         member_id: MemberId(1),
         tick_ms: TICK_MS,

@@ -17,7 +17,7 @@ use crate::consensus::evicted::{EvictedEntries, WalReadRequest};
 /// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
 const ENTRY_BYTES: u64 = 256;
 
-pub struct LogTail {
+pub struct MemoryLog {
     entries: VecDeque<Entry>,
     /// Index and term of the entry before the first one held.
     before: (Index, Term),
@@ -37,7 +37,7 @@ pub struct LogTail {
     pub(crate) withheld: Option<Index>,
 }
 
-impl LogTail {
+impl MemoryLog {
     /// A tail that starts after the entry `before` (index, term).
     pub(crate) fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Self {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
@@ -232,7 +232,7 @@ fn limit_size<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64
     found
 }
 
-impl Storage for LogTail {
+impl Storage for MemoryLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.hard_state.clone(), self.conf_state.clone()))
     }
@@ -297,13 +297,13 @@ mod tests {
     }
 
     /// After entry 5 of term 1, entries 6 to 10 of term 2, ten bytes each.
-    fn tail() -> LogTail {
-        let mut tail = LogTail::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
+    fn tail() -> MemoryLog {
+        let mut tail = MemoryLog::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
         tail.extend(entries(6..=10, 2, 10));
         tail
     }
 
-    fn indexes(tail: &LogTail, low: u64, high: u64, max_size: Option<u64>) -> Vec<u64> {
+    fn indexes(tail: &MemoryLog, low: u64, high: u64, max_size: Option<u64>) -> Vec<u64> {
         let found = tail.entries(low, high, max_size, GetEntriesContext::empty(false)).unwrap();
         found.iter().map(|entry| entry.index).collect()
     }
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn evicted_entries_are_read_from_the_wal_for_a_lagging_member() {
         let mut tail = tail();
-        let ask = |tail: &LogTail, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
+        let ask = |tail: &MemoryLog, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
         let later = Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         tail.evict(Index::new(9), 0);
         assert_eq!((tail.first().get(), tail.first_index(), tail.term(5), tail.term(7)), (10, Ok(6), Ok(1), Ok(2)));

@@ -32,7 +32,7 @@ const UNDECIDED_MAX: u32 = 20;
 /// The changes after which the index is checkpointed, as in a member.
 const INDEX_CHANGES_MAX: u64 = 500_000;
 
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     /// Dropping it ends the thread.
     stop: Sender<()>,
     hashes: Receiver<(Hashes, Revision)>,
@@ -40,7 +40,7 @@ pub(super) struct Upkeep {
     thread: JoinHandle<()>,
 }
 
-struct UpkeepThread {
+struct MaintenanceThread {
     store: Store,
     quota_bytes: Option<u64>,
     compaction_pause: Duration,
@@ -50,11 +50,11 @@ struct UpkeepThread {
     may_hash: Arc<AtomicBool>,
 }
 
-impl Upkeep {
+impl Maintenance {
     pub(super) fn new(config: &Config, store: Store, database: LiveDatabase) -> Result<Self> {
         let ((stop, stopped), (found, hashes)) = (bounded(0), bounded(1));
         let may_hash = Arc::new(AtomicBool::new(false));
-        let upkeep = UpkeepThread {
+        let maintenance = MaintenanceThread {
             store,
             quota_bytes: config.limits.quota_bytes,
             compaction_pause: config.compaction.pause,
@@ -63,7 +63,7 @@ impl Upkeep {
             hashes: found,
             may_hash: Arc::clone(&may_hash),
         };
-        let thread = thread::Builder::new().name("follow-upkeep".into()).spawn(move || upkeep.run())?;
+        let thread = thread::Builder::new().name("follow-upkeep".into()).spawn(move || maintenance.run())?;
         Ok(Self { stop, hashes, may_hash, thread })
     }
 
@@ -84,7 +84,7 @@ impl Upkeep {
     }
 }
 
-impl UpkeepThread {
+impl MaintenanceThread {
     fn run(self) {
         throttle::lower_priority(throttle::NICENESS);
         let (mut hashed, mut pause, mut undecided) = (Stopwatch::start(), Duration::ZERO, 0);

@@ -52,7 +52,7 @@ const RATE_SAMPLE_MS: u64 = 1_000;
 #[expect(clippy::cast_possible_truncation, reason = "ten seconds")]
 const SLICE_MS: u64 = metrics::WINDOW_SLICE.as_millis() as u64;
 
-pub struct ClockParts {
+pub struct TimerParts {
     pub store: CurrentStore,
     pub consensus: RaftHandle,
     pub admitter: Admitter,
@@ -75,7 +75,7 @@ pub struct ClockParts {
 }
 
 /// Starts the thread. It ends when the stop channel closes.
-pub fn start(parts: ClockParts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: TimerParts) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name("clock".into()).spawn(move || {
         let (commit, marker, rates) = (CommitWatchdog::default(), MarkScheduler::default(), RateSampler::new());
         let (disk_responds, last_tick_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
@@ -85,7 +85,7 @@ pub fn start(parts: ClockParts) -> std::io::Result<JoinHandle<()>> {
 }
 
 struct ClockThread {
-    parts: ClockParts,
+    parts: TimerParts,
     commit: CommitWatchdog,
     /// False after a commit was found stuck, until a probe write to the disk has returned.
     disk_responds: Arc<AtomicBool>,

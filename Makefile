@@ -42,7 +42,7 @@ ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules languages-test
-.PHONY: run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
+.PHONY: check compat release release-test run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
@@ -59,8 +59,11 @@ run:
 	@echo "The console: http://127.0.0.1:2379/console/" >&2
 	@exec $(TARGET)/trial/kuorum $(RUN_FLAGS)
 
+# With PROFILE=dist, this and the benchmarks use the optimizations of `make release`.
+PROFILE ?= release
+
 build:
-	$(CARGO) build --release --workspace --exclude kuorum-tests
+	$(CARGO) build --profile $(PROFILE) --workspace --exclude kuorum-tests
 
 # Builds the plugins that the binary carries into node/builtin, unless their sources are unchanged. The next build embeds them.
 # With a binary that is built already: make builtins BUILTINS_BIN=FILE. These in any case: make builtins BUILTINS='NAME...'
@@ -84,6 +87,16 @@ PACKAGE_DIR ?= $(TARGET)/packages
 package: go-present
 	$(if $(PACKAGE_BIN),,$(CARGO) build --release --locked --package kuorum --bin kuorum)
 	node/packaging/build.sh "$(or $(PACKAGE_BIN),$(TARGET)/release/kuorum)" "$(PACKAGE_DIR)"
+
+# The packages for distribution, for amd64 and arm64. node/docs/installing.md lists the variables.
+release: go-present
+	node/packaging/release.sh "$(PACKAGE_DIR)"
+
+# Runs them on glibc 2.28 and under qemu-user: a minute. Never part of `make test`.
+GLIBC_ROOT ?= $(TARGET)/tools/glibc/x86_64-conda-linux-gnu/sysroot
+
+release-test:
+	tests/clients/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
 
 # Packages the debug binary twice, and has each package serve a put. Run `make compile` first.
 package-test:
@@ -113,6 +126,15 @@ lint: lint-scripts
 	$(CARGO) fmt --manifest-path $(RULES)/Cargo.toml --check
 	$(CARGO) clippy $(RULES_FLAGS) --all-targets -- -D warnings
 	$(CARGO) fmt --manifest-path plugin-sdk/js/engine/Cargo.toml --check
+
+# The loop after each change: format, source rules, and the lints and unit tests of one crate, such as CRATE=store.
+CHECKED = --package kuorum$(CRATE:%=-%)
+
+check:
+	$(CARGO) fmt --all --check
+	$(CARGO) test --quiet --package kuorum-tidy
+	$(CARGO) clippy $(CHECKED) --all-targets -- -D warnings
+	$(CARGO) test $(CHECKED) --lib
 
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
@@ -204,7 +226,7 @@ SOAK ?=
 
 soak: build
 	$(CARGO) build --profile fast -p kuorum-tests --bin soak
-	KUORUM_BIN=$(TARGET)/release/kuorum $(TARGET)/fast/soak $(SOAK)
+	KUORUM_BIN=$(TARGET)/$(PROFILE)/kuorum $(TARGET)/fast/soak $(SOAK)
 
 # Three members go from the previous release to this build and back under load, and finalize: about three minutes. The first
 # run builds that release from git, unless PREVIOUS_BIN names its binary. Never part of `make test`.
@@ -213,6 +235,10 @@ PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: compile $(PREVIOUS_BIN)
 	KUORUM_BIN=$(KUORUM_BIN) $(TARGET)/debug/upgrade $(PREVIOUS_BIN)
+
+# Compares the public interfaces with the previous release's. Never part of `make test`. Only some: make compat COMPAT='flags json'
+compat: compile $(PREVIOUS_BIN)
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/clients/compat.py $(COMPAT)
 
 # The image under kubeadm, and the Helm chart on a real kube-apiserver and controllers: ten minutes. Says what it needs. Never part
 # of `make test`. DEPLOYMENTS chooses among kubeadm, helm and template.
@@ -233,7 +259,7 @@ $(TARGET)/releases/%/kuorum:
 TAKEOVER_MB ?= 2000
 
 takeover-test: oracle build
-	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
+	KUORUM_BIN=$(TARGET)/$(PROFILE)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
 		$(CARGO_TEST) --test cluster -- --nocapture follow::three_members
 
 # A member backs up 1 GB to a WebDAV server, and a restore gets it back. Needs rclone, and disk space of ten times the size. Never
@@ -241,14 +267,14 @@ takeover-test: oracle build
 WEBDAV_MB ?= 1000
 
 webdav-test: build
-	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_WEBDAV_MB=$(WEBDAV_MB) $(CARGO_TEST) --test plugin -- --nocapture from_a_webdav_server
+	KUORUM_BIN=$(TARGET)/$(PROFILE)/kuorum KUORUM_WEBDAV_MB=$(WEBDAV_MB) $(CARGO_TEST) --test plugin -- --nocapture from_a_webdav_server
 
-# Compares Kuorum with a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
+# Compares Kuorum with a real etcd under the same load: hours for all rows. The table goes to $(TARGET)/bench.
 # Never part of `make test`. One row: make bench BENCH='--row "put, 100"'
 BENCH ?=
 
 bench: oracle build bench-client
-	KUORUM_BIN=$(TARGET)/release/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/fast/bench $(BENCH)
+	KUORUM_BIN=$(TARGET)/$(PROFILE)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/fast/bench $(BENCH)
 
 bench-quick:
 	$(MAKE) bench BENCH='--quick $(BENCH)'
@@ -289,7 +315,7 @@ kubernetes: compile $(KUBERNETES)/etcd.json
 
 # Kubernetes starts on three etcd members, which Kuorum follows and takes over.
 kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd
-	KUORUM_BIN=$(TARGET)/release/kuorum tests/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
+	KUORUM_BIN=$(TARGET)/$(PROFILE)/kuorum tests/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
 
 $(KUBERNETES)/etcd.json: $(KUBERNETES)/kubeadm $(ORACLE)/etcd
 	tests/clients/kubernetes.py $(KUBERNETES) --etcd $(ORACLE)/etcd

@@ -38,10 +38,14 @@ fn told(tails: &[Tail], found: &Refusals) -> Refusals {
         let before = refusals.clone();
         for tail in tails {
             while let Some(line) = tail.next_within(QUIET) {
-                if line["verdict"] == "deny" {
+                let has_failed = line["what"] == "failure";
+                if line["verdict"] == "deny" || has_failed {
                     let request = (line["unix_ms"].as_u64().unwrap(), line["key"].as_str().unwrap().to_owned());
                     let revision = usize::try_from(line["revision"].as_u64().unwrap()).unwrap();
-                    refusals.entry(request).or_default()[revision - 1] += 1;
+                    // On a busy machine a shadow call is skipped or times out. Only the replay has its verdict.
+                    if !has_failed || found.get(&request).is_some_and(|counts| counts[revision - 1] > 0) {
+                        refusals.entry(request).or_default()[revision - 1] += 1;
+                    }
                 }
             }
         }

@@ -66,6 +66,10 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
     let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
     assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
 
+    let shows_history = |words: &[&str]| run(&cluster.members[leader], None, words).out.contains("unreachable began");
+    kuorum_tests::eventually!(shows_history(&["status", "--events", "100"]), "the problem has no event");
+    assert!(!shows_history(&["status"]));
+
     cluster.members[leader].kill();
     assert_eq!(becomes(&cluster.members[3 - leader - follower], "critical", "no-quorum").0, 1);
     assert_eq!(run(&cluster.members[leader], None, &["status"]).code, 1);

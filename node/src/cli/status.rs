@@ -22,7 +22,7 @@ pub(super) struct StatusArgs {
     /// The least severe problem for which the exit code is 1.
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
     fail_on: FailOn,
-    /// How many of the newest events to show (default: 8, and all in JSON).
+    /// How many of the newest events to show (default: 8 without those of problems, and all in JSON).
     #[arg(long, value_name = "COUNT")]
     events: Option<usize>,
     /// The output format.
@@ -41,6 +41,10 @@ enum FailOn {
 /// Returns whether the cluster is healthy.
 pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<bool> {
     let (mut status, unknown) = crate::client::block_on(survey::survey(&cluster.resolve()?))?;
+    if events.is_none() && output == OutputFormat::Table {
+        // Scripts search the table for a problem's name, and must not find one that has ended.
+        status.events.retain(|event| event.kind != "problem");
+    }
     status.events.truncate(events.unwrap_or(if output == OutputFormat::Json { usize::MAX } else { EVENTS_SHOWN }));
     match output {
         OutputFormat::Json => output::json(&as_json(&status, &unknown)),

@@ -42,7 +42,10 @@ fn the_front_page_tells_the_truth() {
     let steps = blocks(&front);
     assert!(steps.len() > 7, "the front page has {} commands", steps.len());
     let run = front.lines().filter(|line| line.starts_with("```"));
-    assert!(run.eq(front.lines().filter(|line| ["```", "```sh", "```text"].contains(line))), "a block is not run");
+    assert!(
+        run.eq(front.lines().filter(|line| ["```", "```js", "```sh", "```text"].contains(line))),
+        "a block is not run"
+    );
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), Vec::new());
     // The page names no ports. Its commands listen where the environment says.
@@ -66,6 +69,9 @@ fn the_front_page_tells_the_truth() {
         let asked = format!("curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}\\n' -H '{header}' {client}/version");
         assert_eq!(shell.run(&asked).0.concat(), code, "{header}");
     }
+    let script = front.split_once("```js\n").and_then(|(_, rest)| rest.split("```").next()).expect("there is a policy");
+    std::fs::write(home.path().join("replicas.js"), script).unwrap();
+    shell.run(&format!("cp {}/replicas.js .", home.path().display()));
     shell.follow(page, others);
 }
 

@@ -73,7 +73,7 @@ digest() { sha256sum <"$1" | cut -d ' ' -f 1; }
 needed_libraries() { readelf --dynamic "$prefix/bin/kuorum" | grep -oP 'Shared library: \[\K[^]]+'; }
 
 stage_licences() { # stage_licences DIRECTORY
-  install -D -m 644 -t "$1" "$root/LICENSE" ${NOTICES:+"$NOTICES"/*}
+  install -D -m 644 -t "$1" "$root/LICENSE" "$root"/node/console/vendor/LICENSE-* ${NOTICES:+"$NOTICES"/*}
   [ -n "$NOTICES" ] || echo "$NOT_FOR_DISTRIBUTION" >"$1/THIRD-PARTY-NOTICES"
 }
 
@@ -217,12 +217,12 @@ END
 index_of() { printf '{"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [%s]}\n' "$1"; }
 
 # A name in index.json stands for one blob, so the architectures are in a second index.
-make_index() {
+make_index() { # make_index NAME
   local names="\"io.containerd.image.name\": \"$IMAGE_NAME:$tag\", \"org.opencontainers.image.ref.name\": \"$tag\""
   index_of "$manifests" >"$work/index"
   index_of "{$(add_blob "$work/index" index.v1+json), \"annotations\": {$names}}" >"$layout/index.json"
   echo '{"imageLayoutVersion": "1.0.0"}' >"$layout/oci-layout"
-  archive "$layout" blobs index.json manifest.json oci-layout >"$made/kuorum-$version.oci.tar"
+  archive "$layout" blobs index.json manifest.json oci-layout >"$made/$1.oci.tar"
 }
 
 make_packages() { # make_packages ARCHITECTURE BINARY [ROOT]
@@ -271,8 +271,12 @@ trap 'rm -rf "$work"' EXIT
 made=$work/made layout=$work/layout manifests=
 mkdir "$made"
 make_packages "$(dpkg --print-architecture)" "$binary"
-if [ $# = 4 ]; then make_packages arm64 "$3" "$4"; fi
-make_index
+if [ $# = 4 ]; then
+  make_packages arm64 "$3" "$4"
+  make_index "kuorum-$version"
+else
+  make_index "kuorum-$version-linux-$(dpkg --print-architecture)"
+fi
 make_chart
 if [ -n "$NOTICES" ]; then install -m 644 "$NOTICES/sbom.cdx.json" "$made/kuorum-$version.cdx.json"; fi
 publish

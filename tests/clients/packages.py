@@ -81,7 +81,7 @@ def check_tarball(packages: Path, scratch: Path) -> None:
     prefix = scratch / "prefix"
     prefix.mkdir()
     run("tar", "-xf", only(packages, f"*-{native()}.tar.gz"), "-C", prefix, "--strip-components=1")
-    for name in ["man/man1/kuorum.1.gz", "bash-completion/completions/kuorum", "doc/kuorum/LICENSE"]:
+    for name in ["man/man1/kuorum.1.gz", "bash-completion/completions/kuorum", "doc/kuorum/LICENSE", "doc/kuorum/LICENSE-preact"]:
         assert (prefix / "share" / name).stat().st_size > 0, name
     assert ".symtab" not in run("readelf", "--sections", prefix / "bin/kuorum")
     check_put([prefix / "bin/kuorum"], scratch / "tarball.log", prefix / "data")

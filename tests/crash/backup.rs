@@ -372,7 +372,7 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     std::fs::write(&identity, format!("# public key: {PUBLIC_KEY}\n{SECRET_KEY}\n")).unwrap();
     let (dir, identity) = (dir.to_str().unwrap(), identity.to_str().unwrap());
     let recipients = format!("--backup-recipients={PUBLIC_KEY}");
-    let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={dir}"), &recipients]).await;
+    let mut member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={dir}"), &recipients]).await;
     let mut client = member.client();
     let now = |flags: &[&str]| done(kuorum(&[&["backup", "now", "--endpoints", &member.endpoint()], flags].concat()));
     let mut seen = Vec::new();
@@ -411,4 +411,14 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     assert!(verified.contains("is intact: 6 keys"), "{verified}");
     check(Path::new(dir), &seen[2], &["--identity", identity, "--revision", "4"]).await;
     check(Path::new(dir), &seen[5], &["--identity", identity, "--revision", "7"]).await;
+
+    let endpoint = member.endpoint();
+    let warns = || kuorum(&["status", "--endpoints", &endpoint]).stdout.contains("does not encrypt its backups");
+    assert!(!warns());
+    member.flags.retain(|flag| *flag != recipients);
+    member.restart().await;
+    let deadline = Deadline::after(DONE_WITHIN);
+    while !warns() {
+        assert!(!deadline.has_passed(), "{}", member.log_tail());
+    }
 }

@@ -1,4 +1,4 @@
-//! Validates the age recipients of `--backup-recipients`. The crate `kuorum-maintenance` does the encryption.
+//! Validates the age recipients of `--backup-recipients`. The crate `kuorum-backup` does the encryption.
 
 use age_core::primitives::bech32_decode;
 use curve25519_dalek::montgomery::MontgomeryPoint;

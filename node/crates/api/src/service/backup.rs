@@ -96,6 +96,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             trouble: status.problem.unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
+            lacks_recipients: status.lacks_recipients,
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
         })
     };

@@ -196,6 +196,11 @@ impl BackupRunner {
         self.clocks.track(&backups, clocks, self.listing.listed_ms);
         self.listing.backups = backups;
         self.deps.handle.set_backups(&self.listing.backups);
+        self.deps.handle.set_lacks_recipients(self.lacks_recipients());
+    }
+
+    fn lacks_recipients(&self) -> bool {
+        self.deps.recipients.is_empty() && self.listing.objects.iter().any(|object| object.is_encrypted())
     }
 
     /// Whether this member took the newest backup, and so should take the next one.

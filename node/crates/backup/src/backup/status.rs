@@ -81,6 +81,8 @@ pub struct BackupStatus {
     pub loss: Option<String>,
     /// The backups that the present schedule would delete, and that an earlier one has kept.
     pub held: u32,
+    /// True if this member writes plaintext to a target that has encrypted backups.
+    pub lacks_recipients: bool,
     /// Bytes written of the backup in progress. `None` while there is none.
     pub progress_bytes: Option<u64>,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
@@ -171,6 +173,10 @@ impl BackupHandle {
         }
         self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
         self.status.lock().backups = backups.to_vec();
+    }
+
+    pub(super) fn set_lacks_recipients(&self, lacks_recipients: bool) {
+        self.status.lock().lacks_recipients = lacks_recipients;
     }
 
     pub(super) fn set_problem(&self, problem: Option<String>) {

@@ -68,6 +68,12 @@ pub struct ListedObject {
     pub(crate) is_complete: bool,
 }
 
+impl ListedObject {
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.meta.format.ends_with(super::encrypted::SUFFIX)
+    }
+}
+
 /// A backup that was finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UploadReceipt {

@@ -44,6 +44,7 @@ pub(super) const CODES: &[(&str, Severity)] = &[
     ("no-backup-yet", Note),
     ("backup-gap", Note),
     ("backup-held", Note),
+    ("backup-plaintext", Note),
     ("upgrade", Note),
     ("old-build", Note),
 ];
@@ -417,6 +418,10 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
     if *gaps > 0 {
         let text = "lists backups with a gap: some past revisions can't be restored";
         all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup("list"))));
+    }
+    if report.lacks_recipients {
+        let text = "does not encrypt its backups, but others in its target are encrypted";
+        all.push(problem(Note, "backup-plaintext", text, "restart it with --backup-recipients"));
     }
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");

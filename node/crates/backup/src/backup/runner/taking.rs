@@ -11,13 +11,13 @@ use kuorum_wal::Index;
 
 use super::verifying::hash;
 use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
+use crate::backup::TakenBackup;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::BackupRef;
 use crate::backup::status::Consent;
-use crate::backup::target::{ListedObject, Target, UploadReceipt};
+use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
-use crate::backup::{TakenBackup, encrypted};
 use crate::snapshot::PreparedSnapshot;
 
 /// How long an increment waits for the entries up to the revision that it was hashed at.
@@ -31,8 +31,7 @@ impl BackupRunner {
         // On a busy machine the collect thread may not have run since the last backup.
         self.collector.collect();
         let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
-        let is_encrypted = |object: &ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
-        if self.deps.recipients.is_empty() && self.listing.objects.iter().any(is_encrypted) {
+        if self.lacks_recipients() {
             warn!("this backup is not encrypted, but others in its target are; give every member --backup-recipients");
         }
         let mut increment = None;

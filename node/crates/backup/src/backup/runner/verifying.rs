@@ -18,7 +18,7 @@ use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};
 use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
 use crate::backup::writer::BackupError;
-use crate::backup::{CopyForm, encrypted, restore};
+use crate::backup::{CopyForm, restore};
 use crate::encryption::{DecryptionKeys, FileKey};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
@@ -117,9 +117,8 @@ impl Verifier {
 
     /// Whether this process has the file keys of all encrypted backups in a chain.
     fn has_keys_of(&self, objects: &[ListedObject], chain: &[ExistingBackup]) -> bool {
-        let is_encrypted = |object: &&ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
         let encrypted: BTreeSet<&str> =
-            objects.iter().filter(is_encrypted).map(|object| object.meta.id.as_str()).collect();
+            objects.iter().filter(|object| object.is_encrypted()).map(|object| object.meta.id.as_str()).collect();
         chain.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !encrypted.contains(backup.id.as_str()))
     }
 

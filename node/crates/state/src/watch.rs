@@ -251,6 +251,8 @@ pub struct WatchLoop {
     pools: Option<ReadPools>,
     /// Requests that wait for a turn.
     requests: VecDeque<StreamRequest>,
+    /// With more requests than this, those of closed streams are dropped. Only an open stream bounds its own.
+    purge_above: usize,
     /// True when the next turn has work and must not wait for messages.
     has_work: bool,
     next_sweep_ms: u64,
@@ -258,7 +260,7 @@ pub struct WatchLoop {
 
 impl WatchLoop {
     fn new(queue: Arc<WatchQueue>, core: WatchCore) -> Self {
-        Self { queue, core, pools: None, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
+        Self { queue, core, pools: None, requests: VecDeque::new(), purge_above: 0, has_work: false, next_sweep_ms: 0 }
     }
 
     /// Takes one turn. Reads the messages that have arrived, and waits for them if there is no other work. Returns
@@ -291,6 +293,10 @@ impl WatchLoop {
         }
         while handled < REQUESTS_PER_TURN && self.handle_next() {
             handled += 1;
+        }
+        if self.requests.len() > self.purge_above {
+            self.requests.retain(|request| self.core.is_open(request.stream));
+            self.purge_above = 2 * self.requests.len();
         }
         let now_ms = now_ms();
         self.core.handle(WatchInput::Tick { now_ms });
@@ -410,11 +416,22 @@ impl WatchHub {
         self.queue.lag.write_delay()
     }
 
-    /// Opens a stream for one client.
+    /// Opens a stream for a client. `None` if too many new streams wait for the watch thread.
+    pub fn try_open(&self) -> Option<(WatchRequests, WatchResponses)> {
+        let (stream, outbox) = (self.queue.next_stream.fetch_add(1, Ordering::Relaxed), Outbox::default());
+        self.queue.inbox.offer(WatchMessage::Input(WatchInput::Open(stream, outbox.clone())), 0).ok()?;
+        Some(self.halves(stream, outbox))
+    }
+
+    /// Opens a stream in any case. The caller must bound its rate, as a lock does with its write.
     pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
         self.queue.inbox.push(WatchMessage::Input(WatchInput::Open(stream, outbox.clone())));
+        self.halves(stream, outbox)
+    }
+
+    fn halves(&self, stream: u64, outbox: Outbox) -> (WatchRequests, WatchResponses) {
         let requests = WatchRequests { queue: Arc::clone(&self.queue), stream, outbox: outbox.clone() };
         (requests, WatchResponses { queue: Arc::clone(&self.queue), stream, outbox })
     }
@@ -558,6 +575,24 @@ mod tests {
         let mut messages = Vec::new();
         queue.inbox.take(&mut messages, Duration::ZERO);
         assert!(matches!(&messages[..], [WatchMessage::Changes(batch, ..)] if batch.changes.len() == 1));
+    }
+
+    #[test]
+    fn short_lived_streams_do_not_pile_up() {
+        let floor = CompactionFloor::new();
+        let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
+        let (store, ..) = mvcc::open(storage, floor, MvccOptions::new(std::path::PathBuf::new(), 3)).unwrap();
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
+        let (hub, _, mut watch_loop) = without_thread(store, header_fields, model::options());
+        let visit = || hub.try_open().map(|(requests, _responses)| requests.request_progress());
+        assert_eq!(std::iter::from_fn(visit).take(20_000).count(), 16_384);
+        let (requests, mut responses) = hub.open();
+        requests.create(WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() });
+        for _ in 0..2 {
+            watch_loop.run_turn(Duration::ZERO, || 0);
+        }
+        assert!(responses.next().now_or_never().unwrap().unwrap().decode().created);
+        assert!(hub.try_open().is_some());
     }
 
     #[test]

@@ -195,6 +195,10 @@ impl WatchCore {
         }
     }
 
+    pub(super) fn is_open(&self, stream: StreamId) -> bool {
+        self.streams.contains_key(&stream)
+    }
+
     /// Does one turn of the work that is split into turns. Returns true if there is more to do at once.
     pub(super) fn run_turn(&mut self) -> bool {
         let (synced, watchers) = (self.synced.len(), self.watchers.len());

@@ -256,7 +256,9 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         Ok(caller) => caller,
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };
-    let (requests, responses) = node.watch.open();
+    let Some((requests, responses)) = node.watch.try_open() else {
+        return refuse(recorder, &Refusal::TooManyRequests.into());
+    };
     requests.set_owner(service::activity::name(&node, &call.caller), caller.peer.port());
     let abort = call.aborted();
     let client = call.client;

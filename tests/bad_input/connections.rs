@@ -1,9 +1,11 @@
-//! Bytes on the client port that are not gRPC.
+//! Connections to the client port that carry junk, stay idle, or come in a burst.
 
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use kuorum_tests::http2::Wire;
+use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::random::Random;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
@@ -98,4 +100,25 @@ async fn a_thousand_idle_connections_are_held() {
     lives(&mut side, "idle connections were opened").await;
     drop(idle);
     lives(&mut side, "idle connections were closed").await;
+}
+
+#[tokio::test]
+async fn a_burst_of_connections_with_many_calls_takes_little_memory() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    lives(&mut side, "the start").await;
+    let (process, mut wire) = (Process(side.member.id()), Wire::new("member"));
+    for _ in 0..200 {
+        wire.call("/etcdserverpb.Watch/Watch", &[], false);
+    }
+    let before = peak_bytes(process);
+    side.member.signal("STOP");
+    for _ in 0..200 {
+        connect(&side).write_all(&wire.out).unwrap();
+    }
+    side.member.signal("CONT");
+    // A new connection is behind the burst.
+    side.member.client().kv.put(kuorum_tests::kv::put("after", "")).await.unwrap();
+    let grown_mib = (peak_bytes(process) - before) >> 20;
+    let workers = std::thread::available_parallelism().unwrap().get() as u64;
+    assert!(grown_mib < 40 + 10 * workers, "{grown_mib} MiB");
 }

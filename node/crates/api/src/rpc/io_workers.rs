@@ -269,9 +269,9 @@ impl IoWorker {
                     let client = Arc::new(ClientState::new(accepted.address, accepted.endpoint.role, self.api.node.budget.clone()));
                     let served = connection::serve(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
                     connections.opened(client, tasks.spawn(served));
-                    // Yields after each connection. Otherwise a client that opens many, with a thousand calls each, would make
-                    // all others wait for the whole burst.
-                    tokio::task::yield_now().await;
+                    // Waits at the end of the run queue, which bounds it: a new connection may start a thousand calls. A yield
+                    // here would let only 61 tasks run.
+                    tokio::spawn(async {}).await.ok();
                 }
                 _ = checks.tick() => connections.evict_stalled(&self.api.node.budget),
             }

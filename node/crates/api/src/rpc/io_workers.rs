@@ -17,7 +17,7 @@ use std::time::Duration;
 use kuorum_base::{files, info, metrics, warn};
 use kuorum_raft::consensus::pending::Mailboxes;
 use kuorum_state::command::TXN_STACK_BYTES;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -44,6 +44,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const LEADERLESS_CHECKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
 const FOLD_INTERVAL: Duration = Duration::from_secs(5);
+/// The tasks that run while the main future yields once (tokio: `event_interval`).
+const TASKS_PER_YIELD: usize = 61;
 
 type SocketQueue = mpsc::Sender<AcceptedSocket>;
 
@@ -269,9 +271,8 @@ impl IoWorker {
                     let client = Arc::new(ClientState::new(accepted.address, accepted.endpoint.role, self.api.node.budget.clone()));
                     let served = connection::serve(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
                     connections.opened(client, tasks.spawn(served));
-                    // Waits at the end of the run queue, which bounds it: a new connection may start a thousand calls. A yield
-                    // here would let only 61 tasks run.
-                    tokio::spawn(async {}).await.ok();
+                    // A new connection may start a thousand calls. This bounds the run queues.
+                    run_queued_tasks().await;
                 }
                 _ = checks.tick() => connections.evict_stalled(&self.api.node.budget),
             }
@@ -282,6 +283,15 @@ impl IoWorker {
         };
         // Tasks that outlast the grace period are aborted with the set.
         drop(tokio::time::timeout(STOP_GRACE, drained).await);
+    }
+}
+
+/// Lets the tasks run that are ready now. For a runtime's main future, which is in no run queue itself.
+async fn run_queued_tasks() {
+    tokio::spawn(async {}).await.ok();
+    // Tasks that other threads have woken are in a second queue, which gets few turns while the first has work.
+    for _ in 0..Handle::current().metrics().global_queue_depth().div_ceil(TASKS_PER_YIELD) {
+        tokio::task::yield_now().await;
     }
 }
 
@@ -306,5 +316,19 @@ async fn fold_samples() {
     loop {
         interval.tick().await;
         metrics::get().fold_samples();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tasks_of_both_run_queues_go_before_the_next_connection() {
+        let runtime = Handle::current();
+        let spawn = move || Vec::from_iter((0..1_000).map(|_| runtime.spawn(async {})));
+        let tasks = [spawn(), std::thread::spawn(spawn).join().unwrap()];
+        run_queued_tasks().await;
+        assert!(tasks.iter().flatten().all(|task| task.is_finished()));
     }
 }

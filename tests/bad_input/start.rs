@@ -54,6 +54,17 @@ fn an_unreadable_configuration_file_is_named() {
     refused(&member, &arguments).says(&["yaml"]);
 }
 
+#[tokio::test]
+async fn a_forced_cluster_without_data_starts_as_in_etcd_and_warns() {
+    let mut member = Member::started(&Subject::kuorum(), &["--force-new-cluster"]).await;
+    member.wait_for_log("--force-new-cluster finds no data");
+    let put = kuorum_tests::kv::put("a", "");
+    member.client().kv.put(put.clone()).await.unwrap();
+    member.flags.retain(|flag| flag != "--force-new-cluster");
+    let again = member.restart().await.kv.put(put).await.unwrap();
+    assert_eq!(again.into_inner().header.unwrap().revision, 3);
+}
+
 #[test]
 fn a_refused_first_start_leaves_nothing_behind() {
     let member = member();

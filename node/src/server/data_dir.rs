@@ -332,7 +332,8 @@ fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: Snapshot
     log.mark_snapshot(&mark)?;
     let count = recovered.entries.partition_point(|entry| entry.index <= mark.index);
     recovered.entries.drain(..count);
-    recovered.positions.drain(..count);
+    // The founding entries of a first start have none.
+    recovered.positions.drain(..count.min(recovered.positions.len()));
     recovered.snapshot = mark;
     Ok(())
 }
@@ -437,6 +438,12 @@ fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
             bail!(
                 "--force-new-cluster: {} has no data to go on with: give the data directory of a member that has survived",
                 config.member.data_dir.display()
+            );
+        }
+        if config.cluster.force_new {
+            warn!(
+                "--force-new-cluster finds no data, and founds an empty cluster; check --data-dir",
+                path = wal_dir.clone()
             );
         }
         let identity = match config.cluster.joins_existing {

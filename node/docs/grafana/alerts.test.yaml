@@ -157,6 +157,17 @@ tests:
       - alertname: KuorumBackupOld
         eval_time: 30m
         exp_alerts: []
+  - name: a member that lacks a key for backups
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_problem{instance="m0", code="backup-recipients"}', values: 1x10}
+      - {series: 'kuorum_problem{instance="m1", code="backup-recipients"}', values: 0x10}
+    alert_rule_test:
+      - alertname: KuorumBackupRecipients
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {instance: m0, code: backup-recipients}
+            exp_annotations: {summary: "A member writes backups in plaintext, or for other keys"}
   - name: a target that has lost its backups
     interval: 1m
     input_series:

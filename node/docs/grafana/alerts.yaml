@@ -52,6 +52,11 @@ groups:
         for: 15m
         annotations:
           summary: "The newest backup is older than two days"
+      - alert: KuorumBackupRecipients
+        expr: kuorum_problem{code="backup-recipients"} > 0
+        for: 5m
+        annotations:
+          summary: "A member writes backups in plaintext, or for other keys"
       - alert: KuorumBackupsUnverified
         expr: max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="whole"}) - max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="verified"}) > 172800
         for: 6h

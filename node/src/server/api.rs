@@ -67,6 +67,7 @@ pub(super) fn node(
         plugins: state.plugins.clone(),
         backups: handles.backups.clone(),
         backup_target: service::backup::configured_target(&config.backup),
+        backup_recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
         activity: service::activity::Activity::default(),
         monitor,
         repair: handles.repair.clone(),

@@ -109,6 +109,8 @@ pub struct Node {
     pub backups: kuorum_backup::backup::BackupHandle,
     /// The target that the flags name. A plugin may replace its directory.
     pub backup_target: BackupTarget,
+    /// Comma separated.
+    pub backup_recipients: String,
     pub activity: activity::Activity,
     pub monitor: monitor::Monitor,
     pub repair: repair::Repair,

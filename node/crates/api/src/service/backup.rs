@@ -85,7 +85,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
         refresh(node, REPORT_LIST_TIMEOUT).await;
     }
-    let backups = node.backups.clone();
+    let (backups, recipients) = (node.backups.clone(), Some(node.backup_recipients.clone()));
     let report = move || {
         let status = backups.status();
         let inventory = Inventory::of_member(status.backups);
@@ -97,6 +97,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             loss: status.loss.unwrap_or_default(),
             held: status.held,
             lacks_recipients: status.lacks_recipients,
+            recipients,
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
         })
     };

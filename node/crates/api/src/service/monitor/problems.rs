@@ -44,7 +44,7 @@ pub(super) const CODES: &[(&str, Severity)] = &[
     ("no-backup-yet", Note),
     ("backup-gap", Note),
     ("backup-held", Note),
-    ("backup-plaintext", Note),
+    ("backup-recipients", Note),
     ("upgrade", Note),
     ("old-build", Note),
 ];
@@ -400,6 +400,21 @@ fn of_plugins<'a>(remedies: &'a Remedies<'_>, report: &'a MemberReport) -> impl 
     })
 }
 
+fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Option<Problem> {
+    let own = report.recipients.as_ref()?;
+    let all = status.members.iter().filter_map(|member| member.report.as_ref()?.backups.as_ref()?.recipients.as_ref());
+    let text = match all.flat_map(|keys| keys.split_terminator(',')).find(|key| !own.contains(key)) {
+        Some(_) if own.is_empty() => "does not encrypt its backups, but another member does".to_owned(),
+        Some(key) => format!("writes backups that the holder of {key} can't read, unlike another member"),
+        None if report.lacks_recipients => {
+            "does not encrypt its backups, but others in its target are encrypted".into()
+        }
+        None => return None,
+    };
+    let advice = "give all members the same --backup-recipients; backups that are taken already stay as they are";
+    Some(problem(Note, "backup-recipients", text, advice))
+}
+
 fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
     let (BackupReport { trouble, loss, gaps, held, .. }, mut all) = (report, Vec::new());
     let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
@@ -419,10 +434,7 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         let text = "lists backups with a gap: some past revisions can't be restored";
         all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup("list"))));
     }
-    if report.lacks_recipients {
-        let text = "does not encrypt its backups, but others in its target are encrypted";
-        all.push(problem(Note, "backup-plaintext", text, "restart it with --backup-recipients"));
-    }
+    all.extend(of_recipients(remedies.status, report));
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
         all.push(problem(
@@ -535,6 +547,15 @@ mod tests {
         assert_eq!(check(cut), "Warning member-unreachable n2");
         let failed = Some(BackupReport { trouble: "no space".into(), ..BackupReport::default() });
         assert_eq!(check(|status| second(status).backups = failed), "Warning backup-failed n2");
+        let with_keys = |keys: Option<&str>| {
+            check(|status| {
+                for (member, keys) in status.members.iter_mut().zip([Some("a,b"), keys, Some("b,a")]) {
+                    member.report.as_mut().unwrap().backups.get_or_insert_default().recipients = keys.map(Into::into);
+                }
+            })
+        };
+        assert_eq!([Some(""), Some("a")].map(with_keys), ["Note backup-recipients n2"; 2]);
+        assert_eq!([None, Some("a,b")].map(with_keys), [""; 2]);
         let alarm = ClusterAlarm { alarm: "NOSPACE".into(), member_id: 3 };
         assert_eq!(check(|status| status.alarms.push(alarm)), "Critical alarm-nospace n3");
         let quarantined = |refusing: &[String]| {

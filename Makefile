@@ -133,7 +133,7 @@ CHECKED = --package kuorum$(CRATE:%=-%)
 check:
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --package kuorum-tidy
-	$(CARGO) clippy $(CHECKED) --all-targets -- -D warnings
+	$(CARGO) clippy $(CHECKED) --all-targets --all-features -- -D warnings
 	$(CARGO) test $(CHECKED) --lib
 
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)

@@ -74,7 +74,7 @@ impl FjallEngine {
             *begun = None;
         }
         if self.sources().active.last_commit() > 0 {
-            self.check_flush_space(0)?;
+            self.check_free_space(self.flush_space())?;
             self.finish(begun.insert(self.freeze()))?;
             *begun = None;
         }

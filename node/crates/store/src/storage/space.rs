@@ -72,9 +72,9 @@ impl FjallEngine {
         if free_bytes < needed_bytes { Err(StorageError::NoSpace { needed_bytes, free_bytes }) } else { Ok(()) }
     }
 
-    /// Fails unless the write buffer and this many more bytes can be flushed.
-    pub(super) fn check_flush_space(&self, more_bytes: u64) -> Result<(), StorageError> {
-        self.check_free_space(self.sources().active.record_bytes() + more_bytes + SPARE_BYTES)
+    /// The disk space for a flush of the write buffer.
+    pub(super) fn flush_space(&self) -> u64 {
+        self.sources().active.record_bytes() + SPARE_BYTES
     }
 
     /// Notes that files were replaced.
@@ -82,10 +82,12 @@ impl FjallEngine {
         self.space.is_freeing.store(true, Ordering::Relaxed);
     }
 
-    /// Like [`FjallEngine::check_free_space`]. If files were replaced since the last wait, waits a moment for their space.
+    /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits a moment for their space.
     pub(super) fn await_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        if self.free_bytes() < needed_bytes && self.space.is_freeing.swap(false, Ordering::Relaxed) {
-            self.await_release(|| self.free_bytes() >= needed_bytes);
+        let fits = || self.free_bytes() >= needed_bytes;
+        if !fits() && self.space.is_freeing.swap(false, Ordering::Relaxed) && self.await_release(fits) {
+            // More files may still be open.
+            self.expect_free_space();
         }
         self.check_free_space(needed_bytes)
     }

@@ -328,6 +328,18 @@ fn a_rewrite_that_does_not_fit_goes_in_steps_and_changes_no_record() {
     }
 }
 
+#[test]
+fn a_commit_that_needs_space_gets_that_of_replaced_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    fill_in_order(&storage, 2);
+    let view = storage.view();
+    storage.rewrite().unwrap();
+    storage.set_free_bytes(0);
+    drop(view);
+    storage.check_commit_space(0).unwrap();
+}
+
 /// The disk space of all files below a directory.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();

@@ -9,6 +9,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -137,8 +138,12 @@ impl SyncedDir {
         }
         let mut synced = false;
         for growing in &mut self.newest {
-            let bytes = growing.file.metadata()?.len();
-            if bytes >= growing.synced_bytes + GROWN_BYTES {
+            let metadata = growing.file.metadata()?;
+            let bytes = metadata.len();
+            if metadata.nlink() == 0 {
+                // An mtime is coarse and can miss a deletion. The open file would keep its disk space.
+                self.changed = None;
+            } else if bytes >= growing.synced_bytes + GROWN_BYTES {
                 growing.file.sync_data()?;
                 growing.synced_bytes = bytes;
                 synced = true;
@@ -203,6 +208,18 @@ mod tests {
         grow("11", GROWN_BYTES);
         assert_eq!(synced(), (true, vec![10, 11]));
         assert_eq!(synced(), (false, vec![10, 11]));
+    }
+
+    #[test]
+    fn a_deleted_file_is_closed_even_if_the_mtime_of_its_directory_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut synced_dir, path) = (SyncedDir::new(dir.path().to_owned()), dir.path().join("1"));
+        File::create(&path).unwrap();
+        synced_dir.sync().unwrap();
+        fs::remove_file(path).unwrap();
+        File::open(dir.path()).unwrap().set_modified(synced_dir.changed.unwrap()).unwrap();
+        synced_dir.sync().and_then(|_| synced_dir.sync()).unwrap();
+        assert!(synced_dir.newest.is_empty());
     }
 
     #[test]

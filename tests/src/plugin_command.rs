@@ -158,3 +158,9 @@ impl Recorder {
 pub fn metrics(member: &Member) -> String {
     Answer::ask(member.client_port, "GET", "/metrics", "Connection: close\r\n", b"").text() + "\n"
 }
+
+/// The sum of the member's samples whose lines begin with `prefix`.
+pub fn metric_sum(member: &Member, prefix: &str) -> f64 {
+    let value = |line: &str| line.strip_prefix(prefix)?.rsplit(' ').next()?.parse::<f64>().ok();
+    metrics(member).lines().filter_map(value).reduce(|a, b| a + b).expect("the member has this metric")
+}

@@ -11,6 +11,7 @@ use kuorum_tests::client::Client;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::guide::{self, Shell};
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
@@ -147,6 +148,12 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
         .collect();
     write(&mut member, &puts).await;
     fill_until_refused(&mut member, &disk, 0).await;
+    // Writes are refused from the reserve on, and the last measurement may be from then.
+    until(&mut member, "it has measured the full disk", async |member| {
+        disk.fill(0);
+        metric_sum(member, "kuorum_disk_free_bytes") < 1e6
+    })
+    .await;
     let mut client = member.ready().await;
     let delete = |prefix: &str| pb::DeleteRangeRequest {
         key: prefix.to_owned().into(),

@@ -1,10 +1,11 @@
 //! Connections to the client port that carry junk, stay idle, or come in a burst.
 
 use std::io::Write;
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use kuorum_tests::http2::Wire;
+use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::random::Random;
 use kuorum_tests::side::Side;
@@ -102,23 +103,36 @@ async fn a_thousand_idle_connections_are_held() {
     lives(&mut side, "idle connections were closed").await;
 }
 
-#[tokio::test]
-async fn a_burst_of_connections_with_many_calls_takes_little_memory() {
-    let mut side = Side::started(&Subject::kuorum(), &[]).await;
-    lives(&mut side, "the start").await;
-    let (process, mut wire) = (Process(side.member.id()), Wire::new("member"));
+/// Makes 200 connections with 200 calls each while the member is stopped. `end` ends each one. Returns once they are served.
+async fn burst<T>(side: &mut Side, end: impl Fn(TcpStream) -> T) {
+    let (mut wire, mut ended) = (Wire::new("member"), Vec::new());
     for _ in 0..200 {
         wire.call("/etcdserverpb.Watch/Watch", &[], false);
     }
-    let before = peak_bytes(process);
     side.member.signal("STOP");
     for _ in 0..200 {
-        connect(&side).write_all(&wire.out).unwrap();
+        let mut stream = connect(side);
+        stream.write_all(&wire.out).unwrap();
+        ended.push(end(stream));
     }
     side.member.signal("CONT");
     // A new connection is behind the burst.
     side.member.client().kv.put(kuorum_tests::kv::put("after", "")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_burst_of_connections_takes_little_memory_and_closed_ones_start_no_calls() {
+    let mut side = Side::started(&Subject::kuorum(), &[]).await;
+    lives(&mut side, "the start").await;
+    let calls = |side: &Side| metric_sum(&side.member, "grpc_server_started_total");
+    let process = Process(side.member.id());
+    let before = peak_bytes(process);
+    burst(&mut side, drop).await;
+    // The reset of a connection may come late.
+    assert!(calls(&side) < 10_000.0, "{} calls", calls(&side));
+    burst(&mut side, |stream| (stream.shutdown(Shutdown::Write), stream)).await;
+    assert!(calls(&side) > 10_000.0, "{} calls", calls(&side));
     let grown_mib = (peak_bytes(process) - before) >> 20;
     let workers = std::thread::available_parallelism().unwrap().get() as u64;
-    assert!(grown_mib < 40 + 10 * workers, "{grown_mib} MiB");
+    assert!(grown_mib < 30 + 5 * workers, "{grown_mib} MiB");
 }

@@ -21,7 +21,7 @@ thread_local! {
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A socket that is flushed only by [`BufferedSocket::drive`], or when its buffer is full.
+/// From its first call on, this socket is flushed only by [`BufferedSocket::drive`], or when its buffer is full.
 // h2 owns its socket, and the flush needs it too. Both run in one task, so the lock is never contended.
 pub(super) struct BufferedSocket<S>(Arc<Mutex<Buffered<S>>>);
 
@@ -138,8 +138,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         Poll::Ready(Ok(taken.len()))
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffered = self.0.lock();
+        // The handshake is sent at once. If the client has left meanwhile, that fails before any of its calls starts.
+        if buffered.client.is_active() { Poll::Ready(Ok(())) } else { buffered.poll_drain(cx) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -284,8 +284,8 @@ bench-quick:
 ROW ?= put, 100 clients
 
 profile: bench-client
-	CARGO_TARGET_DIR=$(TARGET)/profile RUSTFLAGS="-C force-frame-pointers=yes" $(CARGO) build --release --bin kuorum
-	KUORUM_BIN=$(TARGET)/profile/release/kuorum $(TARGET)/fast/bench --profile --row "$(ROW)"
+	CARGO_TARGET_DIR=$(TARGET)/profile RUSTFLAGS="-C force-frame-pointers=yes" $(CARGO) build --profile $(PROFILE) --bin kuorum
+	KUORUM_BIN=$(TARGET)/profile/$(PROFILE)/kuorum $(TARGET)/fast/bench --profile --row "$(ROW)"
 
 bench-client:
 	$(CARGO) build --profile fast -p kuorum-tests --bin bench

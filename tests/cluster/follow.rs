@@ -3,7 +3,6 @@
 //! `make takeover-test` runs the first test with a large store and a limit on the pause.
 
 mod site;
-mod traffic;
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -23,11 +22,11 @@ use kuorum_tests::login::{self, Call};
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::traffic::{Traffic, operations};
 use kuorum_tests::{eventually, files, kv};
 use pb::request_op::Request;
 
 use self::site::{BEGINS_AGAIN, Content, DONE_WITHIN, Site, TOOK_OVER, follower_of, logs};
-use self::traffic::{Traffic, operations};
 use crate::get;
 use crate::run_books::go_back_to_etcd;
 
@@ -55,7 +54,11 @@ async fn three_members_under_load_become_kuorum() {
     enable_users(&client).await;
     add_tenant(&client, "early").await;
     // Each compaction of etcd reads the whole store.
-    let traffic = Traffic::new(&site.etcd, FREQUENTLY + Duration::from_millis(20 * megabytes)).await;
+    let traffic = Traffic::new(
+        site.etcd.members.iter().map(Member::client).collect(),
+        Some(FREQUENTLY + Duration::from_millis(20 * megabytes)),
+    )
+    .await;
     let mut switched = now();
     let scenario = async {
         let started = now();
@@ -172,7 +175,7 @@ fn tail(dir: &Path) -> (File, Vec<u8>) {
 async fn a_copy_that_is_made_amid_deletes_and_compactions_agrees() {
     let mut site = Site::lone(&["--backend-batch-interval=5ms"]).await;
     fill(&site.etcd.client(0), 5).await;
-    let traffic = Traffic::new(&site.etcd, FREQUENTLY).await;
+    let traffic = Traffic::new(site.etcd.members.iter().map(Member::client).collect(), Some(FREQUENTLY)).await;
     let scenario = async {
         traffic.compacts().await;
         site.follow(0).await;

@@ -62,6 +62,7 @@ pub mod side;
 pub mod small_disk;
 pub mod socket;
 pub mod subject;
+pub mod traffic;
 pub mod watch_log;
 pub mod watches;
 pub mod webdav;

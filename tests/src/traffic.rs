@@ -6,17 +6,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::client::Client;
-use kuorum_tests::clock::{Deadline, now};
-use kuorum_tests::cluster::Cluster;
-use kuorum_tests::member::Member;
-use kuorum_tests::{eventually, kv};
 use pb::request_op::Request;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
-use super::site::POLL;
+use crate::client::Client;
+use crate::clock::{Deadline, POLL, now};
+use crate::{eventually, kv};
 
 /// The writer turns to the next member when one takes longer. This time is part of the measured pause.
 const WRITTEN_WITHIN: Duration = Duration::from_millis(250);
@@ -26,7 +23,7 @@ const BETWEEN_WRITES: Duration = Duration::from_millis(4);
 const BETWEEN_RENEWALS: Duration = Duration::from_millis(100);
 /// How many writes show that the cluster serves.
 const WRITES: usize = 30;
-const LEASES: [i64; 3] = [101, 102, 103];
+pub const LEASES: [i64; 3] = [101, 102, 103];
 const TTL: i64 = 10;
 
 struct Write {
@@ -35,9 +32,9 @@ struct Write {
     acknowledged: Instant,
 }
 
-pub(super) struct Traffic {
+pub struct Traffic {
     clients: Vec<Client>,
-    between_compactions: Duration,
+    between_compactions: Option<Duration>,
     writes: RefCell<Vec<Write>>,
     /// The revision of the last event of each key.
     events: RefCell<BTreeMap<Bytes, i64>>,
@@ -48,16 +45,24 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Grants the leases. The other requests begin with [`Traffic::during`].
-    pub(super) async fn new(cluster: &Cluster, between_compactions: Duration) -> Traffic {
-        let (mut client, mut revision) = (cluster.client(0), 0);
+    /// Grants the leases. The other requests begin with [`Traffic::during`]. Without compactions, nothing is deleted either.
+    pub async fn new(clients: Vec<Client>, between_compactions: Option<Duration>) -> Traffic {
+        let (mut client, mut revision) = (clients[0].clone(), 0);
         for id in LEASES {
-            client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await.unwrap();
+            client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await.expect("a member answers");
             let leased = pb::PutRequest { key: format!("leased/{id}").into(), lease: id, ..Default::default() };
-            revision = client.kv.put(leased).await.unwrap().into_inner().header.unwrap().revision;
+            revision = client
+                .kv
+                .put(leased)
+                .await
+                .expect("a member answers")
+                .into_inner()
+                .header
+                .expect("a response has a header")
+                .revision;
         }
         Traffic {
-            clients: cluster.members.iter().map(Member::client).collect(),
+            clients,
             between_compactions,
             writes: RefCell::default(),
             events: RefCell::default(),
@@ -68,7 +73,7 @@ impl Traffic {
     }
 
     /// Runs the clients during a scenario. Then checks that every member has every write and every lease.
-    pub(super) async fn during(&self, scenario: impl Future<Output = ()>) {
+    pub async fn during(&self, scenario: impl Future<Output = ()>) {
         let checked = async {
             scenario.await;
             self.goes_on().await;
@@ -87,33 +92,34 @@ impl Traffic {
     }
 
     /// Waits until some more writes are acknowledged.
-    pub(super) async fn goes_on(&self) {
+    pub async fn goes_on(&self) {
         let before = self.writes.borrow().len();
         eventually!(self.writes.borrow().len() >= before + WRITES, "timeout until writes are acknowledged");
     }
 
     /// Waits for one more compaction.
-    pub(super) async fn compacts(&self) {
+    pub async fn compacts(&self) {
         let before = self.compactions.get();
         eventually!(self.compactions.get() > before, "timeout until a compaction is acknowledged");
     }
 
     /// The longest time between two acknowledged writes, of which the second came after `start`.
-    pub(super) fn longest_pause_since(&self, start: Instant) -> Duration {
+    pub fn longest_pause_since(&self, start: Instant) -> Duration {
         let writes = self.writes.borrow();
         let pairs = writes.windows(2).filter(|pair| pair[1].acknowledged > start);
         pairs.map(|pair| pair[1].acknowledged - pair[0].acknowledged).max().expect("there were writes")
     }
 
     async fn check(&self, client: &mut Client) {
-        let pairs = client.kv.range(kv::range("written/", "written0")).await.unwrap().into_inner().kvs;
+        let pairs =
+            client.kv.range(kv::range("written/", "written0")).await.expect("a member answers").into_inner().kvs;
         let stored: BTreeMap<Bytes, i64> = pairs.into_iter().map(|pair| (pair.key, pair.mod_revision)).collect();
         for write in self.writes.borrow().iter() {
             assert_eq!(stored.get(&write.key), Some(&write.revision), "acknowledged write of {:?}", write.key);
         }
         for id in LEASES {
             let query = pb::LeaseTimeToLiveRequest { id, keys: true };
-            let lease = client.lease.lease_time_to_live(query).await.unwrap().into_inner();
+            let lease = client.lease.lease_time_to_live(query).await.expect("a member answers").into_inner();
             assert_eq!((lease.granted_ttl, lease.keys), (TTL, vec![format!("leased/{id}").into()]));
         }
     }
@@ -145,7 +151,8 @@ impl Traffic {
 
     /// Makes and deletes keys in all the ways that there are, and compacts what the watcher has seen.
     async fn churn(&self) {
-        let mut compaction = Deadline::after(self.between_compactions);
+        let Some(between_compactions) = self.between_compactions else { return };
+        let mut compaction = Deadline::after(between_compactions);
         self.repeat((ANSWERED_WITHIN, POLL), async |client: &mut Client, round: i64| {
             let key = |offset: i64| Bytes::from(format!("churn/{}", (round + offset) % 10));
             let id = 1_000 + round;
@@ -167,7 +174,7 @@ impl Traffic {
                 client.kv.delete_range(some).await?;
             }
             if compaction.has_passed() {
-                compaction = Deadline::after(self.between_compactions);
+                compaction = Deadline::after(between_compactions);
                 client.kv.compact(pb::CompactionRequest { revision: self.watched.get(), physical: false }).await?;
                 self.compactions.set(self.compactions.get() + 1);
             }
@@ -210,6 +217,6 @@ impl Traffic {
     }
 }
 
-pub(super) fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
+pub fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
     requests.into_iter().map(kv::op).collect()
 }

@@ -44,7 +44,7 @@ mod takeover;
 mod trusted_keys;
 mod unreadable;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -311,8 +311,9 @@ fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Replaces a file in `dir` atomically and durably, by renaming `temporary`.
 fn replace_file(dir: &Path, name: &str, temporary: &str, content: &[u8]) -> io::Result<()> {
-    write_synced(&dir.join(temporary), content)?;
-    fs::rename(dir.join(temporary), dir.join(name))?;
+    ballast::retry_if_full(files::is_no_space, || {
+        files::replace(&dir.join(name), &dir.join(temporary), content, true)
+    })?;
     File::open(dir)?.sync_all()
 }
 

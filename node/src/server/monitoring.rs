@@ -1,6 +1,6 @@
 //! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe for etcd.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -74,12 +74,8 @@ struct EventsFile {
 impl EventsFile {
     /// Returns the pause before the next save. On a full disk the events wait in memory, and leave the ballast to the data.
     fn save(&mut self) -> Duration {
-        let temporary = self.path.with_extension("tmp");
-        let saved = fs::File::create(&temporary).and_then(|mut file| {
-            file.write_all(&ClusterEvents { events: self.events.list() }.encode_to_vec())?;
-            self.syncs.then(|| file.sync_data()).transpose()?;
-            fs::rename(&temporary, &self.path)
-        });
+        let content = ClusterEvents { events: self.events.list() }.encode_to_vec();
+        let saved = kuorum_base::files::replace(&self.path, &self.path.with_extension("tmp"), &content, self.syncs);
         if let (false, Err(error)) = (std::mem::replace(&mut self.is_failing, saved.is_err()), saved) {
             warn!("the list of events can't be saved, so a restart would lose the newest", error = error.to_string());
         }

@@ -84,6 +84,16 @@ impl FileLimits {
     }
 }
 
+/// Replaces a file atomically, by renaming `temporary`. Returns the new file. The directory is not synced.
+pub fn replace(path: &Path, temporary: &Path, content: &[u8], syncs: bool) -> io::Result<fs::File> {
+    let mut file = fs::File::create(temporary)?;
+    io::Write::write_all(&mut file, content)?;
+    if syncs {
+        file.sync_all()?;
+    }
+    fs::rename(temporary, path).map(|()| file)
+}
+
 /// The disk space of a file, or of the files below a directory. Those that can't be read count for nothing.
 pub fn tree_bytes(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {

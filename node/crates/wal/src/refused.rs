@@ -12,7 +12,7 @@
 //! A file that can't be written is removed, and [`RefusedEntries::drop_through`] creates it again.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -132,14 +132,9 @@ impl RefusedEntries {
 impl RefusedList {
     fn rewrite(&mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
-        let temporary = path.with_extension("part");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&temporary)?;
         let records = [self.after].into_iter().chain(self.indexes.iter().copied()).flat_map(record);
-        file.write_all(&HEADER.into_iter().chain(records).collect::<Vec<u8>>())?;
-        if self.syncs {
-            file.sync_data()?;
-        }
-        fs::rename(&temporary, path)?;
+        let content: Vec<u8> = HEADER.into_iter().chain(records).collect();
+        let file = kuorum_base::files::replace(path, &path.with_extension("part"), &content, self.syncs)?;
         self.sync_dir()?;
         (self.file, self.records) = (Some(file), self.indexes.len());
         Ok(())

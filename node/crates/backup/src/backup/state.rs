@@ -1,10 +1,8 @@
 //! The backup state that a member persists across restarts, in `notes.json`.
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -258,11 +256,7 @@ impl BackupState {
 }
 
 pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_added_extension("part");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(temp_path, path)
+    kuorum_base::files::replace(path, &path.with_added_extension("part"), content, true).map(drop)
 }
 
 #[cfg(test)]

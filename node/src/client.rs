@@ -3,6 +3,7 @@
 //! The commands use it. So does a founding member, which applies its policy file over a connection to itself.
 
 pub(crate) mod connection;
+pub(crate) mod http1;
 pub(crate) mod login;
 pub(crate) mod output;
 pub(crate) mod race;

@@ -29,7 +29,14 @@ const EDGES: [Edge; 8] = [
     Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server", "node/cli/console"] },
     Edge {
         name: "hyper",
-        allowed: &["api/rpc", "api/http", "node/server", "node/cli/console", "node/policy_file/registry"],
+        allowed: &[
+            "api/rpc",
+            "api/http",
+            "node/server",
+            "node/cli/console",
+            "node/client",
+            "node/policy_file/registry",
+        ],
     },
     // The state machine, the Raft driver and the services reach the disk only through the store and the WAL.
     Edge {

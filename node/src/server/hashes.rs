@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use axum::body::Body;
 use axum::http::{Request, StatusCode};
+use bytes::Bytes;
 use kuorum_api::http::{CLUSTER_ID, HASH_KV};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Url};
@@ -89,11 +89,11 @@ async fn request_at(
     cluster: ClusterId,
     revision: Revision,
 ) -> Result<HashReply> {
-    let probe = join::send_request(url, credentials, Request::get("/version").body(Body::empty())?);
+    let probe = join::send_request(url, credentials, Request::get("/version").body(Bytes::new())?);
     tokio::time::timeout(PROBE_TIMEOUT, probe).await.context("it does not serve")??;
     for _ in 0..BEHIND_RETRIES_MAX {
         let body = format!(r#"{{"revision":{}}}"#, revision.0);
-        let request = Request::get(HASH_KV).header(CLUSTER_ID, cluster.to_string()).body(Body::from(body))?;
+        let request = Request::get(HASH_KV).header(CLUSTER_ID, cluster.to_string()).body(Bytes::from(body))?;
         let response = join::send_request(url, credentials, request).await?;
         let text = String::from_utf8_lossy(response.body());
         match response.status() {

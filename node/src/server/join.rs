@@ -6,27 +6,24 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::HOST;
 use axum::http::{Request, Response, StatusCode};
+use bytes::Bytes;
 use futures::future::select_ok;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use kuorum_api::http::{CLUSTER_ID, REPLACE, ReplaceRequest};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Scheme, Url};
-use kuorum_net::tls::{self, TlsCredentials};
+use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::transport::handshake::Handshake;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use serde::Deserialize;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
-use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
 use super::rebuild::AttemptMarker;
 use super::{known_peers, new_runtime, url_texts};
+use crate::client::http1;
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -321,14 +318,14 @@ async fn first_response<T>(
 }
 
 async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<RemoteCluster> {
-    RemoteCluster::parse(&send_request(url, credentials, Request::get("/members").body(Body::empty())?).await?)
+    RemoteCluster::parse(&send_request(url, credentials, Request::get("/members").body(Bytes::new())?).await?)
 }
 
 /// Sends an HTTP request to a member's peer URL.
 pub(super) async fn send_request(
     url: &Url,
     credentials: &TlsCredentials,
-    request: Request<Body>,
+    mut request: Request<Bytes>,
 ) -> Result<Response<Bytes>> {
     let connection = match url.scheme() {
         Scheme::Http | Scheme::Https => connect(url, credentials.local_address()).await?,
@@ -338,14 +335,18 @@ pub(super) async fn send_request(
             TcpStream::from_std(OwnedFd::from(socket).into())?
         }
     };
-    match url.scheme() {
-        Scheme::Https | Scheme::Unixs => {
-            let host = credentials.server_name(url).map_err(anyhow::Error::msg)?;
-            let connector = TlsConnector::from(credentials.for_outgoing(&[b"http/1.1"]));
-            request_over(connector.connect(host, connection).await.map_err(tls::explain)?, url, request).await
-        }
-        Scheme::Http | Scheme::Unix => request_over(connection, url, request).await,
-    }
+    let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
+    let name = is_secure.then(|| credentials.server_name(url)).transpose().map_err(anyhow::Error::msg)?;
+    // The Host header does not matter on a Unix socket.
+    let host = if url.port() == 0 { "localhost".to_owned() } else { format!("{}:{}", url.host(), url.port()) };
+    request.headers_mut().insert(HOST, host.try_into()?);
+    http1::send(
+        connection,
+        name.map(|name| (credentials, name)),
+        request.map(http_body_util::Full::new),
+        RESPONSE_BYTES_MAX,
+    )
+    .await
 }
 
 /// Connects, from the given source address if there is one.
@@ -357,19 +358,6 @@ async fn connect(url: &Url, from: Option<IpAddr>) -> Result<TcpStream> {
     let socket = if from.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind(SocketAddr::new(from, 0))?;
     Ok(socket.connect(address).await?)
-}
-
-async fn request_over<S>(connection: S, url: &Url, mut request: Request<Body>) -> Result<Response<Bytes>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await?;
-    tokio::spawn(driver);
-    // The Host header does not matter on a Unix socket.
-    let host = if url.port() == 0 { "localhost".to_owned() } else { format!("{}:{}", url.host(), url.port()) };
-    request.headers_mut().insert(HOST, host.try_into()?);
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    Ok(Response::from_parts(head, to_bytes(Body::new(body), RESPONSE_BYTES_MAX).await?))
 }
 
 /// Asks the other members to remove this one, whose data is unusable, and to add it again. Returns its new ids, or `None` if
@@ -413,7 +401,7 @@ async fn replace(
     let is_again = attempt_marker.record()?;
     let body = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again, as_learner: false };
     let body = serde_json::to_vec(&body)?;
-    let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(body))?;
+    let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Bytes::from(body))?;
     let response = send_request(url, credentials, request).await?;
     let text = String::from_utf8_lossy(response.body());
     match response.status() {

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fs, path};
 
-use axum::body::Body;
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, select};
 use hyper::Request;
 use kuorum_api::service::Node;
@@ -129,7 +129,7 @@ pub(super) async fn find_etcd(node: &Node) {
 /// Only etcd has the endpoint with which its peers probe it.
 async fn answers_as_etcd(node: &Node, member: &Member) -> Option<()> {
     let (url, request) =
-        (Url::parse(member.peer_urls.first()?).ok()?, Request::get("/raft/probing").body(Body::empty()).ok()?);
+        (Url::parse(member.peer_urls.first()?).ok()?, Request::get("/raft/probing").body(Bytes::new()).ok()?);
     let response = tokio::time::timeout(PROBE_INTERVAL, join::send_request(&url, &node.tls.peers, request)).await;
     response.ok()?.ok()?.body().starts_with(br#"{"OK":"#).then_some(())
 }

@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
+use http_body_util::Full;
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
 use kuorum_config::SecurityConfig;
-use kuorum_net::tls::{self, TlsCredentials};
+use kuorum_net::tls::TlsCredentials;
 use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+
+use crate::client::http1;
 
 /// The timeout of one request and its response. It suffices for the largest component over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -65,24 +63,10 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> Result<RegistryResponse>
     let port = authority.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
     let socket = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port)));
     let socket = socket.await.context("it takes no connection")?.context("it takes no connection")?;
-    if !is_secure {
-        return exchange_on(socket, request, url).await;
-    }
-    let credentials = TlsCredentials::load(&SecurityConfig::default()).map_err(anyhow::Error::msg)?;
-    let connector = TlsConnector::from(credentials.for_outgoing(&[b"http/1.1"]));
-    exchange_on(connector.connect(ServerName::try_from(host)?, socket).await.map_err(tls::explain)?, request, url).await
-}
-
-async fn exchange_on(
-    socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-    url: Uri,
-) -> Result<RegistryResponse> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
-    // The task ends with the response, which reports its errors.
-    tokio::spawn(connection);
-    let (head, body) = sender.send_request(request).await?.into_parts();
+    let load = || TlsCredentials::load(&SecurityConfig::default()).map_err(anyhow::Error::msg);
+    let credentials = is_secure.then(load).transpose()?;
+    let tls = credentials.as_ref().zip(is_secure.then(|| ServerName::try_from(host)).transpose()?);
     let bytes_max = usize::try_from(COMPONENT_BYTES_MAX).unwrap_or(usize::MAX);
-    let body = Limited::new(body, bytes_max).collect().await.map_err(|error| anyhow!("the answer: {error}"))?;
-    Ok(RegistryResponse { url, status: head.status, headers: head.headers, body: body.to_bytes() })
+    let (head, body) = http1::send(socket, tls, request, bytes_max).await?.into_parts();
+    Ok(RegistryResponse { url, status: head.status, headers: head.headers, body })
 }

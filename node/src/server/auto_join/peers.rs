@@ -4,8 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use axum::body::{Body, Bytes};
 use axum::http::{Request, Response, StatusCode};
+use bytes::Bytes;
 use futures::future::join_all;
 use kuorum_api::http::{CLUSTER_ID, REMOVED, REPLACE, ReplaceRequest};
 use kuorum_base::info;
@@ -63,7 +63,7 @@ pub(super) struct Poll(Vec<(Url, Result<PeerAnswer>)>);
 impl Poll {
     pub(super) fn run(config: &Config) -> Result<Self> {
         let urls = known_peers::urls(config);
-        let responses = send(config, &urls, POLL_TIMEOUT, || Request::get("/members").body(Body::empty()))?;
+        let responses = send(config, &urls, POLL_TIMEOUT, || Request::get("/members").body(Bytes::new()))?;
         let answers = urls
             .iter()
             .zip(responses)
@@ -162,7 +162,7 @@ fn request_place(config: &Config, url: &Url, cluster: &RemoteCluster) -> Result<
 /// Whether any member says that this one was removed. A removal is final, so that needs no quorum. One by
 /// --force-new-cluster does not count: this member may have the only copy of acknowledged writes.
 pub(super) fn was_removed(config: &Config, own: MemberIdentity) -> bool {
-    let request = || Request::get(REMOVED).header(CLUSTER_ID, own.cluster_id.to_string()).body(Body::empty());
+    let request = || Request::get(REMOVED).header(CLUSTER_ID, own.cluster_id.to_string()).body(Bytes::new());
     let responses = send(config, &known_peers::urls(config), REMOVED_TIMEOUT, request).unwrap_or_default();
     let lists = Vec::from_iter(
         responses.iter().flatten().flat_map(|it| serde_json::from_slice::<[Vec<MemberId>; 2]>(it.body())),
@@ -176,7 +176,7 @@ fn send(
     config: &Config,
     urls: &[Url],
     timeout: Duration,
-    request: impl Fn() -> axum::http::Result<Request<Body>>,
+    request: impl Fn() -> axum::http::Result<Request<Bytes>>,
 ) -> Result<Vec<Result<Response<Bytes>>>> {
     let (runtime, credentials) = (new_runtime()?, TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?);
     let send = async |url| within(timeout, send_request(url, &credentials, request()?)).await;

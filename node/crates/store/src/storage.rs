@@ -269,7 +269,10 @@ impl Storage {
     /// Fails unless the write buffer can still be flushed after a commit of this size. So that commit never blocks another one.
     /// May wait a second for the space of replaced files.
     pub(crate) fn check_commit_space(&self, bytes: u64) -> Result<(), StorageError> {
-        self.fjall().map_or(Ok(()), |engine| engine.await_free_space(engine.flush_space() + bytes))
+        let Some(engine) = self.fjall() else { return Ok(()) };
+        engine.await_free_space(engine.flush_space() + bytes)?;
+        // The write buffer may have grown during the wait.
+        engine.check_free_space(engine.flush_space() + bytes)
     }
 
     /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.

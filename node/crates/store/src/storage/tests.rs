@@ -340,6 +340,24 @@ fn a_commit_that_needs_space_gets_that_of_replaced_tables() {
     storage.check_commit_space(0).unwrap();
 }
 
+#[test]
+fn a_commit_that_waits_for_space_counts_the_writes_of_the_meantime() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    storage.set_free_bytes(0);
+    storage.fjall().unwrap().expect_free_space();
+    std::thread::scope(|scope| {
+        let checked = scope.spawn(|| storage.check_commit_space(0));
+        // A check that begins later must fail too.
+        std::thread::sleep(Duration::from_millis(100));
+        let mut batch = storage.batch();
+        batch.put(Keyspace::Sys, "a", Noise(1).bytes(200 << 10));
+        batch.commit().unwrap();
+        storage.set_free_bytes(100 << 10);
+        assert!(matches!(checked.join().unwrap(), Err(StorageError::NoSpace { .. })));
+    });
+}
+
 /// The disk space of all files below a directory.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();

@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use kuorum_base::files::disk_reserve;
+use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::warn;
 use rustix::event::Timespec;
 use rustix::fs::{AtFlags, CWD, Timestamps, UTIME_NOW, utimensat};
@@ -100,7 +100,7 @@ impl CodeCache {
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&Sha256::digest(code));
         bytes.extend_from_slice(code);
-        if let Err(error) = fs::write(&temp, bytes).and_then(|()| fs::rename(&temp, path)) {
+        if let Err(error) = files::replace(&path, &temp, &bytes, false) {
             // A partial file would waste disk space, which may be short already.
             fs::remove_file(temp).ok();
             return Err(error);

@@ -200,8 +200,8 @@ impl StatusReport {
             restart_reason: &self.restarts.1,
             updated: date::exact(unix_ms()),
         };
-        fs::write(self.dir.join(TEMPORARY), serde_json::to_string_pretty(&content)? + "\n")?;
-        fs::rename(self.dir.join(TEMPORARY), self.dir.join(FILE))
+        let text = serde_json::to_string_pretty(&content)? + "\n";
+        kuorum_base::files::replace(&self.dir.join(FILE), &self.dir.join(TEMPORARY), text.as_bytes(), false).map(drop)
     }
 
     /// Removes the file. Best effort: the next start removes the directory.

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use kuorum_proto::kuorum::v1::ChildrenRequest;
-use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use prost::Message as _;
 
-use super::load::{Length, Workload, block_on};
+use super::load::{Length, Workload};
 use super::report::{Measure, Report};
+use super::servers;
 use super::stages::{Plan, in_row, run_load, thousands};
-use super::upkeep::{CLIENTS, QUOTA, Upkeep, run_beside};
+use super::upkeep::{CLIENTS, Upkeep, run_beside};
 use super::workloads::{Keys, Source, TXN};
 
 const PREFIX_KEYS: u64 = 100;
@@ -50,7 +50,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     if !levels.iter().map(|(row, _)| row).chain(searches.iter().map(|(row, _)| row)).any(|row| plan.wants(row)) {
         return Ok(());
     }
-    let member = block_on(async { Ok(Member::started(&Subject::kuorum(), &[QUOTA]).await) })?;
+    let member = servers::member(&Subject::kuorum(), None);
     let written = Keys { prefix: "/written/", count: 10_000 };
     let source = Source::with_values_of(plan.upkeep_value_bytes, written, plan.seed);
     run_load(&member, CLIENTS, &mut TreeFill { plan, source, next: 0 }, Length::Whole)?;

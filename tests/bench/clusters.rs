@@ -12,13 +12,16 @@ use tokio::sync::mpsc;
 
 use super::load::{self, Length, Run, Target, block_on};
 use super::report::{Measure, Report};
-use super::stages::{FILLING_CLIENTS, Plan, QUOTA, Row, SETTLE, thousands};
+use super::servers;
+use super::stages::{FILLING_CLIENTS, Plan, Row, SETTLE, thousands};
 use super::workloads::{Fill, Keys, Puts, Reads, Source, Updates};
 
 const MEMBERS: usize = 3;
 const KEYS: Keys = Keys { prefix: "/bench/m/", count: 10_000 };
 /// How often a leader is stopped in each way. Elections take a random time, so the median needs several.
-const ENDS: usize = 5;
+const ENDS: usize = 9;
+/// The pause before a leader is stopped. A member that has just started still has its election timer advanced.
+const REJOINED_AFTER: Duration = Duration::from_secs(1);
 /// The time between two puts while a leader stops. It is the precision of the measured pause.
 const PROBE_EVERY: Duration = Duration::from_millis(5);
 /// How many puts may be in flight while there is no leader. That is a minute of puts.
@@ -45,15 +48,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     measure_naps(plan, NapLength { missed: plan.missed_entries, beside: plan.missed_entries / 10 }, report)
 }
 
-fn start(plan: &Plan) -> Result<Vec<Cluster>, String> {
-    let subjects = plan.subjects();
-    block_on(async move {
-        let mut clusters = Vec::new();
-        for subject in &subjects {
-            clusters.push(Cluster::started(subject, MEMBERS, &[QUOTA]).await);
-        }
-        Ok(clusters)
-    })
+fn start(plan: &Plan) -> Vec<Cluster> {
+    plan.subjects().iter().map(|subject| servers::cluster(subject, MEMBERS, None)).collect()
 }
 
 fn name(cluster: &Cluster) -> &'static str {
@@ -84,7 +80,7 @@ fn measure_loads(plan: &Plan, report: &mut Report) -> Result<(), String> {
     if rows.is_empty() {
         return Ok(());
     }
-    let clusters = start(plan)?;
+    let clusters = start(plan);
     for cluster in &clusters {
         let mut fill = Fill::new(Source::new(KEYS, plan.seed));
         load::run(&Target::of(&cluster.members), FILLING_CLIENTS, &mut fill, Length::Whole)?;
@@ -106,7 +102,10 @@ fn measure_loads(plan: &Plan, report: &mut Report) -> Result<(), String> {
 
 #[derive(Clone, Copy)]
 enum End {
+    /// The kernel closes the leader's connections.
     Killed,
+    /// Its connections stay open, as when a machine loses power or its network.
+    Silent,
     Terminated,
 }
 
@@ -114,15 +113,17 @@ enum End {
 fn measure_ends(plan: &Plan, report: &mut Report) -> Result<(), String> {
     let rows = [
         ("3 members: pause of puts when the leader is killed", End::Killed),
+        ("3 members: pause of puts when the leader is silent", End::Silent),
         ("3 members: pause of puts when the leader is told to stop", End::Terminated),
     ];
     for (row, end) in rows {
         if !plan.wants(row) {
             continue;
         }
-        let mut clusters = start(plan)?;
+        let mut clusters = start(plan);
         for _ in 0..ENDS {
             for cluster in &mut clusters {
+                std::thread::sleep(REJOINED_AFTER);
                 let pause = block_on(end_leader(cluster, end)).map_err(in_row(row, cluster))?;
                 report.add(row, name(cluster), Measure::of_pause(pause));
             }
@@ -146,6 +147,10 @@ async fn end_leader(cluster: &mut Cluster, end: End) -> Result<Duration, String>
     let mut gone = None;
     match end {
         End::Killed => cluster.members[leader].kill(),
+        End::Silent => {
+            cluster.members[leader].signal("STOP");
+            gone = Some(now());
+        }
         End::Terminated => cluster.members[leader].signal("TERM"),
     }
     loop {
@@ -175,8 +180,11 @@ async fn end_leader(cluster: &mut Cluster, end: End) -> Result<Duration, String>
         }
     }
     let member = &mut cluster.members[leader];
-    if let End::Terminated = end {
-        member.exited_within(HANGS_AFTER).ok_or("no end after SIGTERM")?;
+    match end {
+        End::Killed | End::Silent => member.kill(),
+        End::Terminated => {
+            member.exited_within(HANGS_AFTER).ok_or("no end after SIGTERM")?;
+        }
     }
     member.start();
     member.ready().await;
@@ -218,7 +226,7 @@ fn measure_naps(plan: &Plan, length: NapLength, report: &mut Report) -> Result<(
     if ![asleep, beside, &stopped, &killed].into_iter().any(|row| plan.wants(row)) {
         return Ok(());
     }
-    let mut clusters = start(plan)?;
+    let mut clusters = start(plan);
     for turn in 0..plan.alternations {
         for (row, nap) in [(&stopped, Nap::Stopped), (&killed, Nap::Killed)] {
             for cluster in &mut clusters {

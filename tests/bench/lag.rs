@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use kuorum_tests::certificates::{Authority, Secured};
-use kuorum_tests::cluster::Cluster;
 use kuorum_tests::process::peak_bytes;
 use kuorum_tests::subject::Subject;
 
-use super::large_values::QUOTA;
-use super::load::{self, CLIENTS_PER_CONNECTION, Length, Run, Target, block_on};
+use super::load::{self, CLIENTS_PER_CONNECTION, Length, Run, Target};
 use super::report::{Measure, Report};
+use super::servers;
 use super::stages::{Plan, thousands};
 use super::traffic::{Duty, Latencies, Outcome, Resource, Role, Trial};
 use super::workloads::{Fill, Keys, Source};
@@ -190,15 +189,7 @@ fn summary(Outcome { latencies, server, client }: &Outcome) -> String {
 impl Servers<'_> {
     /// Starts and fills the servers, and runs the trial. The inner error is the reason why they failed it.
     fn run(self, subject: &Subject, trial: &Trial) -> Result<Result<(Measure, Outcome), String>, String> {
-        let mut cluster = match self.secured {
-            Some(secured) => Cluster::secured(subject, self.count, secured),
-            None => Cluster::new(subject, self.count, &[]),
-        };
-        cluster.members.iter_mut().for_each(|member| member.flags.push(QUOTA.into()));
-        block_on(async {
-            cluster.start().await;
-            Ok(())
-        })?;
+        let cluster = servers::cluster(subject, self.count, self.secured);
         let (target, mut filled) = (Target::of(&cluster.members), Vec::new());
         for Resource { keys, value_bytes } in trial.roles.iter().map(|role| role.resource) {
             if keys.count > 0 && !filled.contains(&keys.prefix) {

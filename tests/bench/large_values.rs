@@ -6,20 +6,18 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::process::peak_bytes;
 
 use super::disk;
-use super::load::{self, Run, Target, block_on};
+use super::load::{self, Run, Target};
 use super::report::{Measure, Report, mebibytes};
+use super::servers;
 use super::stages::{Plan, Row, in_row, process};
 use super::workloads::{Keys, Puts, Source, Updates};
 
 const VALUE_BYTES: usize = 15_000;
 const KEYS: Keys = Keys { prefix: "/registry/pods/", count: 10_000 };
-/// A quota that fits all that is written, on either server.
-pub(crate) const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const POLL: Duration = Duration::from_millis(200);
 
 /// Runs all wanted rows.
@@ -54,7 +52,7 @@ fn measure(
         return Ok(());
     }
     for subject in (0..plan.alternations).flat_map(|_| plan.subjects()) {
-        let cluster = block_on(async { Ok(Cluster::started(&subject, count, &[QUOTA]).await) })?;
+        let cluster = servers::cluster(&subject, count, None);
         let members = &cluster.members[..];
         let disk_peak = |is_over: &AtomicBool| {
             let used_bytes = || members.iter().map(|member| disk::used_bytes(member.data_dir())).sum::<u64>();

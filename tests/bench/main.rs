@@ -1,14 +1,14 @@
 //! `make bench` measures Kuorum and a real etcd in turn, on the same machine and under the same light client.
 //!
 //! Prints each row once it is measured. Saves the table and the circumstances of the run below `target/bench`.
-//! Numbers of one machine mean little, so the project quotes only the ratios of one run.
+//! Numbers of one machine mean little, so a figure is quoted beside etcd's from the same run.
 //!
 //! - [`stages`] has the rows of the table, their data and their order. [`clusters`] has the rows for three members, and
 //!   [`plugins`] those for plugins. [`upkeep`] has compaction, defragmentation, snapshot and restart of a large store.
 //!   [`large_values`] has values of the size of Kubernetes' pods, and [`disk`] measures what they cost on disk.
 //!   [`browse`] has the console's calls, and [`lag`] the lag of watchers and the traffic of Kubernetes.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
-//! - [`load`] is the light client.
+//! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
 
 mod browse;
@@ -21,6 +21,7 @@ mod load;
 mod plugins;
 mod profile;
 mod report;
+mod servers;
 mod stages;
 mod traffic;
 mod upkeep;
@@ -122,7 +123,7 @@ fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not a number; {USAGE}"))
 }
 
-/// The date, the versions, the number of cores and the seed.
+/// The date, the versions, the number of cores, the seed and the flags.
 fn circumstances(plan: &Plan) -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let version = |subject: Subject| {
@@ -132,16 +133,19 @@ fn circumstances(plan: &Plan) -> String {
         let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name} Version: ")));
         format!("{name} {}", line.unwrap_or("of an unknown version"))
     };
+    let environment =
+        std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
     let etcd = if plan.kuorum_alone { "etcd left out".into() } else { version(Subject::etcd()) };
     format!(
         "{}, {cores} cores, client on the same cores{}; {} beside {etcd}; seed {}, {} turns of {:?} each; medians, and \
-         Kuorum to etcd as a ratio\n",
+         Kuorum to etcd as a ratio\n\nBoth stores have default flags, except: {}\n",
         clock::date(),
         if plan.secured.is_some() { ", TLS with client certificates" } else { "" },
         version(Subject::kuorum()),
         plan.seed,
         plan.alternations,
         plan.measured,
+        servers::settings(environment).join(" "),
     )
 }
 

@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kuorum_tests::clock::now;
-use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
@@ -16,9 +15,10 @@ use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use super::load::{self, Target, block_on};
+use super::load::{self, Target};
 use super::report::{Measure, Report, median};
-use super::stages::{Plan, QUOTA, SETTLE, thousands};
+use super::servers;
+use super::stages::{Plan, SETTLE, thousands};
 use super::workloads::{Keys, Puts, Source};
 
 const KEYS: Keys = Keys { prefix: "/bench/p/", count: 10_000 };
@@ -80,7 +80,7 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
     if !Asked::ALL.iter().any(|asked| plan.wants(&asked.row(clients))) {
         return Ok(());
     }
-    let member = block_on(async { Ok(Member::started(&Subject::kuorum(), &[QUOTA]).await) })?;
+    let member = servers::member(&Subject::kuorum(), None);
     let [mut ratios, mut call_us]: [[Vec<f64>; 5]; 2] = Default::default();
     for turn in 0..PAIRS_PER_TURN * plan.alternations {
         let mut rates = [0.0; 5];
@@ -179,7 +179,7 @@ fn measure_activation(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     for _ in 0..plan.alternations {
-        let cluster = block_on(async { Ok(Cluster::started(&Subject::kuorum(), 3, &[QUOTA]).await) })?;
+        let cluster = servers::cluster(&Subject::kuorum(), 3, None);
         let path = golden_path("probe");
         let begun = now();
         succeed(&cluster.members[0], &["load", &path.to_string_lossy()])?;

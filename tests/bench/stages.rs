@@ -16,6 +16,7 @@ use super::load::{self, Endpoint, Length, Run, Target, Workload, block_on};
 use super::plugins;
 use super::profile::Recording;
 use super::report::{Measure, Report};
+use super::servers;
 use super::upkeep;
 use super::watchers::{self, Audience};
 use super::workloads::{Count, Fill, Keys, Mixed, Puts, Reads, Source, Updates};
@@ -24,8 +25,6 @@ use super::workloads::{Count, Fill, Keys, Mixed, Puts, Reads, Source, Updates};
 pub(crate) const SETTLE: Duration = Duration::from_millis(300);
 /// The number of clients that fill a store.
 pub(crate) const FILLING_CLIENTS: usize = 500;
-/// A quota that is large enough for every row on either server.
-pub(crate) const QUOTA: &str = "--quota-backend-bytes=16000000000";
 
 /// The sizes and times of a run.
 #[derive(Clone, Debug)]
@@ -162,7 +161,7 @@ fn run_stage(plan: &Plan, report: &mut Report, keys: Keys, rows: Vec<Row>) -> Re
     if rows.is_empty() {
         return Ok(());
     }
-    let mut members = start(plan)?;
+    let mut members = start(plan);
     for member in &mut members {
         fill(member, keys, plan.seed)?;
     }
@@ -190,7 +189,7 @@ fn measure_watches(plan: &Plan, report: &mut Report) -> Result<(), String> {
         if !plan.wants(name) {
             continue;
         }
-        let members = start(plan)?;
+        let members = start(plan);
         for turn in 0..plan.alternations {
             for member in &members {
                 std::thread::sleep(SETTLE);
@@ -211,17 +210,18 @@ fn measure_watches(plan: &Plan, report: &mut Report) -> Result<(), String> {
 fn measure_large(plan: &Plan, report: &mut Report) -> Result<(), String> {
     let keys = Keys { prefix: "/bench/l/", count: plan.large_keys };
     let count = thousands(plan.large_keys);
-    let [load, counting, putting, restart, recovery] = [
+    let [load, counting, putting, restart, recovery, replay] = [
         format!("load of {count} keys, {FILLING_CLIENTS} clients"),
         format!("count of all {count} keys, 1 client"),
         format!("put, 100 clients, on {count} keys"),
         format!("restart on {count} keys until the first get"),
         format!("restart after kill -9 on {count} keys until the first get"),
+        format!("restart after kill -9 under puts of 100 clients on {count} keys until the first get"),
     ];
-    if ![&load, &counting, &putting, &restart, &recovery].into_iter().any(|row| plan.wants(row)) {
+    if ![&load, &counting, &putting, &restart, &recovery, &replay].into_iter().any(|row| plan.wants(row)) {
         return Ok(());
     }
-    let mut members = start(plan)?;
+    let mut members = start(plan);
     for member in &mut members {
         let run = fill(member, keys, plan.seed).map_err(in_row(&load, member))?;
         report.add(&load, member.subject.name, Measure::of(&run));
@@ -251,6 +251,14 @@ fn measure_large(plan: &Plan, report: &mut Report) -> Result<(), String> {
         }
     }
     report.print_row(&putting);
+    for _ in 0..plan.alternations {
+        for member in &mut members {
+            kill_under_puts(member, 100, Source::new(keys, plan.seed), plan).map_err(in_row(&replay, member))?;
+            let took = restart_member(member, End::Killed, keys, plan.seed).map_err(in_row(&replay, member))?;
+            report.add(&replay, member.subject.name, Measure::of_wait(took, resident_bytes(&[process(member)])));
+        }
+    }
+    report.print_row(&replay);
     Ok(())
 }
 
@@ -270,7 +278,7 @@ fn measure_compaction(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     let keys = Keys { prefix: "/bench/c/", count: 100_000 };
-    let mut members = start(plan)?;
+    let mut members = start(plan);
     for member in &mut members {
         let mut puts = Puts { source: Source::new(keys, plan.seed), left: plan.old_revisions };
         run_load(member, FILLING_CLIENTS, &mut puts, Length::Whole).map_err(in_row(&with, member))?;
@@ -301,23 +309,25 @@ fn compact(member: &Member) -> Result<(), String> {
     })
 }
 
-fn start(plan: &Plan) -> Result<Vec<Member>, String> {
-    let subjects = plan.subjects();
-    block_on(async {
-        let mut members = Vec::new();
-        for subject in &subjects {
-            let mut member = Member::new(subject, &[QUOTA]);
-            member.secured.clone_from(&plan.secured);
-            member.start();
-            member.ready().await;
-            members.push(member);
-        }
-        Ok(members)
-    })
+fn start(plan: &Plan) -> Vec<Member> {
+    plan.subjects().iter().map(|subject| servers::member(subject, plan.secured.as_ref())).collect()
 }
 
 fn fill(member: &mut Member, keys: Keys, seed: u64) -> Result<Run, String> {
     run_load(member, FILLING_CLIENTS, &mut Fill::new(Source::new(keys, seed)), Length::Whole)
+}
+
+/// Kills the member after a turn of puts, while they still come. Its next start has to replay the WAL.
+pub(crate) fn kill_under_puts(member: &mut Member, clients: usize, source: Source, plan: &Plan) -> Result<(), String> {
+    let target = Target::of([&*member]);
+    std::thread::scope(|scope| {
+        let putting = scope.spawn(|| load::run(&target, clients, &mut Puts { source, left: u64::MAX }, Length::Whole));
+        std::thread::sleep(plan.warm_up + plan.measured);
+        let has_failed_early = putting.is_finished();
+        member.kill();
+        let ended = putting.join().expect("the clients do not panic");
+        if has_failed_early { ended.map(drop) } else { Ok(()) }
+    })
 }
 
 /// Ends the member and starts it. Waits for its answer to one linearizable get.

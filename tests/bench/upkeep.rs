@@ -18,7 +18,10 @@ use kuorum_tests::subject::Subject;
 
 use super::load::{LONG_PAUSE, Length, Run, Workload, block_on};
 use super::report::{Measure, Report};
-use super::stages::{End, FILLING_CLIENTS, Plan, in_row, process, restart_member, run_load, thousands};
+use super::servers;
+use super::stages::{
+    End, FILLING_CLIENTS, Plan, in_row, kill_under_puts, process, restart_member, run_load, thousands,
+};
 use super::workloads::{BulkFill, Fill, Keys, Puts, Reads, Source};
 
 /// Clients that fill the store.
@@ -32,8 +35,6 @@ const BACKUP_LOOK_EVERY: Duration = Duration::from_secs(1);
 const OVERWRITTEN_ONE_IN: u64 = 2;
 /// The most that is written for that. Each value counts as 1 KiB at least.
 const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
-/// A quota that fits the store and its history on either server.
-pub(crate) const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// The maintenance operation that runs in parallel with the puts.
@@ -72,7 +73,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     for subject in plan.subjects() {
-        let mut member = block_on(async { Ok(Member::started(&subject, &[QUOTA]).await) })?;
+        let mut member = servers::member(&subject, None);
         let source = || Source::with_values_of(value_bytes, keys, plan.seed);
         run_load(&member, CLIENTS, &mut BulkFill(Fill::new(source())), Length::Whole)?;
         let left = (count / OVERWRITTEN_ONE_IN).min(OVERWRITTEN_KIB_MAX / value_bytes.div_ceil(1_024) as u64);
@@ -92,7 +93,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
                 report.print_row(alone);
             }
         }
-        run_load(&member, clients, &mut Puts { source: source(), left: u64::MAX }, plan.length())?;
+        kill_under_puts(&mut member, clients, source(), plan).map_err(in_row(&restart, &member))?;
         let took = restart_member(&mut member, End::Killed, keys, plan.seed).map_err(in_row(&restart, &member))?;
         report.add(&restart, subject.name, Measure::of_wait(took, resident_bytes(&[process(&member)])));
         let mut reads = Reads { source: source(), span: 1, serializable: false };
@@ -119,12 +120,13 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
     if !rows.iter().any(|(row, _)| plan.wants(row)) {
         return Ok(());
     }
-    let mut member = block_on(async { Ok(Member::started(&Subject::kuorum(), &[QUOTA]).await) })?;
+    let mut member = servers::member(&Subject::kuorum(), None);
     let stored = Source::with_values_of(plan.upkeep_value_bytes, keys, plan.seed);
     run_load(&member, CLIENTS, &mut BulkFill(Fill::new(stored)), Length::Whole)?;
     let place = tempfile::tempdir().map_err(|error| format!("no room for backups: {error}"))?;
     for (row, upkeep) in &rows {
         if matches!(upkeep, Upkeep::Backup("whole")) {
+            report.say(format!("{row}: from here on, Kuorum also has --backup-dir."));
             member.flags.push(format!("--backup-dir={}", place.path().display()));
             restart_member(&mut member, End::Terminated, keys, plan.seed)?;
         }

@@ -29,18 +29,19 @@ pub struct Cluster {
 impl Cluster {
     /// Makes members that know each other. They are not started yet.
     pub fn new(subject: &Subject, count: usize, flags: &[&str]) -> Cluster {
-        let flags = [&[LONG_ELECTION_TIMEOUT], flags].concat();
-        let mut cluster = Cluster { members: (0..count).map(|_| Member::new(subject, &flags)).collect() };
-        cluster.introduce();
-        cluster
+        Cluster::with_only(subject, count, &[&[LONG_ELECTION_TIMEOUT], flags].concat(), None)
     }
 
     /// Like [`Cluster::new`], but with mTLS between members and for clients.
     pub fn secured(subject: &Subject, count: usize, secured: &Secured) -> Cluster {
-        let mut cluster =
-            Cluster { members: (0..count).map(|_| Member::new(subject, &[LONG_ELECTION_TIMEOUT])).collect() };
+        Cluster::with_only(subject, count, &[LONG_ELECTION_TIMEOUT], Some(secured))
+    }
+
+    /// Like [`Cluster::new`], but every flag besides `flags` has its default, the election timeout too.
+    pub fn with_only(subject: &Subject, count: usize, flags: &[&str], secured: Option<&Secured>) -> Cluster {
+        let mut cluster = Cluster { members: (0..count).map(|_| Member::new(subject, flags)).collect() };
         for member in &mut cluster.members {
-            member.secured = Some(secured.clone());
+            member.secured = secured.cloned();
         }
         cluster.introduce();
         cluster

@@ -92,11 +92,12 @@ mod tests {
 
     #[test]
     fn parsers_take_their_seeds_and_survive_mutations() {
+        let rounds = kuorum_base::seed::range(0..ROUNDS);
         for Target { name, seeds, check } in TARGETS {
             let seeds = seeds();
             assert!(seeds.iter().all(|seed| check(seed)), "{name} refuses a seed");
             let mut accepted = 0;
-            for round in 0..ROUNDS {
+            for round in rounds.clone() {
                 let input = mutated(&seeds, &mut StdRng::seed_from_u64(round));
                 let outcome = std::panic::catch_unwind(|| check(&input));
                 accepted +=

@@ -61,6 +61,7 @@ use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_net::tls::MemberTls;
+use kuorum_state::watch::WatchLimits;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
@@ -108,14 +109,18 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     [config.member.data_dir.join("member"), config.member.wal_dir()]
         .iter()
         .for_each(|dir| ballast::release_for_start(dir));
+    let (mvcc_limits, watch_limits) = store::limits(options);
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
-            let opened =
-                if options.auto_join { auto_join::open(config, &listeners) } else { corruption::open(config) }?;
+            let opened = if options.auto_join {
+                auto_join::open(config, mvcc_limits, &listeners)
+            } else {
+                corruption::open(config, mvcc_limits)
+            }?;
             security.clone().start_reloading().map_err(anyhow::Error::msg)?;
             (listeners, opened)
         }
-        None => follow::run(config, &security, &mut signals)?,
+        None => follow::run(config, mvcc_limits, &security, &mut signals)?,
     };
     progress::show(None);
     let config = &location.config;
@@ -124,7 +129,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let handles = SharedHandles::new(config, &data, (security, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
-    let member = RunningMember::start(config, &handles, data, plugins)?;
+    let member = RunningMember::start(config, &handles, (data, watch_limits), plugins)?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     corruption::start_scrub(config, &member.node)?;
     if options.auto_join {
@@ -214,7 +219,7 @@ impl RunningMember {
     fn start(
         config: &Config,
         handles: &SharedHandles,
-        data: DataDir,
+        (data, watch_limits): (DataDir, WatchLimits),
         plugin_settings: plugins::PluginSettings,
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
@@ -222,6 +227,7 @@ impl RunningMember {
         let (members_changed, removed) = raft::members_changed(handles);
         let plugin_changes = plugins::PluginChanges::new();
         let parts = store::StoreStartParts {
+            watch_limits,
             name: data.store_name,
             writer: data.writer,
             applied: data.applied,

@@ -12,7 +12,7 @@ use kuorum_tests::client::Client;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::random::{Random, count, seed};
-use kuorum_tests::subject::Subject;
+use kuorum_tests::subject::{SMALL_LIMITS, Subject};
 use kuorum_tests::{eventually, files, kv};
 
 use crate::snapshot::{done, kuorum};
@@ -105,7 +105,8 @@ async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
     let mut member = Member::started(&Subject::kuorum(), &["--max-feature-level=2"]).await;
     let (versions, store) = (Versions::filled(&member, KEYS).await, member.data_dir().join("member/store"));
     member.kill();
-    member.flags.clear();
+    // In small steps, the conversion lasts until the kills.
+    member.flags = vec![SMALL_LIMITS.to_owned()];
     member.start_ready().await;
     assert!(!store.join("values").exists(), "the last release must still be able to open the store");
     done(kuorum(&["upgrade", "finalize", "--endpoints", &member.endpoint()]));

@@ -132,6 +132,8 @@ impl Secured {
             }
         };
         let endpoint = Endpoint::from_shared(format!("https://{endpoint}")).expect("host:port makes a URI");
+        // h2 closes a connection whose unread frames, at 256 bytes each, fill half of this window. A test leaves 20,000 unread.
+        let endpoint = endpoint.initial_connection_window_size(16 << 20);
         endpoint.connect_timeout(CALL_TIMEOUT).connect_with_connector_lazy(tower::service_fn(secured))
     }
 

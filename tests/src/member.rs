@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
 use crate::ports::free_ports;
 use crate::process::signal;
-use crate::subject::{Subject, isolated};
+use crate::subject::{SMALL_LIMITS, Subject, isolated};
 
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;
@@ -169,6 +169,7 @@ impl Member {
         arguments.push("--data-dir".into());
         arguments.push(self.data_dir.clone().into());
         arguments.extend(self.secured.iter().flat_map(Secured::flags).map(OsString::from));
+        arguments.extend((self.subject.has_small_limits && !self.subject.is_etcd).then(|| SMALL_LIMITS.into()));
         arguments.extend(self.flags.iter().map(OsString::from));
         arguments
     }

@@ -10,6 +10,10 @@ const BINARY_VARIABLE: &str = "KUORUM_BIN";
 const IDENTITY_VARIABLE: &str = "KUORUM_BIN_IS";
 /// The variable with the directory of etcd, etcdctl and etcdutl.
 const ORACLE_VARIABLE: &str = "KUORUM_ORACLE_DIR";
+/// The variable that is `small` when all members of Kuorum are to get [`SMALL_LIMITS`].
+const LIMITS_VARIABLE: &str = "KUORUM_LIMITS";
+/// Shrinks a member's batches and turns, so that a few requests cross their bounds. Members have the shipped limits otherwise.
+pub const SMALL_LIMITS: &str = "--test-small-limits";
 
 #[derive(Clone, Debug)]
 pub struct Subject {
@@ -18,6 +22,8 @@ pub struct Subject {
     pub name: &'static str,
     /// True when the binary answers like etcd even where etcd is wrong.
     pub is_etcd: bool,
+    /// Whether its members get [`SMALL_LIMITS`]. etcd has none.
+    pub has_small_limits: bool,
 }
 
 impl Subject {
@@ -31,11 +37,12 @@ impl Subject {
             binary,
             name: "kuorum",
             is_etcd: std::env::var(IDENTITY_VARIABLE).is_ok_and(|identity| identity == "etcd"),
+            has_small_limits: std::env::var(LIMITS_VARIABLE).is_ok_and(|limits| limits == "small"),
         }
     }
 
     pub fn etcd() -> Subject {
-        Subject { binary: oracle("etcd"), name: "etcd", is_etcd: true }
+        Subject { binary: oracle("etcd"), name: "etcd", is_etcd: true, has_small_limits: false }
     }
 }
 

@@ -231,6 +231,41 @@ fn impurities_of(source: &Source) -> Vec<String> {
     problems
 }
 
+/// Finds values that differ between a test build and a release. A feature may only add test doubles and hooks.
+fn conditional_values_of(source: &Source) -> Vec<String> {
+    if source.path.starts_with("tests/") {
+        return Vec::new();
+    }
+    let code = source.statements().map(|(_, code)| code).collect::<Vec<_>>().join("\n");
+    let mut problems = Vec::new();
+    for (start, opening) in code.match_indices("cfg!(").chain(code.match_indices("#[cfg(")) {
+        let (condition, rest) = split_at_closing(&code[start + opening.len()..]);
+        let is_conditional = has_word(condition, "test") || has_word(condition, "feature");
+        if is_conditional && (opening == "cfg!(" || is_constant(rest)) {
+            let number = code[..start].matches('\n').count() + 1;
+            problems.push(format!("{}:{number}: a value depends on `test` or a feature; pass an option", source.path));
+        }
+    }
+    problems
+}
+
+/// Splits the text after an opening parenthesis at the matching closing one.
+fn split_at_closing(text: &str) -> (&str, &str) {
+    let mut depth = 1;
+    let is_closing = |letter: char| {
+        depth += i32::from(letter == '(') - i32::from(letter == ')');
+        depth == 0
+    };
+    text.split_once(is_closing).unwrap_or((text, ""))
+}
+
+/// Whether the item after an attribute is a constant or a static. A feature may choose the allocator.
+fn is_constant(rest: &str) -> bool {
+    let is_skipped = |line: &&str| line.is_empty() || (line.starts_with("#[") && *line != "#[global_allocator]");
+    let item = rest.trim_start_matches(']').lines().map(str::trim).find(|line| !is_skipped(line)).unwrap_or_default();
+    item.split(' ').any(|word| matches!(word, "const" | "static")) && !item.contains("fn ")
+}
+
 fn length_of(source: &Source) -> Vec<String> {
     match source.code.len() {
         lines if lines > LINES_MAX => {
@@ -265,7 +300,10 @@ fn leftovers_of(source: &Source) -> Vec<String> {
 }
 
 fn problems_of(source: &Source) -> Vec<String> {
-    [edges_of, impurities_of, length_of, leftovers_of].iter().flat_map(|rule| rule(source)).collect()
+    [edges_of, impurities_of, conditional_values_of, length_of, leftovers_of]
+        .iter()
+        .flat_map(|rule| rule(source))
+        .collect()
 }
 
 fn workspace() -> PathBuf {
@@ -334,6 +372,10 @@ fn bad_text_is_seen_by_the_rules() {
         ("node/crates/store/src/mvcc.rs", "use tokio;"),
         ("node/crates/state/src/command.rs", "    std::fs::read(path)?;"),
         ("node/crates/store/src/storage_other.rs", "use std::fs;"),
+        ("node/src/main.rs", "const A: u8 = if cfg!(test) { 1 } else { 2 };"),
+        ("node/src/main.rs", "if cfg!(any(\n    not(unix),\n    feature = \"testing\"\n)) {}"),
+        ("node/src/main.rs", "#[cfg(not(feature = \"testing\"))]\n/// A limit.\npub(super) const A: u8 = 2;"),
+        ("node/src/main.rs", "#[cfg(test)]\nstatic A: u8 = 1;"),
         ("node/src/main.rs", "    todo!()"),
         ("node/src/main.rs", "    let x = unimplemented!();"),
         ("node/src/main.rs", "    dbg!(x);"),
@@ -361,6 +403,9 @@ fn good_text_is_left_alone() {
         ("node/crates/store/src/mvcc.rs", "// std::fs would be named in storage"),
         ("node/crates/store/src/mvcc.rs", "use crate::tonic::nothing; let my_tokio = 1;"),
         ("node/crates/state/src/apply.rs", "let operand = random_access(asynchronous);"),
+        ("node/src/main.rs", "if cfg!(unix) { test() }"),
+        ("node/src/main.rs", "#[cfg(feature = \"testing\")]\npub const fn hook() {}"),
+        ("node/src/main.rs", "#[cfg(feature = \"jemalloc\")]\n#[global_allocator]\nstatic A: B = B;"),
         ("tests/src/lib.rs", "// TODO(#12): later"),
     ];
     for (path, text) in good {

@@ -25,7 +25,8 @@ fn random_requests_are_answered_as_by_etcd() {
 }
 
 async fn run_episode(seed: u64, count: usize) {
-    let subject = Subject::kuorum();
+    // Every other episode crosses the bounds of batches and watch turns.
+    let subject = Subject { has_small_limits: seed.is_multiple_of(2), ..Subject::kuorum() };
     let lines = generate::lines(seed, count);
     let script = Script::of_lines(&format!("seed {seed}"), lines.iter().map(String::as_str));
     let mut pair = Pair::started(&subject, &[]).await;

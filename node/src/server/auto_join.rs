@@ -22,6 +22,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::Config;
 use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
+use kuorum_store::mvcc::MvccLimits;
 use kuorum_store::storage;
 use parking_lot::Mutex;
 
@@ -42,9 +43,9 @@ const LOG_PAUSE: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens the data directory. If that has no usable data, this first waits for a place in a cluster.
-pub(super) fn open(config: &Config, listeners: &BoundListeners) -> Result<(DataLocation, DataDir)> {
+pub(super) fn open(config: &Config, limits: MvccLimits, listeners: &BoundListeners) -> Result<(DataLocation, DataDir)> {
     if config.cluster.force_new {
-        return corruption::open(config);
+        return corruption::open(config, limits);
     }
     rebuild::finish(config)?;
     // Opening the directory reports what can't be read.
@@ -52,7 +53,7 @@ pub(super) fn open(config: &Config, listeners: &BoundListeners) -> Result<(DataL
         bootstrap(config, listeners)?;
     }
     let removed = |old: MemberIdentity| (format!("member {} was removed", old.member_id), Some(old.cluster_id));
-    let opened = corruption::open_once(config);
+    let opened = corruption::open_once(config, limits);
     if opened.is_ok() {
         remove_agreement(config)?;
     }
@@ -75,7 +76,7 @@ pub(super) fn open(config: &Config, listeners: &BoundListeners) -> Result<(DataL
             rejoin(config, cluster)
         })?
         .context(reason)?;
-    corruption::open_once(config)
+    corruption::open_once(config, limits)
 }
 
 /// Whether the directory has anything of a member of Kuorum or etcd. A restore that was cut short does not count.

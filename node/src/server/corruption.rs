@@ -16,6 +16,7 @@ use kuorum_api::service::repair::Repair;
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
 use kuorum_maintenance::background::scrub::{self, Findings, RepairFailure};
+use kuorum_store::mvcc::MvccLimits;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
 use parking_lot::Mutex;
@@ -54,8 +55,8 @@ impl fmt::Display for CorruptionError {
 impl std::error::Error for CorruptionError {}
 
 /// Opens the data directory. Rebuilds it if it is corrupt and the flags allow that.
-pub(super) fn open(config: &Config) -> Result<(DataLocation, DataDir)> {
-    let error = match open_once(config) {
+pub(super) fn open(config: &Config, limits: MvccLimits) -> Result<(DataLocation, DataDir)> {
+    let error = match open_once(config, limits) {
         Err(error) if needs_rebuild(&error) => error,
         opened => return opened,
     };
@@ -68,7 +69,7 @@ pub(super) fn open(config: &Config) -> Result<(DataLocation, DataDir)> {
     warn!("the data is corrupt, and is rebuilt from the other members", error = format!("{error:#}"));
     let member = rebuild::rebuild(config)?;
     info!("this member has a new id", "local-member-id" = member.to_string());
-    open_once(config)
+    open_once(config, limits)
 }
 
 /// Whether an error of [`open_once`] says that the data is unusable.
@@ -76,7 +77,7 @@ pub(super) fn needs_rebuild(error: &anyhow::Error) -> bool {
     is_corruption(error) || is_unreadable(error)
 }
 
-pub(super) fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
+pub(super) fn open_once(config: &Config, limits: MvccLimits) -> Result<(DataLocation, DataDir)> {
     let location = takeover::settle_data_dir(config)?;
     let config = &location.config;
     if !config.cluster.force_new {
@@ -91,7 +92,7 @@ pub(super) fn open_once(config: &Config) -> Result<(DataLocation, DataDir)> {
         Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     }
     *OPENING.lock() = Some(OpeningDir { data_dir: config.member.data_dir.clone(), has_others: has_others(config) });
-    let opened = DataDir::open(config);
+    let opened = DataDir::open(config, limits);
     *OPENING.lock() = None;
     let data = opened?;
     if config.cluster.force_new {

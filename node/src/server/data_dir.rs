@@ -34,7 +34,7 @@ use kuorum_state::cluster::{
     self, BOOTSTRAP_TERM, ClusterId, Fence, Level, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
 };
 use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{self, Storage};
 use kuorum_wal::{
     Disk, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark,
@@ -117,7 +117,7 @@ pub(super) fn remove_wal(wal_dir: &Path) -> std::io::Result<()> {
 
 impl DataDir {
     /// Opens or creates the directory. A failed first start leaves nothing behind.
-    pub(super) fn open(config: &Config) -> Result<Self> {
+    pub(super) fn open(config: &Config, limits: MvccLimits) -> Result<Self> {
         let path = &config.member.data_dir;
         let member_dir = path.join("member");
         let [is_created, is_wal_created] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
@@ -128,7 +128,7 @@ impl DataDir {
         // Keeps the lock during the cleanup below.
         let held = lock.try_clone().with_context(|| member_dir.display().to_string())?;
         let is_first_start = fs::read_dir(&member_dir)?.count() == 1;
-        let opened = Self::open_locked(config, lock);
+        let opened = Self::open_locked(config, limits, lock);
         if is_first_start && opened.is_err() {
             // Best effort: the next start copes with leftovers.
             let wal_dir = config.member.wal_dir();
@@ -145,7 +145,7 @@ impl DataDir {
         opened
     }
 
-    fn open_locked(config: &Config, lock: File) -> Result<Self> {
+    fn open_locked(config: &Config, limits: MvccLimits, lock: File) -> Result<Self> {
         let path = config.member.data_dir.clone();
         let member_dir = path.join("member");
         second_cluster::check_marker(config)?;
@@ -165,7 +165,7 @@ impl DataDir {
             cluster_id: ClusterId(recovered.metadata.cluster_id),
             member_id: MemberId(recovered.metadata.node_id),
         };
-        let (store, mut writer, mut applied) = open_store(config, &store_dir, checkpoint)?;
+        let (store, mut writer, mut applied) = open_store(config, limits, &store_dir, checkpoint)?;
         let members = match store.sys_get(cluster::IDENTITY_KEY)? {
             Some(record) => {
                 check_identity(&record, wal_identity, &store_dir)?;
@@ -520,19 +520,24 @@ impl CheckpointReader {
 }
 
 /// Opens a member's first store.
-pub(super) fn open_first_store(config: &Config, member_dir: &Path) -> Result<(Store, StoreWriter, LastApplied)> {
+pub(super) fn open_first_store(
+    config: &Config,
+    limits: MvccLimits,
+    member_dir: &Path,
+) -> Result<(Store, StoreWriter, LastApplied)> {
     let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(current::FIRST)))?;
-    open_store(config, &member_dir.join(current::FIRST), checkpoint)
+    open_store(config, limits, &member_dir.join(current::FIRST), checkpoint)
 }
 
 fn open_store(
     config: &Config,
+    limits: MvccLimits,
     store_dir: &Path,
     checkpoint: CheckpointReader,
 ) -> Result<(Store, StoreWriter, LastApplied)> {
     let floor = CompactionFloor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
-    let options = MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max);
+    let options = MvccOptions { limits, ..MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max) };
     let loaded_index = checkpoint.thread.join().expect("reading an index checkpoint never panics");
     mvcc::open_with(storage, floor, options, loaded_index).with_context(|| store_dir.display().to_string())
 }

@@ -59,7 +59,7 @@ impl RaftLinks {
         let snapshot_receiver = SnapshotReceiver::new(
             (data.path.join("member"), data.fence.clone()),
             data.identity,
-            config.compaction.batch_revisions_max,
+            (config.compaction.batch_revisions_max, data.store.mvcc_limits()),
             Arc::clone(&shared),
             Arc::clone(&inbox),
         );

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use kuorum_api::rpc;
 use kuorum_base::{fatal, info};
-use kuorum_config::Config;
+use kuorum_config::{Config, Options};
 use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::pending::ResultBatch;
 use kuorum_raft::snapshot_transfer;
 use kuorum_state::apply::{Applier, CompactionQueue};
-use kuorum_state::watch::{self, WatchHub};
-use kuorum_store::mvcc::{CurrentStore, LastApplied, Store, StoreWriter};
+use kuorum_state::watch::{self, WatchHub, WatchLimits};
+use kuorum_store::mvcc::{CurrentStore, LastApplied, MvccLimits, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
@@ -38,6 +38,7 @@ const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
 
 /// The parts and callbacks that only these threads need.
 pub(super) struct StoreStartParts {
+    pub(super) watch_limits: WatchLimits,
     /// The name of the store's directory.
     pub(super) name: String,
     pub(super) writer: StoreWriter,
@@ -60,14 +61,21 @@ pub(super) struct RunningStore {
     store: CurrentStore,
 }
 
+pub(super) fn limits(options: &Options) -> (MvccLimits, WatchLimits) {
+    match options.test_small_limits {
+        true => (MvccLimits::SMALL, WatchLimits::SMALL),
+        false => (MvccLimits::SHIPPED, WatchLimits::SHIPPED),
+    }
+}
+
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartParts) -> anyhow::Result<RunningStore> {
     let (state, links) = (&handles.state, &handles.links);
     let repair = handles.repair.clone();
     state.store.set_value_source(Arc::new(move |damaged| repair.fetch(damaged)));
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
-    let (hub, feed, watch) =
-        watch::start(store, handles.header_fields.clone(), watch_options(config, handles), handles.started)?;
+    let options = watch_options(config, handles, parts.watch_limits);
+    let (hub, feed, watch) = watch::start(store, handles.header_fields.clone(), options, handles.started)?;
     let applier = Applier::new(
         parts.writer,
         state.leases.clone(),
@@ -129,7 +137,7 @@ impl RunningStore {
     }
 }
 
-fn watch_options(config: &Config, handles: &SharedHandles) -> watch::WatchOptions {
+fn watch_options(config: &Config, handles: &SharedHandles, limits: WatchLimits) -> watch::WatchOptions {
     watch::WatchOptions {
         fragment_bytes: config.limits.request_bytes_max + rpc::MESSAGE_OVERHEAD_BYTES,
         progress_interval_ms: millis(config.upkeep.watch_progress_interval),
@@ -137,6 +145,7 @@ fn watch_options(config: &Config, handles: &SharedHandles) -> watch::WatchOption
         recent_bytes_max: WATCH_RECENT_BYTES_MAX,
         stream_bytes_max: WATCH_STREAM_BYTES_MAX,
         budget: handles.budget.clone(),
+        limits,
     }
 }
 

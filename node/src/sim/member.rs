@@ -79,7 +79,7 @@ impl SimMember {
             recovery::bootstrap_wal(&mut log, &listed).expect("a new disk takes a write");
             applied = LastApplied { index: Index::new(listed.len() as u64), term: BOOTSTRAP_TERM };
         }
-        let (store, mut writer, _) = snapshots::open(&directory).expect("a new store is intact");
+        let (store, mut writer, _) = snapshots::open(&directory, plan.mvcc_limits).expect("a new store is intact");
         let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         founded.expect("a store in memory never fails");
         let (applied, promised) = (applied.index, DurableClaims::default());
@@ -124,7 +124,7 @@ impl SimMember {
         let (log, recovered) = opened.map_err(|error| format!("m{}: the WAL does not open: {error}", self.id))?;
         self.check_promises(&recovered)?;
         let damaged = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
-        let (store, writer, applied) = snapshots::open(&self.directory).map_err(damaged)?;
+        let (store, writer, applied) = snapshots::open(&self.directory, plan.mvcc_limits).map_err(damaged)?;
         let (members, leases, alarms, registry) = reload_state(&store, plan)?;
         if members.was_removed(MemberId(self.id)) {
             self.is_gone = true;

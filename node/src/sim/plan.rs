@@ -1,5 +1,8 @@
 //! The parameters that a seed draws before the run begins: cluster size, load and fault rates.
 
+use kuorum_state::watch::WatchLimits;
+use kuorum_store::mvcc::MvccLimits;
+
 use crate::sim::random::Random;
 
 /// The Raft tick interval.
@@ -22,6 +25,9 @@ pub(super) const MIXED_EVERY: u64 = 3;
 
 /// The seeds in which members lose their data, and join again by themselves.
 pub(super) const DATA_LOSS_SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
+
+/// The seeds that run with the shipped limits. All others have the small ones, which a short run reaches.
+pub(super) const SHIPPED_LIMITS_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -60,12 +66,18 @@ pub(super) struct RunParams {
     pub(super) checkpoint_ms: u64,
     /// The memory for entries that followers lack. Beyond it they are read from the WAL.
     pub(super) lacked_bytes: u64,
+    pub(super) mvcc_limits: MvccLimits,
+    pub(super) watch_limits: WatchLimits,
 }
 
 impl RunParams {
     pub(super) fn draw(seed: u64, random: &mut Random) -> Self {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
         let loses_data = DATA_LOSS_SEEDS.contains(&seed);
+        let (mvcc_limits, watch_limits) = match SHIPPED_LIMITS_SEEDS.contains(&seed) {
+            true => (MvccLimits::SHIPPED, WatchLimits::SHIPPED),
+            false => (MvccLimits::SMALL, WatchLimits::SMALL),
+        };
         Self {
             members: random.pick(&[if loses_data { 5 } else { 1 }, 3, 3, 3, 5, 4]),
             clients: random.pick(&[2, 3, 5]),
@@ -91,6 +103,8 @@ impl RunParams {
             persist_ms: random.pick(&[300, 1_500, 5_000]),
             checkpoint_ms: random.pick(&[0, 1_000]),
             lacked_bytes: random.pick(&[0, 20_000, 1 << 20]),
+            mvcc_limits,
+            watch_limits,
         }
     }
 

@@ -33,7 +33,7 @@ use kuorum_state::lease::Leases;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::policy::timeline::MarkScheduler;
 use kuorum_state::watch::{self, WatchHub, WatchLoop};
-use kuorum_store::mvcc::{CurrentStore, LastApplied, Store, StoreWriter};
+use kuorum_store::mvcc::{CurrentStore, LastApplied, MvccLimits, Store, StoreWriter};
 use kuorum_wal::{Index, Log, MemDisk, Term};
 
 use crate::sim::environment::{RoundEffects, SimEnvironment};
@@ -114,6 +114,7 @@ fn watch_options(plan: &RunParams) -> watch::WatchOptions {
         recent_bytes_max: plan.recent_bytes,
         stream_bytes_max: plan.stream_bytes,
         budget: Budget::new(CLIENT_BYTES_MAX),
+        limits: plan.watch_limits,
     }
 }
 
@@ -131,7 +132,7 @@ fn peer_handler(id: u64, inbox: &Arc<Inbox<RaftEvent>>, shared: &Arc<SharedStatu
     let receiver = snapshot_transfer::SnapshotReceiver::new(
         (PathBuf::new(), Fence::in_memory(Level::MAX)),
         identity(id),
-        0,
+        (0, MvccLimits::SHIPPED),
         Arc::clone(shared),
         Arc::clone(inbox),
     );
@@ -326,7 +327,8 @@ impl Process {
             return false;
         }
         let mark = rows.mark.clone();
-        let arrival = rows.unpack(identity(self.id).to_record()).expect("a snapshot makes a store");
+        let limits = self.store.get().mvcc_limits();
+        let arrival = rows.unpack(identity(self.id).to_record(), limits).expect("a snapshot makes a store");
         snapshots::keep(&self.arrivals, arrival);
         self.inbox.push(RaftEvent::SnapshotReceived { from: MemberId(from), term, mark });
         true

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kuorum_raft::apply_thread::InstalledStore;
 use kuorum_state::cluster::{self, Members};
 use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::{self, CurrentStore, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, CurrentStore, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::memory::MemoryEngine;
 use kuorum_store::storage::{Keyspace, Record, Storage, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
@@ -61,7 +61,7 @@ impl SimSnapshot {
     }
 
     /// Builds a store from the records, with the receiving member's identity.
-    pub(super) fn unpack(self, identity: Vec<u8>) -> Result<SimReceivedSnapshot, StorageError> {
+    pub(super) fn unpack(self, identity: Vec<u8>, limits: MvccLimits) -> Result<SimReceivedSnapshot, StorageError> {
         let records = MemoryEngine::default();
         let floor = CompactionFloor::new();
         let storage = Storage::in_memory(&records, floor.filters());
@@ -72,7 +72,7 @@ impl SimSnapshot {
         batch.put(Keyspace::Sys, Bytes::from_static(cluster::IDENTITY_KEY), identity);
         batch.commit()?;
         storage.persist()?;
-        let (store, writer, applied) = mvcc::open(storage, floor, options())?;
+        let (store, writer, applied) = mvcc::open(storage, floor, options(limits))?;
         Ok(SimReceivedSnapshot { mark: self.mark, records, store, writer, applied })
     }
 }
@@ -108,13 +108,16 @@ pub(super) fn install(
 }
 
 /// Opens the store in use.
-pub(super) fn open(directory: &StoreSlot) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
+pub(super) fn open(
+    directory: &StoreSlot,
+    limits: MvccLimits,
+) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let floor = CompactionFloor::new();
     let storage = Storage::in_memory(&directory.records(), floor.filters());
-    mvcc::open(storage, floor, options())
+    mvcc::open(storage, floor, options(limits))
 }
 
-fn options() -> MvccOptions {
+fn options(limits: MvccLimits) -> MvccOptions {
     // No index checkpoint: it is a file, and only an optimization.
-    MvccOptions::new(PathBuf::new(), COMPACTION_RECORDS_MAX)
+    MvccOptions { limits, ..MvccOptions::new(PathBuf::new(), COMPACTION_RECORDS_MAX) }
 }

@@ -1,12 +1,15 @@
 //! Runs the simulation, and verifies that it detects injected bugs.
 
 use kuorum_base::failpoint::{self, Failpoint};
+use kuorum_base::seed;
 use kuorum_state::cluster::Level;
 
 use super::*;
 
 /// Seeds that every change of the node has to pass.
 const SEEDS: u64 = 500;
+/// Further seeds, which run with the shipped limits.
+const SHIPPED_SEEDS: u64 = 10;
 
 /// The number of changes to the enforced policy.
 const ACTIVATIONS: u64 = 1_000;
@@ -32,26 +35,31 @@ const FAILPOINTS: [(Failpoint, u64); 15] = [
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
-    assert_eq!(violation, None, "seed {seed}");
+    assert_eq!(violation, None, "replay it with `sim --seed {seed}`");
 }
 
 #[test]
 fn the_even_seeds_pass() {
-    (0..SEEDS).step_by(2).for_each(check);
+    seed::range(0..SEEDS).filter(|seed| seed.is_multiple_of(2)).for_each(check);
 }
 
 #[test]
 fn the_odd_seeds_pass() {
-    (1..SEEDS).step_by(2).for_each(check);
+    seed::range(0..SEEDS).filter(|seed| !seed.is_multiple_of(2)).for_each(check);
+}
+
+#[test]
+fn with_the_shipped_limits_the_seeds_pass() {
+    seed::among(plan::SHIPPED_LIMITS_SEEDS, SHIPPED_SEEDS).for_each(check);
 }
 
 /// Policies are activated and rolled back while leaders die, links fail and disks lose power.
 #[test]
 fn a_thousand_activations_keep_every_rule() {
-    let (mut activations, mut seeds) = (0, 0);
+    let (first, mut activations, mut seeds) = (seed::one(0), 0, 0);
     while activations < ACTIVATIONS {
-        let (Outcome { violation, .. }, epochs) = run_policies(seeds);
-        assert_eq!(violation, None, "seed {seeds} of policies");
+        let (Outcome { violation, .. }, epochs) = run_policies(first + seeds);
+        assert_eq!(violation, None, "seed {} of policies", first + seeds);
         activations += epochs;
         seeds += 1;
         assert!(seeds < ACTIVATIONS, "{activations} activations in {seeds} seeds: the operator gets nothing done");
@@ -74,9 +82,9 @@ fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
 
 #[test]
 fn members_that_lose_their_data_join_again_and_found_no_second_cluster() {
-    let joins = plan::DATA_LOSS_SEEDS.take(60).map(|seed| {
+    let joins = seed::among(plan::DATA_LOSS_SEEDS, 60).map(|seed| {
         let mut world = World::new(seed, false);
-        assert_eq!(run_world(&mut world).violation, None, "seed {seed}");
+        assert_eq!(run_world(&mut world).violation, None, "replay it with `sim --seed {seed}`");
         world.machines.joins
     });
     assert!(joins.sum::<u64>() > 60);

@@ -7,6 +7,7 @@
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
 //! - [`io_worker`]: whether the calling thread may wait for peers
 //! - [`failpoint`]: failpoints for the simulation, absent from releases
+//! - `seed`: the seeds of random tests, absent from releases
 //!
 //! Has the names and bounds that layers share, but none of their logic, and opens no network connection.
 
@@ -22,6 +23,8 @@ pub mod method;
 pub mod metrics;
 pub mod position;
 pub mod progress;
+#[cfg(any(test, feature = "testing"))]
+pub mod seed;
 
 /// Bytes in lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {

@@ -141,7 +141,7 @@ impl ConfigFileReader<'_> {
             return self.section(section, flags, value);
         }
         let is_sectioned = SECTIONS.iter().any(|(_, flags)| flags.iter().any(|(_, flag)| *flag == key));
-        match flags::find(key) {
+        match flags::all().find(|flag| flag.name == key) {
             Some(flag) if !is_sectioned && !FLAGS_WITHOUT_KEY.contains(&key) => self.put(flag, key, value),
             _ if SAMPLE_KEYS.contains(&key) => Ok(()),
             _ => self.legacy(key, value),

@@ -69,12 +69,19 @@ pub(super) const REMOVED: [&str; 15] = [
     "test.outputdir",
 ];
 
+/// Flags for Kuorum's own tests. They have no variable and no YAML key, and neither the usage text nor the reference has them.
+#[rustfmt::skip]
+const HIDDEN: &[Flag] = &[
+    works("test-small-limits", Bool, "false", "Shrink the limits of write batches and watch turns, so that a test reaches them."),
+];
+
+/// All flags but the hidden ones.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
-    all().find(|flag| flag.name == name)
+    all().chain(HIDDEN).find(|flag| flag.name == name)
 }
 
 const NO_BBOLT: &str = "the storage engine has no bbolt backend";

@@ -119,6 +119,9 @@ pub struct Options {
     pub auto_join: bool,
     /// A file that lists the members which the cluster should keep. It needs `auto_join`.
     pub desired_members: Option<PathBuf>,
+    /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
+    #[doc(hidden)]
+    pub test_small_limits: bool,
 }
 
 /// This member's name and directories.
@@ -365,6 +368,9 @@ pub fn parse(
 ) -> Result<Command, ConfigError> {
     match parse_with_options(arguments, environment)? {
         (command, options) if options == Options::default() => Ok(command),
+        (_, options) if options.test_small_limits => {
+            Err(error::refused("--test-small-limits is not supported here: leave it out"))
+        }
         _ => Err(error::refused("--auto-join is not supported here: leave it out")),
     }
 }

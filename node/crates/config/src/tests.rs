@@ -700,3 +700,15 @@ fn settings_that_are_seldom_meant_get_a_warning() {
         assert!(warnings.iter().any(|warning| warning.message.contains(flag.split('=').next().unwrap())), "{flag}");
     }
 }
+
+#[test]
+fn small_limits_take_a_hidden_flag_and_get_one_warning() {
+    let check = |arguments: &[&str]| {
+        let parsed = parse_with_options(arguments.iter().map(OsString::from), std::iter::empty());
+        let Ok((Command::Serve(_, warnings), options)) = parsed else { panic!("{arguments:?}") };
+        let warnings = warnings.iter().filter(|warning| warning.message.contains("--test-small-limits")).count();
+        (options.test_small_limits, warnings)
+    };
+    assert_eq!([check(&[]), check(&["--test-small-limits"])], [(false, 0), (true, 1)]);
+    assert!(!usage::full().contains("test-small-limits"));
+}

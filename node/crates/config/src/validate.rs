@@ -313,6 +313,9 @@ fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &Co
     if !member.fsync {
         settings.warn("with --unsafe-no-fsync, a crash of the machine loses acknowledged writes", Vec::new());
     }
+    if settings.bool("test-small-limits") {
+        settings.warn("--test-small-limits is only for tests: it slows down writes and watches", Vec::new());
+    }
     let message = match compaction.auto {
         AutoCompaction::Off if settings.text("auto-compaction-mode") == "revision" => {
             "--auto-compaction-mode compacts nothing without --auto-compaction-retention"

@@ -474,7 +474,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(directory.path().join("index"), 3);
+        let options = MvccOptions::small(directory.path().join("index"), 3);
         let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(1)));
         let options = watch::WatchOptions {
@@ -484,6 +484,7 @@ mod tests {
             recent_bytes_max: 1 << 20,
             stream_bytes_max: 1 << 20,
             budget: Budget::new(1 << 20),
+            limits: watch::WatchLimits::SMALL,
         };
         let (_hub, feed, watching) = watch::start(store.clone(), header_fields, options, Instant::now()).unwrap();
         let shared = Arc::new(SharedStatus::new(Index::new(0), 0));

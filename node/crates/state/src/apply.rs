@@ -721,7 +721,7 @@ mod tests {
             batch.put(Keyspace::Sys, bytes::Bytes::from_static(name), record);
         }
         batch.commit().unwrap();
-        let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+        let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
         let members = Members::new([1, 2].map(|id| Member::unstarted(MemberId(id), Vec::new(), id == 2)).into());
         (store, Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default()))
     }

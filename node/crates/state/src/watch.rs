@@ -24,6 +24,7 @@ mod excerpt;
 mod groups;
 mod intervals;
 mod lag;
+mod limits;
 #[cfg(test)]
 mod model;
 mod outbox;
@@ -49,6 +50,7 @@ use self::core::{HISTORY_READS_MAX, PREFETCHES_MAX, WatchCore, WatchCounts, Watc
 pub use self::encode::EncodedWatchResponse;
 pub use self::event_bytes::EventBytes;
 use self::lag::WatchLag;
+pub use self::limits::WatchLimits;
 use self::reads::StoreRead;
 use kuorum_base::budget::Budget;
 use kuorum_base::clock::in_flight::Operation;
@@ -67,10 +69,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// How often the thread finds the slowest watcher and frees memory. With a million watchers that takes about 10 ms.
 const SWEEP_MS: u64 = 1_000;
-
-/// How many requests one turn handles. They take a millisecond or two, and changes wait for them. Tests use 2, so
-/// that they reach the bound.
-const REQUESTS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 1_024 };
 
 /// From this many watchers on, batches that have queued up are sent as one. So a backlog makes each event cheaper.
 const JOINING_WATCHERS_MIN: usize = 64;
@@ -93,6 +91,7 @@ pub struct WatchOptions {
     pub stream_bytes_max: usize,
     /// The memory budget for all unread responses.
     pub budget: Budget,
+    pub limits: WatchLimits,
 }
 
 struct WatchQueue {
@@ -268,7 +267,7 @@ impl WatchLoop {
     pub fn run_turn(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
         let mut messages = Vec::new();
         self.queue.inbox.take(&mut messages, if self.has_work { Duration::ZERO } else { wait });
-        let mut handled = 0;
+        let (mut handled, requests_max) = (0, self.core.limits().requests_per_turn);
         if self.core.counts().watchers >= JOINING_WATCHERS_MIN {
             messages.dedup_by(join_batches);
         }
@@ -277,7 +276,7 @@ impl WatchLoop {
                 WatchMessage::Input(input) => self.core.handle(input),
                 WatchMessage::StreamRequest(request) => {
                     self.requests.push_back(request);
-                    handled += usize::from(handled < REQUESTS_PER_TURN && self.handle_next());
+                    handled += usize::from(handled < requests_max && self.handle_next());
                 }
                 WatchMessage::Changes(committed, bytes, age) => {
                     self.queue.waiting_bytes.fetch_sub(bytes, Ordering::AcqRel);
@@ -291,7 +290,7 @@ impl WatchLoop {
                 }
             }
         }
-        while handled < REQUESTS_PER_TURN && self.handle_next() {
+        while handled < requests_max && self.handle_next() {
             handled += 1;
         }
         if self.requests.len() > self.purge_above {
@@ -326,7 +325,7 @@ impl WatchLoop {
     /// nothing.
     fn handle_next(&mut self) -> bool {
         let Some(StreamRequest { stream, bytes, input }) = self.requests.pop_front() else {
-            self.requests.shrink_to(REQUESTS_PER_TURN);
+            self.requests.shrink_to(self.core.limits().requests_per_turn);
             return false;
         };
         self.core.handle(input);
@@ -581,7 +580,7 @@ mod tests {
     fn short_lived_streams_do_not_pile_up() {
         let floor = CompactionFloor::new();
         let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
-        let (store, ..) = mvcc::open(storage, floor, MvccOptions::new(std::path::PathBuf::new(), 3)).unwrap();
+        let (store, ..) = mvcc::open(storage, floor, MvccOptions::small(std::path::PathBuf::new(), 3)).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
         let (hub, _, mut watch_loop) = without_thread(store, header_fields, model::options());
         let visit = || hub.try_open().map(|(requests, _responses)| requests.request_progress());
@@ -599,7 +598,7 @@ mod tests {
     fn a_commit_right_after_a_store_swap_is_delivered_once() {
         let floor = CompactionFloor::new();
         let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
-        let options = MvccOptions::new(std::path::PathBuf::new(), 3);
+        let options = MvccOptions::small(std::path::PathBuf::new(), 3);
         let (store, mut writer, _) = mvcc::open(storage, floor, options).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
         let (hub, mut feed, mut watch_loop) = without_thread(store.clone(), header_fields, model::options());
@@ -627,7 +626,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(directory.path().join("index"), 3);
+        let options = MvccOptions::small(directory.path().join("index"), 3);
         let (store, mut writer, _) = mvcc::open(storage, floor, options).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
         let (hub, mut feed, running) = start(store, header_fields, model::options(), Instant::now()).unwrap();

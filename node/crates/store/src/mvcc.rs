@@ -81,7 +81,34 @@ pub use writer::{CommittedBatch, StoreWriter};
 use kuorum_base::position::{Index, Term};
 
 use self::query::BadRevision;
-use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
+use crate::storage::{BLOCK_CACHE_BYTES, StorageError, StorageLimits};
+
+/// Bounds on the memory of large writes. They change no result, so the members of a cluster may differ in them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MvccLimits {
+    /// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands its
+    /// records to the engine early.
+    buffered_bytes_max: u64,
+    /// A batch that deletes keys past this many changes returns only a summary of its keys. Their watchers read the store.
+    changes_max: usize,
+    /// A range is deleted in chunks of this many keys.
+    delete_chunk_keys: usize,
+    /// The bytes of records that one step of a conversion to value files reads. It moves them in one commit.
+    conversion_step_bytes: usize,
+}
+
+impl MvccLimits {
+    pub const SHIPPED: Self = Self {
+        buffered_bytes_max: 8 << 20,
+        changes_max: 1 << 16,
+        delete_chunk_keys: 1_024,
+        conversion_step_bytes: 2 << 20,
+    };
+
+    /// For tests, which reach them with a few keys.
+    pub const SMALL: Self =
+        Self { buffered_bytes_max: 1 << 10, changes_max: 24, delete_chunk_keys: 3, conversion_step_bytes: 64 << 10 };
+}
 
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
@@ -95,12 +122,29 @@ pub struct MvccOptions {
     pub block_cache_bytes: u64,
     /// Whether a store made by [`import`] has value files, see [`Store::convert_values`].
     pub has_value_files: bool,
+    /// The limits of the engine, in a store made by [`import`].
+    pub storage_limits: StorageLimits,
+    pub limits: MvccLimits,
 }
 
 impl MvccOptions {
+    /// Options with the shipped limits.
     pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
         let (value_cache_bytes, block_cache_bytes) = (value_cache::CACHE_BYTES, BLOCK_CACHE_BYTES);
-        Self { checkpoint_path, compaction_records_max, value_cache_bytes, block_cache_bytes, has_value_files: false }
+        Self {
+            checkpoint_path,
+            compaction_records_max,
+            value_cache_bytes,
+            block_cache_bytes,
+            has_value_files: false,
+            storage_limits: StorageLimits::SHIPPED,
+            limits: MvccLimits::SHIPPED,
+        }
+    }
+
+    /// Like [`MvccOptions::new`], with [`MvccLimits::SMALL`].
+    pub fn small(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
+        Self { limits: MvccLimits::SMALL, ..Self::new(checkpoint_path, compaction_records_max) }
     }
 
     /// The directory for the external sort's temporary files.

@@ -18,6 +18,7 @@ mod flusher;
 mod foreign;
 mod garbage;
 mod journal;
+mod limits;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod merging;
@@ -44,6 +45,7 @@ use self::batch::{LargeVersion, Writes};
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
 pub(crate) use self::garbage::{Census, TableSize};
+pub use self::limits::StorageLimits;
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
@@ -141,9 +143,23 @@ fn sync_dir(path: &Path) -> Result<(), StorageError> {
 pub struct Storage(Engine);
 
 impl Storage {
-    /// Opens or creates the store in a directory of its own.
+    /// Opens or creates the store in a directory of its own, with the shipped limits.
     pub fn open(path: &Path, make_filter: FilterFactory) -> Result<Self, StorageError> {
-        Ok(Self(Engine::Fjall(Arc::new(RunningEngine::open(path, make_filter)?))))
+        Self::open_with(path, make_filter, StorageLimits::SHIPPED)
+    }
+
+    /// Like [`Storage::open`], with [`StorageLimits::SMALL`].
+    #[cfg(test)]
+    pub(crate) fn open_small(path: &Path, make_filter: FilterFactory) -> Result<Self, StorageError> {
+        Self::open_with(path, make_filter, StorageLimits::SMALL)
+    }
+
+    pub(crate) fn open_with(
+        path: &Path,
+        make_filter: FilterFactory,
+        limits: StorageLimits,
+    ) -> Result<Self, StorageError> {
+        Ok(Self(Engine::Fjall(Arc::new(RunningEngine::open(path, make_filter, limits)?))))
     }
 
     /// Creates a store, which is durable on return. Returns `CorruptRecord` for unsorted records. After any error, the directory
@@ -151,10 +167,10 @@ impl Storage {
     pub(crate) fn bulk_load(
         path: &Path,
         make_filter: FilterFactory,
-        block_cache_bytes: u64,
+        (limits, block_cache_bytes): (StorageLimits, u64),
         source: BulkLoad<'_>,
     ) -> Result<Self, StorageError> {
-        let engine = RunningEngine::start(path, make_filter, block_cache_bytes, false)?;
+        let engine = RunningEngine::start(path, make_filter, (limits, block_cache_bytes), false)?;
         engine.load(source)?;
         Ok(Self(Engine::Fjall(Arc::new(engine))))
     }
@@ -351,11 +367,19 @@ impl StorageView {
         if values::has_pointer(&record) { self.values().inline(name, record) } else { Ok(record) }
     }
 
+    pub(crate) fn limits(&self) -> &StorageLimits {
+        match &self.0 {
+            EngineView::Fjall(view) => &view.engine.limits,
+            #[cfg(any(test, feature = "testing"))]
+            EngineView::Memory(_) => &StorageLimits::SHIPPED,
+        }
+    }
+
     pub(crate) fn values(&self) -> ValueReader {
         match &self.0 {
             EngineView::Fjall(view) => view.values(),
             #[cfg(any(test, feature = "testing"))]
-            EngineView::Memory(_) => ValueReader::NONE,
+            EngineView::Memory(_) => ValueReader::without_files(),
         }
     }
 }

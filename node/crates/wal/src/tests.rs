@@ -430,8 +430,7 @@ proptest! {
 
 #[test]
 fn mutated_segments_never_panic_the_reader() {
-    // The seed is fixed, so that a failure repeats. Change it to try other mutations.
-    let seed = 0x6b75_6f72_756d;
+    let seed = kuorum_base::seed::one(0x6b75_6f72_756d);
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let disk = MemDisk::new();

@@ -32,6 +32,7 @@ use kuorum_config::{Config, FollowMode, MetricsDetail};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::cluster::Member;
 use kuorum_state::command::TXN_STACK_BYTES;
+use kuorum_store::mvcc::MvccLimits;
 use kuorum_wal::LiveWal;
 
 use self::etcd::EtcdFiles;
@@ -112,6 +113,7 @@ pub(in crate::server) fn is_needed(config: &Config) -> Result<bool> {
 /// Follows etcd until it stops. Returns with its ports bound and the data directory open.
 pub(in crate::server) fn run(
     config: &Config,
+    limits: MvccLimits,
     security: &MemberTls,
     signals: &mut Signals,
 ) -> Result<(BoundListeners, (DataLocation, DataDir))> {
@@ -122,7 +124,8 @@ pub(in crate::server) fn run(
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);
     let (member_dir, status) = (config.member.data_dir.join("member"), StatusReport::new(&staged.member.data_dir));
-    let mut mirror = EtcdMirror { config, security, signals, etcd, staged, member_dir, status, ports_refused: None };
+    let mut mirror =
+        EtcdMirror { config, limits, security, signals, etcd, staged, member_dir, status, ports_refused: None };
     mirror.signals.set_deferred(true);
     let outcome = thread::scope(|scope| {
         let builder = thread::Builder::new().name("follow".into()).stack_size(TXN_STACK_BYTES);
@@ -134,12 +137,13 @@ pub(in crate::server) fn run(
     drop(lock);
     Ok(match data {
         Some(data) => (listeners, (DataLocation::of_flags(config), data)),
-        None => (listeners, corruption::open(config)?),
+        None => (listeners, corruption::open(config, limits)?),
     })
 }
 
 struct EtcdMirror<'a> {
     config: &'a Config,
+    limits: MvccLimits,
     security: &'a MemberTls,
     signals: &'a mut Signals,
     etcd: EtcdFiles,
@@ -198,7 +202,8 @@ impl EtcdMirror<'_> {
         let initial = self.wait_for(convert, &mut hold_segments)?;
         let renamed = fs::rename(member_dir.join(data_dir::STORE_TEMPORARY), member_dir.join(current::FIRST));
         renamed.with_context(|| member_dir.display().to_string())?;
-        let opened = self.wait_for(|| data_dir::open_first_store(config, &member_dir), &mut hold_segments)?;
+        let limits = self.limits;
+        let opened = self.wait_for(|| data_dir::open_first_store(config, limits, &member_dir), &mut hold_segments)?;
         hold_segments();
         Replica::new(&self.staged, initial, opened, wal.expect("a conversion reads the WAL"))
     }

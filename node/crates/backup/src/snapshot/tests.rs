@@ -30,7 +30,7 @@ fn members() -> Members {
 fn opened(dir: &Path) -> (Store, StoreWriter) {
     let floor = CompactionFloor::new();
     let storage = Storage::open(&dir.join("store"), floor.filters()).unwrap();
-    let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 100)).unwrap();
+    let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::small(dir.join("index"), 100)).unwrap();
     (store, writer)
 }
 
@@ -106,7 +106,7 @@ fn restore(file: &Path, dir: &Path, bump: u64) -> Result<super::RestoreSummary, 
     let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(7) };
     let owner =
         RestoreTarget { identity, is_new_cluster: true, members: &members, applied: APPLIED, ttl_seconds_min: 1 };
-    let options = MvccOptions::new(dir.join("index"), 100);
+    let options = MvccOptions::small(dir.join("index"), 100);
     RestoreSource::open(file, false, &DecryptionKeys::default())?.restore(
         &owner,
         bump,

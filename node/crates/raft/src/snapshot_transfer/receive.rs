@@ -11,7 +11,7 @@ use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
 use kuorum_state::cluster::{self, Feature, Fence, MemberId, MemberIdentity};
-use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
@@ -49,6 +49,7 @@ struct ReceiverInner {
     identity: MemberIdentity,
     /// Records that a compaction removes between two pauses.
     compaction_records_max: usize,
+    limits: MvccLimits,
     /// Tells the format of a new store. The store of a joining member does not know the cluster's level yet.
     fence: Fence,
     shared: Arc<SharedStatus>,
@@ -70,7 +71,7 @@ impl SnapshotReceiver {
     pub fn new(
         (dir, fence): (PathBuf, Fence),
         identity: MemberIdentity,
-        compaction_records_max: usize,
+        (compaction_records_max, limits): (usize, MvccLimits),
         shared: Arc<SharedStatus>,
         inbox: Arc<Inbox<RaftEvent>>,
     ) -> Self {
@@ -78,6 +79,7 @@ impl SnapshotReceiver {
             dir,
             identity,
             compaction_records_max,
+            limits,
             fence,
             shared,
             inbox,
@@ -146,7 +148,7 @@ impl SnapshotReceiver {
         self.clear(&name)?;
         let options = MvccOptions::new(self.0.dir.join(checkpoint_name(&name)), self.0.compaction_records_max);
         let has_value_files = self.0.fence.marked().require(Feature::ValueFiles).is_ok();
-        let options = MvccOptions { has_value_files, ..options };
+        let options = MvccOptions { has_value_files, limits: self.0.limits, ..options };
         let identity = self.0.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
         let (dir, waiting) = (self.0.dir.as_path(), VecDeque::new());
@@ -295,7 +297,7 @@ mod tests {
         let name = format!("store-{index:x}");
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.join(&name), floor.filters()).unwrap();
-        let options = MvccOptions::new(dir.join(checkpoint_name(&name)), 10);
+        let options = MvccOptions::small(dir.join(checkpoint_name(&name)), 10);
         let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
         let mark = SnapshotMark { index: Index::new(index), term: Term::new(1), voters: vec![1], learners: Vec::new() };
         ReceivedSnapshot { mark, name, store, writer, applied }
@@ -306,8 +308,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(5), 0)), Arc::new(Inbox::new()));
-        let receiver =
-            SnapshotReceiver::new((dir.path().to_owned(), Fence::in_memory(Level::MAX)), identity, 10, shared, inbox);
+        let receiver = SnapshotReceiver::new(
+            (dir.path().to_owned(), Fence::in_memory(Level::MAX)),
+            identity,
+            (10, MvccLimits::SMALL),
+            shared,
+            inbox,
+        );
         assert!(receiver.is_redundant(Index::new(5)) && !receiver.is_redundant(Index::new(6)));
         receiver.0.state.lock().received.push_back(snapshot(dir.path(), 10));
         assert!(receiver.is_redundant(Index::new(10)) && !receiver.is_redundant(Index::new(9)));
@@ -330,7 +337,7 @@ mod tests {
         let receiver = SnapshotReceiver::new(
             (dir.path().to_owned(), Fence::in_memory(Level::MAX)),
             identity,
-            10,
+            (10, MvccLimits::SMALL),
             Arc::clone(&shared),
             Arc::new(Inbox::new()),
         );

@@ -142,7 +142,7 @@ mod tests {
             let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
             let (store, writer, applied) =
-                mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+                mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
             let members = Members::new(Vec::new());
             let applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
             let (auth, tokens) = (Auth::default(), SimpleTokens::new(1_000));

@@ -224,7 +224,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(dir.path().join("index"), 100);
+        let options = MvccOptions::small(dir.path().join("index"), 100);
         let (_, mut writer, _) = mvcc::open(storage, floor, options).unwrap();
         for key in 0..KEYS {
             if key == KEYS / 2 {

@@ -227,7 +227,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-            let mut options = MvccOptions::new(dir.path().join("index"), 100);
+            let mut options = MvccOptions::small(dir.path().join("index"), 100);
             // No value is cached.
             options.value_cache_bytes = 0;
             let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();

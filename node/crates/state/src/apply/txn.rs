@@ -400,7 +400,7 @@ mod tests {
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
-            mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
         for key in ["a", "b", "c"] {
             let mut txn = writer.txn();
             txn.put(key.into(), Bytes::new(), 0);

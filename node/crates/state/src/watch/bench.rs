@@ -12,7 +12,7 @@ use kuorum_store::mvcc::{CommittedBatch, Store};
 use crate::cluster::{ClusterId, HeaderFields, MemberId};
 use crate::watch::core::{WatchCore, WatchInput};
 use crate::watch::outbox::Outbox;
-use crate::watch::{WatchOptions, encode};
+use crate::watch::{WatchLimits, WatchOptions, encode};
 
 /// The node's options, except that no client is too slow. The benches take out responses only between publications.
 fn options() -> WatchOptions {
@@ -23,6 +23,7 @@ fn options() -> WatchOptions {
         recent_bytes_max: 16 << 20,
         stream_bytes_max: usize::MAX,
         budget: Budget::new(usize::MAX),
+        limits: WatchLimits::SHIPPED,
     }
 }
 

@@ -38,7 +38,6 @@ pub(super) use self::prefetch::PREFETCHES_MAX;
 use self::prefetch::Prefetches;
 use self::unsynced::{RESPONSE_BYTES, SyncQueue};
 use crate::cluster::HeaderFields;
-use crate::watch::WatchOptions;
 use crate::watch::encode::{self, SharedValues};
 use crate::watch::excerpt::{EncodedEvents, GroupChanges};
 use crate::watch::groups::{GroupPosition, WatcherGroups};
@@ -47,14 +46,10 @@ use crate::watch::reads::{FinishedRead, StoreRead};
 use crate::watch::recent::{CachedChange, NoPrevious, RecentChanges};
 use crate::watch::stream::WatchStream;
 use crate::watch::watcher::{ReadKind, SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
+use crate::watch::{WatchLimits, WatchOptions};
 
 /// Bytes of watched keys, over all streams. Past that, each stream gets an equal share of the same amount again.
 const WATCHED_BYTES_MAX: usize = 512 << 20;
-/// How many watchers of closed streams one turn forgets. That takes a millisecond or two, and everyone else waits.
-/// Tests use small bounds here and below, so that they reach them.
-const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
-/// How many progress notifications one turn sends.
-const NOTIFICATIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 
 type StreamId = u64;
 
@@ -157,6 +152,10 @@ impl WatchCore {
             retained: None,
             timeline: VecDeque::new(),
         }
+    }
+
+    pub(super) fn limits(&self) -> &WatchLimits {
+        &self.options.limits
     }
 
     pub(super) fn handle(&mut self, input: WatchInput) {
@@ -358,7 +357,7 @@ impl WatchCore {
 
     /// Forgets some watchers of closed streams. Returns true if there are more.
     pub(super) fn forget_some(&mut self) -> bool {
-        for _ in 0..FORGOTTEN_PER_TURN {
+        for _ in 0..self.options.limits.forgotten_per_turn {
             let Some(closing) = self.closing.last_mut() else { return false };
             match closing.next() {
                 Some(number) => self.forget(number),
@@ -394,7 +393,7 @@ impl WatchCore {
     /// Sends some of the due progress notifications.
     pub(super) fn send_progress(&mut self) {
         let header = self.header_fields.header(self.revision.0);
-        let mut left = NOTIFICATIONS_PER_TURN;
+        let mut left = self.options.limits.notifications_per_turn;
         while left > 0
             && let Some(id) = self.progress_queue.pop_front()
         {

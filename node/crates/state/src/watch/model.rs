@@ -2,6 +2,7 @@
 //! revisions, with nothing twice and no progress notification ahead of an event.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use kuorum_base::budget::Budget;
@@ -10,19 +11,21 @@ use kuorum_proto::mvccpb::{self, event::EventType};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::query::{Change, PreviousVersion};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
-use super::WatchOptions;
 use super::core::{WatchCore, WatchInput};
 use super::outbox::Outbox;
 use super::reads::StoreRead;
+use super::{WatchLimits, WatchOptions};
 use crate::cluster::{ClusterId, HeaderFields, MemberId};
 
 const SEEDS: u64 = 30;
+/// Further seeds, which run with the shipped limits.
+const SHIPPED_SEEDS: u64 = 6;
 const STEPS: usize = 400;
 const STREAMS: u64 = 3;
 
@@ -34,6 +37,7 @@ pub(super) fn options() -> WatchOptions {
         recent_bytes_max: 1 << 20,
         stream_bytes_max: 1 << 20,
         budget: Budget::new(1 << 20),
+        limits: WatchLimits::SMALL,
     }
 }
 
@@ -95,11 +99,11 @@ struct WatchHarness {
 }
 
 impl WatchHarness {
-    fn new(options: WatchOptions) -> Self {
+    fn new(options: WatchOptions, limits: MvccLimits) -> Self {
         let directory = TempDir::new().unwrap();
         let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
-        let mvcc_options = MvccOptions::new(directory.path().join("index"), 100);
+        let mvcc_options = MvccOptions { limits, ..MvccOptions::new(directory.path().join("index"), 100) };
         let (store, writer, applied) = mvcc::open(storage, floor, mvcc_options).unwrap();
         let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
         let core = WatchCore::new(store.clone(), header_fields, options);
@@ -169,14 +173,15 @@ struct WatchModel {
 }
 
 impl WatchModel {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, (mvcc_limits, limits): (MvccLimits, WatchLimits)) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let options = WatchOptions {
             recent_bytes_max: [0, 400, 5_000, 1 << 20][random.random_range(0..4)],
             stream_bytes_max: [0, 300, 2_000, 1 << 20][random.random_range(0..4)],
+            limits,
             ..options()
         };
-        let mut harness = WatchHarness::new(options);
+        let mut harness = WatchHarness::new(options, mvcc_limits);
         (0..STREAMS).for_each(|stream| harness.open(stream));
         Self {
             seed,
@@ -414,13 +419,25 @@ impl WatchModel {
 
 #[test]
 fn every_watcher_sees_exactly_its_part_of_the_history() {
+    let events = check(0..SEEDS, (MvccLimits::SMALL, WatchLimits::SMALL));
+    assert!(events > 10_000, "only {events} events were looked at");
+}
+
+#[test]
+fn every_watcher_sees_exactly_its_part_of_the_history_with_the_shipped_limits() {
+    let events = check(SEEDS..SEEDS + SHIPPED_SEEDS, (MvccLimits::SHIPPED, WatchLimits::SHIPPED));
+    assert!(events > 1_000, "only {events} events were looked at");
+}
+
+/// Returns the number of events that the watchers got.
+fn check(seeds: Range<u64>, limits: (MvccLimits, WatchLimits)) -> usize {
     let mut events = 0;
-    for seed in 0..SEEDS {
-        let mut world = WatchModel::new(seed);
+    for seed in kuorum_base::seed::range(seeds) {
+        let mut world = WatchModel::new(seed, limits);
         for _ in 0..STEPS {
             world.step();
         }
         events += world.finish();
     }
-    assert!(events > 10_000, "only {events} events were looked at");
+    events
 }

@@ -43,9 +43,9 @@ use crate::command::{self, TXN_DEPTH_MAX, TXN_STACK_BYTES};
 use crate::lease::{LeaseId, Leases, Renewal};
 use crate::policy::plugins::{self, PluginRegistry};
 use crate::refusal::Refusal;
-use crate::watch::WatchOptions;
 use crate::watch::core::{WatchCore, WatchCounts, WatchInput};
 use crate::watch::outbox::Outbox;
+use crate::watch::{WatchLimits, WatchOptions};
 
 type ScriptResult = Result<String, Box<dyn Error>>;
 
@@ -97,7 +97,7 @@ impl ScriptRunner {
         self.core = None;
         let floor = CompactionFloor::new();
         let storage = Storage::open(&self.dir.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(self.dir.path().join(CHECKPOINT), 3);
+        let options = MvccOptions::small(self.dir.path().join(CHECKPOINT), 3);
         let (store, writer, applied) = mvcc::open(storage.clone(), floor, options).unwrap();
         self.applied = applied;
         let leases = Leases::new(2);
@@ -111,6 +111,7 @@ impl ScriptRunner {
             recent_bytes_max: 1 << 12,
             stream_bytes_max: self.stream_bytes_max,
             budget: Budget::new(1 << 20),
+            limits: WatchLimits::SMALL,
         };
         let watch = WatchCore::new(store.clone(), header_fields, options);
         let applier = Applier::new(writer, leases.clone(), alarms.clone(), members(), registry.clone());

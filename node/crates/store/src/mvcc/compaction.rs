@@ -276,9 +276,9 @@ mod tests {
     fn each_record_is_read_about_once_however_often_a_key_was_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
         // One batch, so that a pass that reads removed records again would still find and count them.
-        let options = MvccOptions::new(dir.path().join("index"), usize::MAX);
+        let options = MvccOptions::small(dir.path().join("index"), usize::MAX);
         let (store, mut writer, _) = crate::mvcc::open(storage, floor, options).unwrap();
         cycle(&mut writer);
         let end = writer.revision();

@@ -13,9 +13,7 @@ use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
 use crate::storage::{Keyspace, StorageError};
 
-/// The memory for the keys that one scan of [`StoreExport::visit_by_revision`] collects. Small in tests, so that they scan often.
-const WINDOW_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
-/// The memory overhead of one of those keys.
+/// The memory overhead of a key that [`StoreExport::visit_by_revision`] collects.
 const WINDOW_KEY_BYTES: usize = 48;
 
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +43,7 @@ impl StoreExport {
         &self,
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
+        let window_bytes_max = self.view.limits().export_window_bytes_max;
         let (mut next, mut key) = (Some(ChangeId::default()), Vec::new());
         while let Some(first) = next.take() {
             let (mut window, mut bytes) = (BinaryHeap::<(ChangeId, Box<[u8]>)>::new(), 0);
@@ -53,7 +52,7 @@ impl StoreExport {
                     window.push((id, record_key.into()));
                     bytes += WINDOW_KEY_BYTES + record_key.len();
                 }
-                while bytes > WINDOW_BYTES_MAX && window.len() > 1 {
+                while bytes > window_bytes_max && window.len() > 1 {
                     let (last, record_key) = window.pop().expect("the window has keys");
                     (next, bytes) = (Some(last), bytes - WINDOW_KEY_BYTES - record_key.len());
                 }

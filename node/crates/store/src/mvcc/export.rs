@@ -79,7 +79,8 @@ pub fn import(
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let floor = CompactionFloor::new();
     let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
-    let storage = Storage::bulk_load(path, floor.filters(), options.block_cache_bytes, source)?;
+    let storage =
+        Storage::bulk_load(path, floor.filters(), (options.storage_limits, options.block_cache_bytes), source)?;
     let mut batch = storage.batch();
     batch.put(Keyspace::Sys, local_record.0, local_record.1);
     batch.commit()?;
@@ -95,11 +96,12 @@ mod tests {
     use crate::mvcc::HistoryLimit;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::revision::Revision;
+    use crate::storage::StorageLimits;
 
     fn opened(dir: &Path) -> (Store, StoreWriter, LastApplied) {
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.join("store"), floor.filters()).unwrap();
-        startup::open(storage, floor, MvccOptions::new(dir.join("index"), 3)).unwrap()
+        let storage = Storage::open_small(&dir.join("store"), floor.filters()).unwrap();
+        startup::open(storage, floor, MvccOptions::small(dir.join("index"), 3)).unwrap()
     }
 
     fn put(writer: &mut StoreWriter, key: String, value: String) {
@@ -135,7 +137,8 @@ mod tests {
         assert_eq!(export.applied, LastApplied { index: Index::new(9), term: Term::new(3) });
         assert_eq!(export.sys_get(b"own").unwrap().unwrap(), "theirs");
         let mut records = export.into_records();
-        let options = MvccOptions::new(to.path().join("index"), 3);
+        let options =
+            MvccOptions { storage_limits: StorageLimits::SMALL, ..MvccOptions::small(to.path().join("index"), 3) };
         let own = (&b"own"[..], b"mine".to_vec());
         let (copy, _, applied) =
             import(&to.path().join("store"), own, options, &mut || records.next().transpose()).unwrap();
@@ -176,7 +179,7 @@ mod tests {
             let refused = Storage::bulk_load(
                 &path,
                 CompactionFloor::new().filters(),
-                1 << 20,
+                (StorageLimits::SMALL, 1 << 20),
                 BulkLoad { next: &mut next, head_bytes: None },
             );
             assert!(matches!(refused.err(), Some(StorageError::CorruptRecord { .. })), "{number}");

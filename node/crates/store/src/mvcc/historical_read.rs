@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_page_stays_the_same_whatever_changes_afterwards() {
         let (_dir, store, mut writer) = filled(100);
-        let mut random = StdRng::seed_from_u64(1);
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
         for _ in 0..300 {
             let query = page(random.random_range(0..40), random.random_range(1..70));
             let query = RangeQuery { revision: store.revision().0, keys_only: random.random_bool(0.3), ..query };

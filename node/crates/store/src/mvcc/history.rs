@@ -169,9 +169,9 @@ mod tests {
     fn a_read_is_bounded_by_scanned_changes_and_ends_at_the_current_revision() {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
-            crate::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            crate::mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
         for _ in 0..50 {
             let mut txn = writer.txn();
             txn.put("a".into(), Bytes::new(), 0);

@@ -16,9 +16,6 @@ use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::storage::values::{self, Layout, Pointer, Tolerance};
 use crate::storage::{CollectionStats, Keyspace, StorageError};
 
-/// The bytes of records that one step of a conversion reads. It moves them in one commit.
-const STEP_BYTES: usize = if cfg!(any(test, feature = "testing")) { 64 << 10 } else { 2 << 20 };
-
 /// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to move.
 #[derive(Default)]
 pub(super) struct ConversionCursor {
@@ -133,7 +130,7 @@ impl Store {
                 moved_bytes += value.len() as u64;
             }
             read_bytes += key.len() + record.len();
-            if read_bytes >= STEP_BYTES {
+            if read_bytes >= self.mvcc_limits().conversion_step_bytes {
                 last = Some(Bytes::copy_from_slice(&key));
                 break;
             }

@@ -8,7 +8,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng as _};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use tempfile::TempDir;
 
 use super::*;
@@ -116,13 +116,14 @@ impl Model {
 
 struct TestStore {
     dir: TempDir,
+    limits: (MvccLimits, StorageLimits),
     open: Option<(Store, StoreWriter)>,
     applied: LastApplied,
 }
 
 impl TestStore {
-    fn new() -> Self {
-        let mut subject = Self { dir: TempDir::new().unwrap(), open: None, applied: LastApplied::default() };
+    fn new(limits: (MvccLimits, StorageLimits)) -> Self {
+        let mut subject = Self { dir: TempDir::new().unwrap(), limits, open: None, applied: LastApplied::default() };
         subject.reopen();
         subject
     }
@@ -130,8 +131,9 @@ impl TestStore {
     fn reopen(&mut self) {
         self.open = None;
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&self.dir.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(self.dir.path().join("index"), 2);
+        let (limits, storage_limits) = self.limits;
+        let storage = Storage::open_with(&self.dir.path().join("store"), floor.filters(), storage_limits).unwrap();
+        let options = MvccOptions { limits, ..MvccOptions::new(self.dir.path().join("index"), 2) };
         let (store, mut writer, applied) = super::open(storage, floor, options).unwrap();
         assert_eq!(applied, self.applied);
         let limit = |prefix: &str| PrefixLimit { prefix: prefix.to_owned().into(), ..PrefixLimit::default() };
@@ -349,15 +351,24 @@ fn fixed_bytes(subject: &TestStore) -> u64 {
 
 #[test]
 fn random_histories_match_the_model() {
-    for seed in 0..6_u64 {
+    check(0..6, (MvccLimits::SMALL, StorageLimits::SMALL));
+}
+
+#[test]
+fn random_histories_match_the_model_with_the_shipped_limits() {
+    check(6..8, (MvccLimits::SHIPPED, StorageLimits::SHIPPED));
+}
+
+fn check(seeds: Range<u64>, limits: (MvccLimits, StorageLimits)) {
+    for (round, seed) in (0_i64..).zip(kuorum_base::seed::range(seeds)) {
         println!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let mut model = Model { revision: 1, compacted: -1, ..Model::default() };
-        let mut subject = TestStore::new();
+        let mut subject = TestStore::new(limits);
         for _ in 0..STEPS {
             step(&mut random, &mut model, &mut subject);
             // The conversion begins later with each seed.
-            if model.revision > 60 * seed.cast_signed() && random.random_ratio(1, 4) {
+            if model.revision > 60 * round && random.random_ratio(1, 4) {
                 subject.store().convert_values().unwrap();
             }
         }

@@ -10,9 +10,6 @@ use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::storage::{Keyspace, Record, StorageError, StorageView};
 
-/// The memory of a chunk. Small in tests, so that they have many chunks.
-const CHUNK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
-
 /// Changes sorted by key. Those of one key keep their revision order.
 #[derive(Default)]
 struct ReplayChunk {
@@ -32,7 +29,8 @@ pub(super) fn replay(
     let after = record::rev_key(ChangeId::end_of(checkpointed));
     let last = record::rev_key(ChangeId::end_of(revision));
     let mut records = view.scan(Keyspace::Rev, (Bound::Excluded(&after), Bound::Included(&last)));
-    let mut next = ReplayChunk::read(&mut records)?;
+    let chunk_bytes = view.limits().replay_chunk_bytes;
+    let mut next = ReplayChunk::read(&mut records, chunk_bytes)?;
     while let Some(mut chunk) = next {
         if chunk.is_last {
             chunk.apply(index);
@@ -40,7 +38,7 @@ pub(super) fn replay(
         }
         next = std::thread::scope(|scope| {
             std::thread::Builder::new().spawn_scoped(scope, || chunk.apply(index)).ok();
-            ReplayChunk::read(&mut records)
+            ReplayChunk::read(&mut records, chunk_bytes)
         })?;
         // The chunk is empty by now, unless the thread could not be spawned.
         chunk.apply(index);
@@ -50,9 +48,12 @@ pub(super) fn replay(
 
 impl ReplayChunk {
     /// Returns `None` when a put's record lacks the key's metadata.
-    fn read(records: &mut impl Iterator<Item = Result<Record, StorageError>>) -> Result<Option<Self>, StorageError> {
+    fn read(
+        records: &mut impl Iterator<Item = Result<Record, StorageError>>,
+        chunk_bytes: usize,
+    ) -> Result<Option<Self>, StorageError> {
         let mut chunk = Self::default();
-        while chunk.keys.len() + size_of_val(&chunk.changes[..]) < CHUNK_BYTES {
+        while chunk.keys.len() + size_of_val(&chunk.changes[..]) < chunk_bytes {
             let Some((record_key, value)) = records.next().transpose()? else {
                 chunk.is_last = true;
                 break;

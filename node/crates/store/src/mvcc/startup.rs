@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn records_newer_than_the_state_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
         put_change(&storage, 8, 1);
         put_change(&storage, 9, 2);
         let view = storage.view();
@@ -356,8 +356,8 @@ mod tests {
         put_change(&store.0.storage, writer.revision().next().0, 1);
         drop((store, writer));
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        let (store, mut writer, _) = open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
+        let (store, mut writer, _) = open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
         let mut txn = writer.txn();
         txn.put("other".into(), Bytes::new(), 0);
         let revision = txn.finish();
@@ -370,8 +370,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let reopened = || {
             let floor = CompactionFloor::new();
-            let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-            open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap()
+            let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
+            open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap()
         };
         let compact = |store: &Store, writer: &mut StoreWriter, to| {
             writer.compact(Revision(to)).unwrap();
@@ -398,7 +398,7 @@ mod tests {
     #[test]
     fn a_checkpoint_older_than_the_retained_changes_is_not_used() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
         let path = dir.path().join("index");
         let checkpoint = |revision| {
             let header = CheckpointHeader { revision: Revision(revision), compacted: Revision(0) };

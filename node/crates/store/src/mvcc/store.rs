@@ -32,7 +32,7 @@ use crate::mvcc::startup::IndexCheckpoint;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
-use crate::mvcc::{MvccOptions, ReadError};
+use crate::mvcc::{MvccLimits, MvccOptions, ReadError};
 use crate::storage::values::{self, VersionName};
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
@@ -133,6 +133,11 @@ impl Store {
     /// Whether this is the only handle to the store.
     pub fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.0) == 1
+    }
+
+    /// The limits that the store was opened with. A store that replaces it gets the same.
+    pub fn mvcc_limits(&self) -> MvccLimits {
+        self.0.options.limits
     }
 
     pub fn key_count(&self) -> u64 {
@@ -675,9 +680,9 @@ pub(super) mod tests {
     pub(in crate::mvcc) fn filled(keys: usize) -> (tempfile::TempDir, Store, StoreWriter) {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
+        let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
-            crate::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            crate::mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
         for round in 0..2 {
             for key in 0..keys {
                 let mut txn = writer.txn();

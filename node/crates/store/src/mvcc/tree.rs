@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_level_has_the_visible_keys_and_counts_no_others() {
-        let mut random = StdRng::seed_from_u64(1);
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
         let mut text = |length| -> Vec<u8> {
             (0..random.random_range(1..=length)).map(|_| *b"\0/0a\xff".choose(&mut random).unwrap()).collect()
         };

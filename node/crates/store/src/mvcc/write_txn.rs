@@ -24,8 +24,6 @@ use crate::storage::StorageError;
 const BUFFER_RATIO_MAX: usize = 2;
 /// The most overhead in the Raft log entry of one put: tags, lengths, a lease and the request's header.
 const SLICE_SLACK_BYTES: usize = 64;
-/// A range is deleted in chunks of this many keys, to bound memory. Small in tests, so that they have many chunks.
-const DELETE_CHUNK_KEYS: usize = if cfg!(any(test, feature = "testing")) { 3 } else { 1_024 };
 /// The error for an indexed key without a record. Only the apply thread supersedes versions, so the record must exist.
 const NO_RECORD: StorageError = StorageError::CorruptRecord { what: "a live key has no record" };
 
@@ -236,6 +234,7 @@ impl<'a> WriteTxn<'a> {
     /// Like [`WriteTxn::delete_range`], and calls `f` with each key and its last state, in order.
     pub fn delete_each(&mut self, key: &[u8], range_end: &[u8], f: &mut dyn FnMut(&Bytes, &KeyState)) -> usize {
         let range = KeyRange::from_wire(key, range_end);
+        let chunk_keys = self.writer.store.mvcc_limits().delete_chunk_keys;
         let (mut count, mut from) = (0, range.start().to_vec());
         loop {
             let rest = match range {
@@ -246,7 +245,7 @@ impl<'a> WriteTxn<'a> {
             let mut chunk = Vec::new();
             self.states(rest, &mut |key, state| {
                 chunk.push((Bytes::copy_from_slice(key), *state));
-                if chunk.len() < DELETE_CHUNK_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if chunk.len() < chunk_keys { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
             for (key, before) in &chunk {
                 self.delete(key, before);
@@ -255,7 +254,7 @@ impl<'a> WriteTxn<'a> {
             count += chunk.len();
             match chunk.last() {
                 // The smallest key after the last.
-                Some((last, _)) if chunk.len() == DELETE_CHUNK_KEYS => from = [&last[..], &[0]].concat(),
+                Some((last, _)) if chunk.len() == chunk_keys => from = [&last[..], &[0]].concat(),
                 Some(_) | None => break,
             }
         }
@@ -362,8 +361,8 @@ mod tests {
     fn opened() -> (tempfile::TempDir, Store, StoreWriter) {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();
-        let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(dir.path().join("index"), 100);
+        let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
+        let options = MvccOptions::small(dir.path().join("index"), 100);
         let (store, writer, _) = crate::mvcc::open(storage, floor, options).unwrap();
         (dir, store, writer)
     }

@@ -31,13 +31,8 @@ pub(super) const COMPACTED_RECORD: &[u8] = b"compacted";
 const DELETIONS_MAX: usize = 64;
 /// The bytes of records at which a batch is full. Its puts stay in memory until the commit.
 const BATCH_BYTES_MAX: u64 = 8 << 20;
-/// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands its records
-/// to the engine early. Small in tests, so that they reach it.
-const BUFFERED_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
 /// The memory overhead of a buffered record.
 const RECORD_BYTES: u64 = 128;
-/// A batch that deletes keys past this many changes returns only a summary of its keys. Their watchers read the store.
-const CHANGES_MAX: usize = if cfg!(any(test, feature = "testing")) { 24 } else { 1 << 16 };
 
 /// The only writer of the store.
 pub struct StoreWriter {
@@ -232,7 +227,7 @@ impl StoreWriter {
         self.batch.put_version(key, head, value);
         self.batch.put(Keyspace::Rev, change.0, change.1);
         self.buffered_bytes += bytes + 2 * RECORD_BYTES;
-        if self.buffered_bytes >= BUFFERED_BYTES_MAX {
+        if self.buffered_bytes >= self.store.0.options.limits.buffered_bytes_max {
             // Nobody reads records above the revision. If a crash leaves them uncommitted, the next start removes them.
             let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
             self.failure = self.failure.take().or(batch.commit().err());
@@ -242,7 +237,7 @@ impl StoreWriter {
 
     /// Collects a change for watchers. Returns its index, which finds its value until the commit.
     pub(super) fn push_change(&mut self, change: Change) -> usize {
-        if change.kind == ChangeKind::Delete && self.changes.len() >= CHANGES_MAX {
+        if change.kind == ChangeKind::Delete && self.changes.len() >= self.store.0.options.limits.changes_max {
             self.omitted.get_or_insert_default().add(&change.kv.key);
         } else {
             self.changes.push(change);

@@ -16,8 +16,6 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::batch::{Write, Writes};
 use super::{KeyBounds, Keyspace, ScanOrder};
 
-/// The weight at which a buffer is flushed. Small in tests, so that they flush often.
-pub(super) const FULL_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 12 << 20 };
 /// The memory of a row besides its key and value, in a B-tree whose nodes are two thirds full.
 const ROW_BYTES: u64 = 72;
 /// Values in value files take no memory, but a start must replay them. They count for this fraction of their size.
@@ -93,7 +91,7 @@ impl WriteBuffer {
         self.record_bytes.load(atomic::Ordering::Relaxed)
     }
 
-    /// How full the buffer is, see [`FULL_BYTES`]. Its memory is at most this.
+    /// How full the buffer is, see [`super::StorageLimits::full_buffer_bytes`]. Its memory is at most this.
     pub(super) fn weight_bytes(&self) -> u64 {
         self.weight_bytes.load(atomic::Ordering::Relaxed)
     }

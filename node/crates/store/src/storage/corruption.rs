@@ -146,7 +146,7 @@ mod tests {
 
     /// Makes a store with tables in two levels.
     fn fill(path: &Path) {
-        let storage = Storage::open(path, CompactionFloor::new().filters()).unwrap();
+        let storage = Storage::open_small(path, CompactionFloor::new().filters()).unwrap();
         for number in 1..=COMMITS {
             let mut batch = storage.batch();
             batch.put(Keyspace::Kv, number.to_be_bytes(), value(number));
@@ -162,7 +162,7 @@ mod tests {
 
     /// Opens the store and reads all of it. An error means that corruption was detected.
     fn read_all(path: &Path) -> Result<(), StorageError> {
-        let storage = Storage::open(path, CompactionFloor::new().filters())?;
+        let storage = Storage::open_small(path, CompactionFloor::new().filters())?;
         let view = storage.view();
         let last =
             view.get(Keyspace::Sys, b"last")?.map_or(0, |record| u32::from_be_bytes(record[..].try_into().unwrap()));
@@ -200,7 +200,7 @@ mod tests {
             .into_iter()
             .map(|file| (file.strip_prefix(&path).unwrap().to_owned(), fs::read(file).unwrap()))
             .collect();
-        let mut random = StdRng::seed_from_u64(1);
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
         let mut refused = 0;
         for _ in 0..FLIPS {
             fs::remove_dir_all(&path).unwrap();
@@ -239,7 +239,7 @@ mod tests {
     fn a_corrupt_table_is_reported_with_its_block_offset() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("store");
-        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
+        let storage = Storage::open_small(&path, CompactionFloor::new().filters()).unwrap();
         for number in 1..=COMMITS {
             let mut batch = storage.batch();
             batch.put(Keyspace::Kv, number.to_be_bytes(), value(number));

@@ -24,7 +24,6 @@ use parking_lot::{Mutex, RwLock};
 
 use super::backpressure::{Backlog, L0_RUNS_BLOCKED};
 use super::batch::{LargeVersion, Writes};
-use super::buffer::FULL_BYTES;
 use super::engine_thread::EngineThread;
 use super::error::{StorageError, engine_error, io_error};
 use super::filters::{self, Filters, RevFloor};
@@ -38,7 +37,8 @@ use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
-    BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, corruption, foreign, has_entries, journal, sync_dir,
+    BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, StorageLimits, corruption, foreign, has_entries, journal,
+    sync_dir,
 };
 
 /// Value files get the file descriptors of the store divided by this, and tables the rest.
@@ -54,6 +54,7 @@ pub(super) struct RunningEngine {
 
 pub(super) struct FjallEngine {
     pub(super) path: PathBuf,
+    pub(super) limits: StorageLimits,
     pub(super) trees: Trees,
     pub(super) tables: Tables,
     pub(super) values: Arc<ValueDir>,
@@ -86,25 +87,25 @@ impl Deref for RunningEngine {
 }
 
 impl RunningEngine {
-    pub(super) fn open(path: &Path, make_filter: FilterFactory) -> Result<Self, StorageError> {
+    pub(super) fn open(path: &Path, make_filter: FilterFactory, limits: StorageLimits) -> Result<Self, StorageError> {
         if !has_entries(path).map_err(io_error(path))? {
-            Self::create(path, &make_filter)?;
+            Self::create(path, &make_filter, limits)?;
         }
         foreign::refuse(path)?;
         tables::with_deferred_deletes(path, || {
             corruption::check_before_open(path)?;
             let has_records = journal::check(path)?;
-            Self::start(path, make_filter, BLOCK_CACHE_BYTES, has_records)
+            Self::start(path, make_filter, (limits, BLOCK_CACHE_BYTES), has_records)
         })
     }
 
     /// Creates the store under a temporary name, since fjall can't reopen a store that a crash left half created.
-    fn create(path: &Path, make_filter: &FilterFactory) -> Result<(), StorageError> {
+    fn create(path: &Path, make_filter: &FilterFactory, limits: StorageLimits) -> Result<(), StorageError> {
         let temporary = path.with_extension("new");
         if has_entries(&temporary).map_err(io_error(path))? {
             fs::remove_dir_all(&temporary).map_err(io_error(path))?;
         }
-        drop(Self::start(&temporary, Arc::clone(make_filter), BLOCK_CACHE_BYTES, false)?);
+        drop(Self::start(&temporary, Arc::clone(make_filter), (limits, BLOCK_CACHE_BYTES), false)?);
         fs::rename(&temporary, path).map_err(io_error(path))?;
         path.parent().map_or(Ok(()), sync_dir)
     }
@@ -113,7 +114,7 @@ impl RunningEngine {
     pub(super) fn start(
         path: &Path,
         make_filter: FilterFactory,
-        cache_bytes: u64,
+        (limits, cache_bytes): (StorageLimits, u64),
         has_records: bool,
     ) -> Result<Self, StorageError> {
         let (write_back, rev_floor) = (WriteBack::start(path), RevFloor::default());
@@ -130,12 +131,17 @@ impl RunningEngine {
             trees.ingest(keyspace, [Ok((Bytes::from_static(UNUSED_KEY), None))].into_iter())?;
         }
         journal::clear(path)?;
-        let (values, value_files, appender) =
-            ValueDir::open(path, trees.seqno(Keyspace::Kv), value_files_max, Arc::clone(&trees.saw_corruption))?;
+        let (values, value_files, appender) = ValueDir::open(
+            path,
+            trees.seqno(Keyspace::Kv),
+            (limits, value_files_max),
+            Arc::clone(&trees.saw_corruption),
+        )?;
         let sources = trees.with_state(|trees| Sources { active: Arc::default(), frozen: None, trees, value_files });
         let (flushes, requests) = bounded(flusher::REQUESTS_MAX);
         let engine = Arc::new(FjallEngine {
             path: path.to_owned(),
+            limits,
             trees,
             tables: Tables::default(),
             values,
@@ -260,7 +266,7 @@ impl FjallEngine {
         let added_bytes = self.check().map(|()| self.write(writes, large));
         self.ended.fetch_add(1, Ordering::AcqRel);
         let (added_bytes, backlog) = (added_bytes?, self.backlog());
-        if (FULL_BYTES..FULL_BYTES + added_bytes).contains(&backlog.buffer_bytes) {
+        if (backlog.full_bytes..backlog.full_bytes + added_bytes).contains(&backlog.buffer_bytes) {
             // If the queue is full, the thread is awake.
             self.flushes.try_send(None).ok();
         }
@@ -294,7 +300,7 @@ impl FjallEngine {
     pub(super) fn backlog(&self) -> Backlog {
         let sources = self.sources.read();
         let l0_runs = sources.trees.l0_runs.saturating_sub(if self.merges.is_blocked() { L0_RUNS_BLOCKED } else { 0 });
-        Backlog { buffer_bytes: sources.active.weight_bytes(), l0_runs }
+        Backlog { buffer_bytes: sources.active.weight_bytes(), full_bytes: self.limits.full_buffer_bytes, l0_runs }
     }
 
     pub(super) fn running_commit(&self) -> Option<u64> {

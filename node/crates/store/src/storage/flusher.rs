@@ -13,10 +13,9 @@ use crossbeam_channel::{Receiver, Sender, select};
 use kuorum_base::warn;
 
 use super::backpressure::L0_RUNS_MANY;
-use super::buffer::{FULL_BYTES, WriteBuffer};
+use super::buffer::WriteBuffer;
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
-use super::space::{SPARE_BYTES, table_space};
 use super::values::UnsyncedFiles;
 use super::{Keyspace, ScanOrder, StorageError};
 
@@ -46,7 +45,10 @@ impl FjallEngine {
                 // A flush that found the disk full is retried.
                 default(POLL_INTERVAL) => None,
             };
-            if request.is_some() || begun.is_some() || self.sources().active.weight_bytes() >= FULL_BYTES {
+            if request.is_some()
+                || begun.is_some()
+                || self.sources().active.weight_bytes() >= self.limits.full_buffer_bytes
+            {
                 let flushed = self.flush(&mut begun).map_err(|error| match error {
                     StorageError::NoSpace { .. } => error,
                     error => self.fail(error),
@@ -69,7 +71,7 @@ impl FjallEngine {
     fn flush(&self, begun: &mut Option<Flush>) -> Result<(), StorageError> {
         self.check()?;
         if let Some(flush) = begun {
-            self.check_free_space(flush.frozen.record_bytes() + SPARE_BYTES)?;
+            self.check_free_space(flush.frozen.record_bytes() + self.limits.spare_bytes)?;
             self.finish(flush)?;
             *begun = None;
         }
@@ -97,7 +99,7 @@ impl FjallEngine {
         let (_flushing, active) = (self.flushing.lock(), Arc::clone(&self.sources().active));
         for keyspace in ORDER.into_iter().skip(flush.ingested) {
             let ingest = || self.ingest_buffer(keyspace, &flush.frozen, &active);
-            self.change_tree(keyspace, table_space(flush.frozen.record_bytes()), ingest)?;
+            self.change_tree(keyspace, self.table_space(flush.frozen.record_bytes()), ingest)?;
             flush.ingested += 1;
             if keyspace == Keyspace::Kv {
                 flush.unsynced.write_end(self.trees.seqno(Keyspace::Kv));
@@ -125,7 +127,7 @@ impl FjallEngine {
             writes.peek().filter(|_| keyspace == Keyspace::Rev).and_then(|first| self.overlap_before(first.key()));
         let writes = writes.map(|write| {
             // Stops pacing in time for the next flush.
-            if active.weight_bytes() < FULL_BYTES / 2 {
+            if active.weight_bytes() < self.limits.full_buffer_bytes / 2 {
                 pacer.add(write.len());
             }
             write.split()

@@ -275,7 +275,7 @@ mod tests {
     use crate::storage::{Keyspace, Storage};
 
     fn open(store: &Path) -> Result<Storage, StorageError> {
-        Storage::open(store, CompactionFloor::new().filters())
+        Storage::open_small(store, CompactionFloor::new().filters())
     }
 
     /// Commits each record to `sys` as an earlier release does, and flushes the first `flushed`. Returns the journal.

@@ -14,7 +14,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
-use super::space::table_space;
 use super::trees::{LAST_LEVEL, LEVEL_BYTES, Merge};
 use super::{KeyBounds, Keyspace, StorageError};
 
@@ -141,7 +140,7 @@ impl FjallEngine {
 
     /// The disk space that a merge needs. It writes no more than it reads, and no more than the tree has of live records.
     pub(super) fn merge_space(&self, keyspace: Keyspace, merge: Merge) -> u64 {
-        table_space(self.trees.merged_bytes(keyspace, merge).min(self.live_table_bytes(keyspace)))
+        self.table_space(self.trees.merged_bytes(keyspace, merge).min(self.live_table_bytes(keyspace)))
     }
 
     /// Runs one merge. Returns whether the tree has changed meanwhile.
@@ -159,7 +158,7 @@ impl FjallEngine {
     /// Drops the tables that lie wholly between these bounds.
     pub(super) fn drop_tables(&self, keyspace: Keyspace, bounds: KeyBounds<'_>) -> Result<(), StorageError> {
         self.tables.poll(self.trees.all(), false);
-        self.change_tree(keyspace, table_space(0), || self.trees.drop_tables(keyspace, bounds))?;
+        self.change_tree(keyspace, self.table_space(0), || self.trees.drop_tables(keyspace, bounds))?;
         self.publish_trees(|_| ());
         self.expect_free_space();
         Ok(())

@@ -15,7 +15,6 @@ use kuorum_base::files::disk_reserve;
 
 use super::fjall_engine::FjallEngine;
 use super::garbage::TableSize;
-use super::space::table_space;
 use super::trees::{LAST_LEVEL, Merge, TableSet};
 use super::{Keyspace, RECORD_KEY_BYTES_MAX, ScanOrder, StorageError, filters};
 
@@ -43,7 +42,7 @@ impl FjallEngine {
     }
 
     fn rewrite_tree(&self, keyspace: Keyspace) -> Result<(), StorageError> {
-        let needed_bytes = || table_space(self.live_table_bytes(keyspace));
+        let needed_bytes = || self.table_space(self.live_table_bytes(keyspace));
         // A large copy stays out of the reserve for writes, as long as there is another way.
         let free_bytes = self.free_bytes();
         if needed_bytes() <= free_bytes.saturating_sub(disk_reserve::reserved_bytes()).max(free_bytes / 2) {
@@ -122,7 +121,7 @@ impl FjallEngine {
     /// Replaces the tables within a range by one table without their garbage, if that is worth it.
     fn step(&self, keyspace: Keyspace, range: &(Bytes, Bytes)) -> Result<(), StorageError> {
         let Some(live_bytes) = self.step_bytes(keyspace, range)? else { return Ok(()) };
-        self.await_free_space(table_space(live_bytes))?;
+        self.await_free_space(self.table_space(live_bytes))?;
         // No table may come or go between the read and the drop.
         let (_no_merge, _no_flush) = (self.merges.rewritten.lock(), self.flushing.lock());
         self.empty_l0(keyspace)?;
@@ -134,13 +133,13 @@ impl FjallEngine {
         } else {
             0
         };
-        self.await_free_space(table_space(live_bytes + l0_bytes))?;
+        self.await_free_space(self.table_space(live_bytes + l0_bytes))?;
         // The next key, as it is now, makes the new table reach beyond the range.
         let next = Bytes::from([&range.1[..], &[0]].concat());
         let state = self.trees.with_state(|state| state);
         let beyond = self.trees.get(keyspace, &next, &state).map(|value| (next, value));
         let writes = self.contribution(keyspace, range, &old).chain([beyond]);
-        self.change_tree(keyspace, table_space(live_bytes), || self.trees.ingest(keyspace, writes))?;
+        self.change_tree(keyspace, self.table_space(live_bytes), || self.trees.ingest(keyspace, writes))?;
         let is_complete = self.trees.tables_within(keyspace, range) == old;
         drop((state, old));
         if is_complete {

@@ -9,8 +9,6 @@ use parking_lot::RwLock;
 use super::fjall_engine::FjallEngine;
 use super::{Keyspace, StorageError, tables};
 
-/// The disk space that any write needs besides its records, for manifests and the trailers of files.
-pub(super) const SPARE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 /// Indexes and Bloom filters take at most the size of the records divided by this, unless keys are very long.
 const INDEX_DIVISOR: u64 = 8;
 /// How long work that frees space waits for views to end and for replaced files to go, and how often it checks.
@@ -28,12 +26,12 @@ pub(super) struct SpaceState {
     pub(super) test_disk_bytes: AtomicU64,
 }
 
-/// The disk space for tables with this many bytes of records. Their indexes and Bloom filters come on top.
-pub(super) fn table_space(record_bytes: u64) -> u64 {
-    record_bytes + record_bytes / INDEX_DIVISOR + SPARE_BYTES
-}
-
 impl FjallEngine {
+    /// The disk space for tables with this many bytes of records. Their indexes and Bloom filters come on top.
+    pub(super) fn table_space(&self, record_bytes: u64) -> u64 {
+        record_bytes + record_bytes / INDEX_DIVISOR + self.limits.spare_bytes
+    }
+
     /// Runs an ingestion, a merge or a drop. If it fails, its files are deleted and the tree is as before. The store stops only if
     /// that is in doubt, since the new manifest may count after a crash.
     pub(super) fn change_tree<T>(
@@ -74,7 +72,7 @@ impl FjallEngine {
 
     /// The disk space for a flush of the write buffer.
     pub(super) fn flush_space(&self) -> u64 {
-        self.sources().active.record_bytes() + SPARE_BYTES
+        self.sources().active.record_bytes() + self.limits.spare_bytes
     }
 
     /// Notes that files were replaced.

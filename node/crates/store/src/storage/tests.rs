@@ -31,7 +31,7 @@ impl Noise {
 #[test]
 fn scans_accept_bounds_longer_than_any_key() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
+    let storage = Storage::open_small(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
     let longest = vec![b'm'; RECORD_KEY_BYTES_MAX];
     let keys = [b"a".to_vec(), longest.clone(), b"n".to_vec()];
     let mut batch = storage.batch();
@@ -60,14 +60,14 @@ fn a_half_created_store_is_created_again() {
     let (temporary, whole) = (dir.path().join("store.new"), dir.path().join("store"));
     fs::create_dir_all(temporary.join("keyspaces")).unwrap();
     fs::write(temporary.join("0.jnl"), "").unwrap();
-    let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
+    let storage = Storage::open_small(&whole, CompactionFloor::new().filters()).unwrap();
     let mut batch = storage.batch();
     batch.put(Keyspace::Sys, "a", "1");
     batch.commit().unwrap();
     storage.persist().unwrap();
     drop(storage);
     assert!(!temporary.exists());
-    let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
+    let storage = Storage::open_small(&whole, CompactionFloor::new().filters()).unwrap();
     assert_eq!(storage.get(Keyspace::Sys, b"a").unwrap().unwrap(), "1");
 }
 
@@ -75,25 +75,25 @@ fn a_half_created_store_is_created_again() {
 fn foreign_entries_are_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    drop(Storage::open(&store, CompactionFloor::new().filters()).unwrap());
+    drop(Storage::open_small(&store, CompactionFloor::new().filters()).unwrap());
     for foreign in ["x.jnl", "7.jnl", "keyspaces/backup", "keyspaces/9", "keyspaces/1/tables/old"] {
         let path = store.join(foreign);
         fs::create_dir(&path).unwrap();
-        let error = Storage::open(&store, CompactionFloor::new().filters()).err().unwrap().to_string();
+        let error = Storage::open_small(&store, CompactionFloor::new().filters()).err().unwrap().to_string();
         assert_eq!(error, format!("{}: not a part of the store; move it elsewhere", path.display()));
         fs::remove_dir(&path).unwrap();
     }
     fs::write(store.join("x.jnl"), "").unwrap();
-    assert!(Storage::open(&store, CompactionFloor::new().filters()).is_err());
+    assert!(Storage::open_small(&store, CompactionFloor::new().filters()).is_err());
     fs::remove_file(store.join("x.jnl")).unwrap();
     // Plain files elsewhere do no harm.
     fs::write(store.join("notes"), "").unwrap();
     fs::write(store.join("keyspaces/notes"), "").unwrap();
-    Storage::open(&store, CompactionFloor::new().filters()).unwrap();
+    Storage::open_small(&store, CompactionFloor::new().filters()).unwrap();
 }
 
 fn open(dir: &Path) -> Storage {
-    Storage::open(&dir.join("store"), CompactionFloor::new().filters()).unwrap()
+    Storage::open_small(&dir.join("store"), CompactionFloor::new().filters()).unwrap()
 }
 
 fn put(storage: &Storage, keyspace: Keyspace, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
@@ -120,7 +120,7 @@ fn table_files(dir: &Path, keyspace: Keyspace) -> Vec<PathBuf> {
 
 #[test]
 fn views_match_a_model_through_flushes_merges_and_restarts() {
-    let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(1));
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(kuorum_base::seed::one(1)));
     let (mut storage, mut model, mut views) = (open(dir.path()), BTreeMap::new(), Vec::new());
     let key = |random: &mut StdRng| Bytes::from(random.random_range(0..400).to_string());
     for step in 0..1_500 {
@@ -168,7 +168,7 @@ fn a_fast_writer_stays_within_the_bounds_of_the_buffer_and_of_l0() {
     for _ in 0..2_000 {
         put(&storage, Keyspace::Kv, noise.bytes(8), noise.bytes(8 << 10));
         let backlog = storage.fjall().unwrap().backlog();
-        assert!(backlog.buffer_bytes < 2 * buffer::FULL_BYTES + (9 << 10) && backlog.l0_runs < 30);
+        assert!(backlog.buffer_bytes < 2 * StorageLimits::SMALL.full_buffer_bytes + (9 << 10) && backlog.l0_runs < 30);
     }
     assert_eq!(storage.view().all(Keyspace::Kv).count(), 2_000);
 }
@@ -234,14 +234,19 @@ fn writes_go_on_and_are_merged_during_a_rewrite() {
         let blocks = is_rewrite && counted.fetch_add(1, Ordering::Relaxed) == 1;
         Box::new(BlockingFilter(blocks.then(|| released.clone())))
     });
-    let (storage, mut noise) = (Storage::open(&dir.path().join("store"), make_filter).unwrap(), Noise(1));
+    let (storage, mut noise) = (Storage::open_small(&dir.path().join("store"), make_filter).unwrap(), Noise(1));
     put(&storage, Keyspace::Kv, "k", "old");
     std::thread::scope(|threads| {
         threads.spawn(|| storage.rewrite().unwrap());
         wait_until("the rewrite begins", || merges.load(Ordering::Relaxed) == 2);
         // More than L0 can hold.
         for _ in 0..80 {
-            put(&storage, Keyspace::Kv, noise.bytes(8), vec![0; usize::try_from(buffer::FULL_BYTES).unwrap()]);
+            put(
+                &storage,
+                Keyspace::Kv,
+                noise.bytes(8),
+                vec![0; usize::try_from(StorageLimits::SMALL.full_buffer_bytes).unwrap()],
+            );
         }
         put(&storage, Keyspace::Kv, "k", "new");
         drop(release);
@@ -292,7 +297,7 @@ fn merges_that_do_not_fit_take_a_smaller_step_and_commits_go_on() {
 
 #[test]
 fn a_rewrite_that_does_not_fit_goes_in_steps_and_changes_no_record() {
-    for seed in 0..4 {
+    for seed in kuorum_base::seed::range(0..4) {
         let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(seed));
         let storage = open(dir.path());
         let mut model = fill_in_order(&storage, 6);

@@ -38,14 +38,13 @@ pub(crate) use self::damage::{KnownDamage, VersionName};
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
+use super::limits::StorageLimits;
 use super::sync_dir;
 
 /// The directory below the store's.
 pub(super) const VALUES_DIR: &str = "values";
 /// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little more.
 pub const LARGE_BYTES: usize = 2 << 10;
-/// The size at which a file is sealed.
-const FILE_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 64 << 20 };
 /// The flag in the first byte of a record that ends in a pointer.
 const HAS_POINTER: u8 = 0x80;
 /// The marker files of [`Layout::Converting`] and [`Layout::Converted`].
@@ -75,6 +74,8 @@ pub(crate) struct Pointer {
 
 pub(super) struct ValueDir {
     path: PathBuf,
+    /// The size at which a file is sealed.
+    file_bytes: u64,
     // A lock for a value that changes three times at most.
     layout: RwLock<Layout>,
     /// Open files, by their paths.
@@ -141,7 +142,7 @@ impl ValueDir {
     pub(super) fn open(
         store: &Path,
         seqno: u64,
-        files_max: usize,
+        (limits, files_max): (StorageLimits, usize),
         saw_corruption: Arc<AtomicBool>,
     ) -> Result<(Arc<Self>, ValueFiles, Appender), StorageError> {
         let path = store.join(VALUES_DIR);
@@ -160,12 +161,13 @@ impl ValueDir {
         }
         let dir = Arc::new(Self {
             path,
+            file_bytes: limits.value_file_bytes,
             layout: RwLock::new(layout),
             open: Cache::new(files_max),
             // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
             generation: AtomicU64::new(generation.max(clock::unix_ms())),
             retired: Mutex::default(),
-            damage: KnownDamage::default(),
+            damage: KnownDamage::new(limits.damaged_values_max),
             saw_corruption,
         });
         Ok((Arc::clone(&dir), files, Appender::new(dir, end)))
@@ -270,7 +272,9 @@ impl ValueDir {
 impl ValueReader {
     /// The reader of an engine that has no value files.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) const NONE: Self = Self(None);
+    pub(super) fn without_files() -> Self {
+        Self(None)
+    }
 
     pub(super) fn new(dir: &Arc<ValueDir>, files: &ValueFiles) -> Self {
         Self(Some((Arc::clone(dir), files.clone())))

@@ -45,7 +45,7 @@ impl Member {
     fn open(dir: &Path) -> Self {
         let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.join("store"), floor.filters()).unwrap();
-        let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 2)).unwrap();
+        let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::small(dir.join("index"), 2)).unwrap();
         Self { store, writer, applied: applied.index.get() }
     }
 
@@ -101,7 +101,7 @@ impl Member {
     /// Builds a second store from this one's records, as a member does with a Raft snapshot.
     fn install(&self, dir: &Path) -> Result<(), StorageError> {
         let (mut records, dir) = (self.store.export()?.into_records(), tempfile::tempdir_in(dir).unwrap());
-        let options = MvccOptions { has_value_files: true, ..MvccOptions::new(dir.path().join("index"), 2) };
+        let options = MvccOptions { has_value_files: true, ..MvccOptions::small(dir.path().join("index"), 2) };
         let own = (&b"own"[..], Vec::new());
         let (store, ..) = mvcc::import(&dir.path().join("store"), own, options, &mut || records.next().transpose())?;
         // The injected failure may hit these reads instead.

@@ -865,7 +865,7 @@ fn no_message_crashes_a_member() {
         MessageType::MsgRequestPreVote,
         MessageType::MsgRequestPreVoteResponse,
     ];
-    for seed in 0..2_000 {
+    for seed in kuorum_base::seed::range(0..2_000) {
         let mut random = ElectionJitter::new(seed);
         let mut harness = DriverHarness::new(tail(0, 3, 3, &[ME, 2, 3]), 3);
         if seed % 2 == 0 {

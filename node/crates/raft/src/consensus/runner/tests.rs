@@ -15,7 +15,7 @@ use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch;
 use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::{self, CurrentStore, MvccOptions};
+use kuorum_store::mvcc::{self, CurrentStore, MvccLimits, MvccOptions};
 use kuorum_store::storage::Storage;
 use kuorum_store::storage::memory::MemoryEngine;
 use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Term};
@@ -64,7 +64,7 @@ impl TestNode {
         let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(0), 0)), Arc::new(Inbox::new()));
         let floor = CompactionFloor::new();
         let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
-        let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::new(PathBuf::new(), 1)).unwrap();
+        let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::small(PathBuf::new(), 1)).unwrap();
         let (hub, feed, turns) = watch::without_thread(store.clone(), Arc::clone(&header_fields), watch_options());
         let members = Members::new(Vec::new());
         let compactions = CompactionQueue::new(store.compacted());
@@ -94,7 +94,7 @@ impl TestNode {
         let snapshots = snapshot_transfer::SnapshotReceiver::new(
             (PathBuf::new(), Fence::in_memory(Level::MAX)),
             identity,
-            0,
+            (0, MvccLimits::SMALL),
             Arc::clone(&shared),
             Arc::clone(&inbox),
         );
@@ -168,6 +168,7 @@ fn watch_options() -> watch::WatchOptions {
         recent_bytes_max: 1 << 20,
         stream_bytes_max: 1 << 20,
         budget: Budget::new(1 << 20),
+        limits: watch::WatchLimits::SMALL,
     }
 }
 

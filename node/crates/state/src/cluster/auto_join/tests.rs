@@ -58,8 +58,8 @@ fn run(seed: u64, loses_data: bool) -> bool {
 
 #[test]
 fn all_founders_get_there_and_none_takes_an_id_that_may_have_voted() {
-    assert_eq!((0..1_000).find(|seed| !run(*seed, false)), None);
-    assert!((0..10_000).filter(|seed| run(*seed, true)).count() > 0);
+    assert_eq!(kuorum_base::seed::range(0..1_000).find(|seed| !run(*seed, false)), None);
+    assert!(kuorum_base::seed::range(0..10_000).filter(|seed| run(*seed, true)).count() > 0);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
 use super::WatchCore;
-use super::unsynced::{RESPONSE_BYTES, REVISIONS_PER_TURN, first_revision};
+use super::unsynced::{RESPONSE_BYTES, first_revision};
 use crate::watch::reads::{HistoryRead, HistorySpan, StoreRead};
 use crate::watch::recent::NoPrevious;
 use crate::watch::watcher::ReadKind;
@@ -56,7 +56,11 @@ impl WatchCore {
             let read = HistoryRead {
                 from,
                 through: self.revision,
-                limit: HistoryLimit { revisions_max: REVISIONS_PER_TURN, bytes_max, records_max: RECORDS_PER_READ },
+                limit: HistoryLimit {
+                    revisions_max: self.options.limits.revisions_per_turn,
+                    bytes_max,
+                    records_max: RECORDS_PER_READ,
+                },
                 watchers: self.group(from, watchers.iter()),
                 with_previous: self.group(from, wanting),
             };

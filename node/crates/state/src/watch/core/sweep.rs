@@ -7,8 +7,6 @@ use kuorum_store::mvcc::revision::Revision;
 use super::WatchCore;
 use crate::watch::groups::trim;
 
-/// How many stalled streams one turn reclaims events from. Small in tests, so that they reach it.
-const RECLAIMED_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 /// How many watchers lose their prefetches in one sweep.
 const UNPREFETCHED_PER_SWEEP: usize = 4_096;
 /// A compaction may cancel the watchers of a client that has read nothing for this many sweeps. Usual pauses are shorter.
@@ -65,7 +63,7 @@ impl WatchCore {
     /// Reclaims queued events from stalled streams. Their watchers catch up when the clients read again. Returns true if more
     /// streams remain.
     pub(super) fn reclaim_some(&mut self) -> bool {
-        for _ in 0..RECLAIMED_PER_TURN {
+        for _ in 0..self.options.limits.reclaimed_per_turn {
             let Some(id) = self.stalled.pop() else { return false };
             let Some(stream) = self.streams.get(&id).filter(|stream| stream.full) else { continue };
             let kept = if stream.stalled_sweeps < STALLED_SWEEPS_MAX { self.store.compacted() } else { Revision(0) };

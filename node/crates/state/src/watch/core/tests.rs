@@ -7,7 +7,6 @@ use kuorum_store::storage::{Keyspace, Storage};
 
 use super::history::{READ_ATTEMPTS, RECORDS_PER_READ};
 use super::sweep::STALLED_SWEEPS_MAX;
-use super::unsynced::REVISIONS_PER_TURN;
 use super::*;
 use crate::cluster::{ClusterId, MemberId};
 use crate::watch::model;
@@ -26,7 +25,8 @@ impl Harness {
         let (dir, floor) = (tempfile::tempdir().unwrap(), CompactionFloor::new());
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, writer, _) =
-            kuorum_store::mvcc::open(storage.clone(), floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            kuorum_store::mvcc::open(storage.clone(), floor, MvccOptions::small(dir.path().join("index"), 100))
+                .unwrap();
         let core = WatchCore::new(store, Arc::new(HeaderFields::new(ClusterId(1), MemberId(2))), options);
         let mut harness = Self { core, writer, storage, outboxes: Vec::new(), _dir: dir };
         harness.put((0..puts).map(|_| "k"));
@@ -97,7 +97,7 @@ impl Harness {
 
 #[test]
 fn headers_of_a_watcher_that_catches_up_cover_nothing_that_is_still_to_come() {
-    let puts = 3 * i64::try_from(REVISIONS_PER_TURN).unwrap();
+    let puts = 3 * i64::try_from(WatchLimits::SMALL.revisions_per_turn).unwrap();
     let mut harness = Harness::new(puts, model::options());
     let stream = harness.watch("k", 2);
     let headers: Vec<_> = harness.read_all(stream).iter().map(|response| response.header.unwrap().revision).collect();

@@ -20,10 +20,6 @@ use crate::watch::recent::{CachedChange, NoPrevious};
 use crate::watch::stream::WatchStream;
 use crate::watch::watcher::{ReadKind, SyncState, Watcher};
 
-/// How many unsynced watchers one turn advances. Tests use small bounds here and below, so that they reach them.
-const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 4 } else { 4_096 };
-/// How many revisions one read of the history covers (etcd: watchBatchMaxRevs).
-pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 16 } else { 1_000 };
 /// A response ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by default.
 pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes encoded in one turn for watchers with different options. That takes a few milliseconds. Once they are used
@@ -94,9 +90,9 @@ impl SyncQueue {
         watcher.waits.filter(|(kind, wakes)| self.waits[*kind as usize].wakes == *wakes).map(|(kind, _)| kind)
     }
 
-    fn next_streams(&mut self) -> Vec<u64> {
+    fn next_streams(&mut self, streams_max: usize) -> Vec<u64> {
         let from_next = self.due.range(self.next..).chain(self.due.range(..self.next));
-        let streams: Vec<u64> = from_next.copied().take(WATCHERS_PER_TURN).collect();
+        let streams: Vec<u64> = from_next.copied().take(streams_max).collect();
         self.next = streams.last().map_or(0, |last| last + 1);
         self.turns = self.turns.wrapping_add(1);
         streams
@@ -115,8 +111,9 @@ pub(super) fn first_revision(watchers: &[(Revision, u64)], turn: usize) -> Optio
 impl WatchCore {
     /// Advances some unsynced watchers. Returns true if there is more to do at once.
     pub(in crate::watch) fn sync_watchers(&mut self) -> bool {
-        let streams = self.sync_queue.next_streams();
-        let share = (WATCHERS_PER_TURN / streams.len().max(1)).max(1);
+        let watchers_max = self.limits().watchers_per_turn;
+        let streams = self.sync_queue.next_streams(watchers_max);
+        let share = (watchers_max / streams.len().max(1)).max(1);
         let choose = |id| {
             let stream = self.streams.get_mut(&id).expect("a closed stream has no turns");
             (id, stream.next_unsynced(if stream.full { 0 } else { share }))
@@ -268,7 +265,7 @@ impl WatchCore {
                 revisions += 1;
                 last = change.revision();
             }
-            if revisions > REVISIONS_PER_TURN {
+            if revisions > self.options.limits.revisions_per_turn {
                 return (changes, last);
             }
             changes.push(Rc::clone(change));

@@ -11,8 +11,8 @@ use super::*;
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::query::RangeQuery;
 use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
-use crate::storage::Storage;
 use crate::storage::tests::Noise;
+use crate::storage::{Storage, StorageLimits};
 
 pub(in crate::mvcc) const KEYS: u32 = 200;
 pub(in crate::mvcc) const VALUE_BYTES: usize = 8 << 10;
@@ -30,8 +30,8 @@ pub(in crate::mvcc) struct TestStore {
 
 pub(in crate::mvcc) fn open(dir: &Path) -> Result<(Store, StoreWriter), StorageError> {
     let floor = CompactionFloor::new();
-    let storage = Storage::open(&dir.join("store"), floor.filters())?;
-    mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 100)).map(|(store, writer, _)| (store, writer))
+    let storage = Storage::open_small(&dir.join("store"), floor.filters())?;
+    mvcc::open(storage, floor, MvccOptions::small(dir.join("index"), 100)).map(|(store, writer, _)| (store, writer))
 }
 
 pub(in crate::mvcc) fn read(store: &Store) -> Result<Values, ReadError> {
@@ -184,7 +184,11 @@ fn an_export_keeps_its_values_and_leaves_out_collected_ones() {
     let records: Vec<_> = records.by_ref().map(Result::unwrap).collect();
     for has_value_files in [false, true] {
         let (dir, mut records) = (tempfile::tempdir().unwrap(), records.iter().cloned());
-        let options = MvccOptions { has_value_files, ..MvccOptions::new(dir.path().join("index"), 100) };
+        let options = MvccOptions {
+            has_value_files,
+            storage_limits: StorageLimits::SMALL,
+            ..MvccOptions::small(dir.path().join("index"), 100)
+        };
         drop(
             mvcc::import(&dir.path().join("store"), (b"own", Vec::new()), options, &mut || Ok(records.next())).unwrap(),
         );

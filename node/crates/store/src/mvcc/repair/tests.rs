@@ -155,7 +155,7 @@ fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them()
     test.store.defragment().unwrap();
     (0..40).for_each(|key| test.put_value(key, [&Noise(key).bytes(2_000)[..], &[0; 4_000]].concat().into()));
     let (original, values) = test.close();
-    let (mut random, mut whole) = (StdRng::seed_from_u64(3), 0);
+    let (mut random, mut whole) = (StdRng::seed_from_u64(kuorum_base::seed::one(3)), 0);
     for round in 0..60 {
         let dir = tempfile::tempdir().unwrap();
         let copied =
@@ -187,5 +187,6 @@ fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them()
         drop(store);
         assert!(read(&open(dir.path()).unwrap().0).unwrap() == values, "round {round}");
     }
-    assert!((5..30).contains(&whole), "{whole} flips cost no value");
+    // A fresh seed may miss this range by chance.
+    assert!(kuorum_base::seed::is_fresh() || (5..30).contains(&whole), "{whole} flips cost no value");
 }

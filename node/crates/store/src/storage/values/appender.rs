@@ -11,7 +11,7 @@ use kuorum_base::warn;
 
 use super::encoding::encode_all;
 use super::file::{CHUNK_BYTES, RESTORED_NAME};
-use super::{FILE_BYTES, Layout, Pointer, ValueDir, ValueFile, sync_dir, synced};
+use super::{Layout, Pointer, ValueDir, ValueFile, sync_dir, synced};
 use crate::storage::error::{StorageError, io_error};
 
 /// The most slices of one write (IOV_MAX).
@@ -65,7 +65,7 @@ impl Appender {
         add_file: &mut dyn FnMut(Arc<ValueFile>),
     ) -> Result<Vec<Pointer>, StorageError> {
         let (file, opened) =
-            match self.newest.clone().filter(|(file, _)| file.bytes() < FILE_BYTES && !file.is_damaged()) {
+            match self.newest.clone().filter(|(file, _)| file.bytes() < self.dir.file_bytes && !file.is_damaged()) {
                 Some(newest) => newest,
                 None => self.create(add_file)?,
             };

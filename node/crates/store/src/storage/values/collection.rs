@@ -14,13 +14,12 @@ use std::sync::atomic::Ordering;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::file::{CHUNK_BYTES, CopyIndex, Extent, TEMPORARY_NAME};
-use super::{FILE_BYTES, Pointer, ValueFile, ValueFiles, sync_dir};
+use super::{Pointer, ValueFile, ValueFiles, sync_dir};
 use crate::storage::error::{StorageError, io_error};
 use crate::storage::fjall_engine::FjallEngine;
-use crate::storage::space::SPARE_BYTES;
 
-/// A smaller file is joined with its neighbours, if they are small too or are copied anyway.
-const SMALL_BYTES: u64 = FILE_BYTES / 16;
+/// A file below the full size divided by this is joined with its neighbours, if they are small too or are copied anyway.
+const SMALL_DIVISOR: u64 = 16;
 /// A defragmentation leaves a file alone unless its garbage exceeds its size divided by this.
 const PERCENT_DIVISOR: u64 = 100;
 /// No hole is smaller than a block of the file system.
@@ -71,11 +70,12 @@ impl FjallEngine {
         let live = &live[..live.partition_point(|pointer| newer.is_none_or(|newer| pointer.address < newer))];
         drop(now);
         let mut stats = CollectionStats::default();
+        let file_bytes = self.values.file_bytes;
         let (empty, mut groups): (Vec<_>, Vec<_>) =
-            plan(sealed, live, tolerance).into_iter().partition(|group| live_bytes(group) == 0);
+            plan(sealed, live, tolerance, file_bytes).into_iter().partition(|group| live_bytes(group) == 0);
         self.replace_files(empty.into_iter().flatten().collect(), None, &mut stats);
         groups.sort_by_key(|group| {
-            live_bytes(group) * FILE_BYTES / group.iter().map(|marked| marked.file.bytes()).sum::<u64>().max(1)
+            live_bytes(group) * file_bytes / group.iter().map(|marked| marked.file.bytes()).sum::<u64>().max(1)
         });
         let mut left = Vec::new();
         for group in groups {
@@ -96,7 +96,7 @@ impl FjallEngine {
 
     /// Replaces neighbouring files by a copy. After a failure they stay in use, and are returned.
     fn copy_group(&self, group: Group, stats: &mut CollectionStats) -> Result<(), (Group, StorageError)> {
-        let needed_bytes = live_bytes(&group) + SPARE_BYTES;
+        let needed_bytes = live_bytes(&group) + self.limits.spare_bytes;
         let copy = self.check().and_then(|()| self.await_free_space(needed_bytes)).and_then(|()| {
             let copy = self.write_copy(&group).map_err(|error| {
                 // The next start removes it if this fails.
@@ -181,7 +181,7 @@ impl FjallEngine {
 }
 
 /// Marks the files, and groups those that are to be copied. A file without live values is a group of its own.
-fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance) -> Vec<Group> {
+fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance, file_bytes: u64) -> Vec<Group> {
     let is_missing = |pointer: &Pointer| sealed.locate(*pointer).is_none();
     let lacks_values = live.iter().any(is_missing);
     let (mut groups, mut group) = (Vec::new(), Group::new());
@@ -204,9 +204,9 @@ fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance) -> Vec<G
         } else if marked.live.is_empty() {
             empty.push(vec![marked]);
         } else {
-            let joins = marked.is_wasteful || marked.live_bytes < SMALL_BYTES;
+            let joins = marked.is_wasteful || marked.live_bytes < file_bytes / SMALL_DIVISOR;
             group.extend(joins.then_some(marked));
-            if !joins || live_bytes(&group) >= FILE_BYTES {
+            if !joins || live_bytes(&group) >= file_bytes {
                 close(&mut group);
             }
         }

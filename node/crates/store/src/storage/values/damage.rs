@@ -12,8 +12,6 @@ use parking_lot::{Mutex, RwLock};
 use super::Pointer;
 use crate::storage::StorageError;
 
-/// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
-const DAMAGED_MAX: usize = if cfg!(test) { 64 } else { 1 << 16 };
 /// The most bytes of a key in a message.
 const SHOWN_KEY_BYTES_MAX: usize = 256;
 
@@ -46,6 +44,8 @@ pub struct DamagedValue {
 pub(crate) struct KnownDamage {
     /// Each with the floor at which its version was last found live.
     values: Mutex<BTreeMap<Pointer, (DamagedValue, Option<i64>)>>,
+    /// 0 by default, for an engine without value files.
+    values_max: usize,
     has_overflowed: AtomicBool,
     source: RwLock<Option<ValueSource>>,
 }
@@ -88,13 +88,17 @@ impl fmt::Display for DamagedValue {
 }
 
 impl KnownDamage {
+    pub(super) fn new(values_max: usize) -> Self {
+        Self { values_max, ..Self::default() }
+    }
+
     /// Returns whether the damage is new, and was remembered.
     pub(crate) fn note(&self, damaged: &DamagedValue) -> bool {
         let mut values = self.values.lock();
         if values.contains_key(&damaged.pointer) {
             return false;
         }
-        if values.len() == DAMAGED_MAX {
+        if values.len() == self.values_max {
             self.has_overflowed.store(true, Ordering::Relaxed);
             return false;
         }
@@ -117,7 +121,7 @@ impl KnownDamage {
 
     /// Whether damage was left out of the list, and would fit now. Returns true once.
     pub(crate) fn take_overflow(&self) -> bool {
-        self.values.lock().len() < DAMAGED_MAX && self.has_overflowed.swap(false, Ordering::Relaxed)
+        self.values.lock().len() < self.values_max && self.has_overflowed.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn set_source(&self, source: Option<ValueSource>) {

@@ -129,7 +129,7 @@ impl MutatedFile {
 #[test]
 fn random_corruption_is_survived() {
     let number = |number: &str| number.parse::<u64>().expect("KUORUM_BOLT_ROUNDS is not like 0..1000");
-    let rounds = std::env::var("KUORUM_BOLT_ROUNDS").map_or(ROUNDS, |rounds| {
+    let rounds = std::env::var("KUORUM_BOLT_ROUNDS").map_or(kuorum_base::seed::range(ROUNDS), |rounds| {
         let (first, end) = rounds.split_once("..").expect("KUORUM_BOLT_ROUNDS is not like 0..1000");
         number(first)..number(end)
     });

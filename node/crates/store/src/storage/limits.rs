@@ -1,0 +1,39 @@
+//! The sizes of the store's buffers and files.
+
+/// Sizes that only a large store reaches. None of them is part of the format on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StorageLimits {
+    /// The weight at which a write buffer is flushed.
+    pub(crate) full_buffer_bytes: u64,
+    /// The disk space that any write needs besides its records, for manifests and the trailers of files.
+    pub(crate) spare_bytes: u64,
+    /// The size at which a value file is sealed.
+    pub(crate) value_file_bytes: u64,
+    /// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
+    pub(crate) damaged_values_max: usize,
+    /// The memory for one chunk of the changes that a start replays into the key index.
+    pub(crate) replay_chunk_bytes: usize,
+    /// The memory for the keys that one scan collects, in an export by revision.
+    pub(crate) export_window_bytes_max: usize,
+}
+
+impl StorageLimits {
+    pub const SHIPPED: Self = Self {
+        full_buffer_bytes: 12 << 20,
+        spare_bytes: 1 << 20,
+        value_file_bytes: 64 << 20,
+        damaged_values_max: 1 << 16,
+        replay_chunk_bytes: 4 << 20,
+        export_window_bytes_max: 32 << 20,
+    };
+
+    /// For this crate's unit tests, which reach them with little data.
+    pub const SMALL: Self = Self {
+        full_buffer_bytes: 256 << 10,
+        spare_bytes: 64 << 10,
+        value_file_bytes: 256 << 10,
+        damaged_values_max: 64,
+        replay_chunk_bytes: 1 << 10,
+        export_window_bytes_max: 1 << 10,
+    };
+}

@@ -5,6 +5,8 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{
     Call, add_role, add_user, enable, grant_permission, grant_role, log_in, log_in_when_ready, make_all, told,
 };
+use kuorum_tests::network::Condition;
+use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use tonic::transport::Channel;
@@ -60,6 +62,28 @@ async fn a_token_is_known_to_every_member_at_once() {
             make_all(channel, &[get(&key)], Some(&ann)).await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_write_keeps_its_user_on_a_member_that_has_not_applied_auth_enable() {
+    let flags = ["--bcrypt-cost=4", "--election-timeout=10000"];
+    let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &flags);
+    cluster.start().await;
+    network.introduce(cluster.ids().await);
+    let (leader, behind) = (cluster.leader().await, cluster.follower().await);
+    let [at_leader, at_behind] = [leader, behind].map(|number| cluster.client(number).channel);
+    make_all(&at_behind, &[put("early")], None).await;
+    network.set(leader, behind, Condition::Held);
+    fill(&at_leader).await;
+    let token = log_in(&at_leader, "ann", "hers").await.unwrap();
+    let index = || metric_sum(&cluster.members[leader], "etcd_server_proposals_committed_total");
+    let (before, write) = (index(), [put("a")]);
+    let heal = async {
+        eventually!(index() > before, "the member does not propose the write");
+        network.heal();
+    };
+    tokio::join!(make_all(&at_behind, &write, Some(&token)), heal);
+    assert_eq!(told(&at_behind, &put("a"), None).await, "InvalidArgument: etcdserver: user name is empty");
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ use kuorum_policy::loaded_plugins::{self, PluginTable};
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_state::admission::WriteRequest;
 use kuorum_state::apply::ProposalResult;
+use kuorum_state::auth::AuthError;
 use kuorum_state::cluster::Feature;
 use kuorum_state::command::AdmissionStamp;
 use kuorum_state::lease::LeaseId;
@@ -92,9 +93,12 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
         metrics::get().watch_lag().delayed_writes.increment(1);
         Box::pin(tokio::time::sleep(delay)).await;
     }
+    let mut was_auth_off = !node.users.auth.is_enabled();
     let refusal = loop {
         let epoch = policy_versions(node);
         match propose_once(node, caller, &write, &retries).await {
+            // This member had not applied AuthEnable yet, and proposed the write without its user.
+            Err(Refusal::Auth(AuthError::NoName)) if was_auth_off => was_auth_off = false,
             Err(Refusal::OverLimit(mut over)) => {
                 metrics::get().policies().over_limits.increment(1);
                 if authorization::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {

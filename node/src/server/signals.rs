@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use kuorum_api::audit::AuditLog;
 use kuorum_base::{info, warn};
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 
@@ -32,6 +33,8 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
     for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()] {
         drop(signal(ignored)?);
     }
+    // SIGXFSZ would end the process without a word. Ignored, it makes the write fail with EFBIG, which is reported.
+    drop(signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?);
     drop(context);
     let (stop, stops) = mpsc::channel(1);
     let has_started = Arc::new(AtomicBool::new(false));

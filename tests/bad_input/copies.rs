@@ -45,14 +45,11 @@ async fn logged(member: &mut Member, words: &str) -> String {
 }
 
 /// Moves the data directory of a new member to a small disk, and leaves its WAL on the large one.
-fn on_small_disk(member: &mut Member, mebibytes: u64) -> Option<SmallDisk> {
-    let Some(disk) = SmallDisk::mount(member.home().join("disk"), mebibytes) else {
-        eprintln!("mounting is refused: nothing was tested");
-        return None;
-    };
+fn on_small_disk(member: &mut Member, mebibytes: u64) -> SmallDisk {
+    let disk = SmallDisk::mount(member.home().join("disk"), mebibytes);
     member.set_data_dir(disk.path().join("data"));
     member.flags.push(format!("--wal-dir={}", member.home().join("wal").display()));
-    Some(disk)
+    disk
 }
 
 /// Adds a learner to a cluster of one. It is not started.
@@ -87,15 +84,15 @@ async fn db_bytes(member: &Member) -> u64 {
 }
 
 /// Starts a member on a volume for its quota, and writes values of 1 MB that compress a hundredfold.
-async fn start_with_compressible_values(member: &mut Member, count: u8) -> Option<SmallDisk> {
-    let disk = on_small_disk(member, VOLUME_MIB)?;
+async fn start_with_compressible_values(member: &mut Member, count: u8) -> SmallDisk {
+    let disk = on_small_disk(member, VOLUME_MIB);
     let (client, mut random) = (member.start_ready().await, Random::new(1));
     for key in 0..count {
         let (key, value) = (vec![key].into(), random.bytes(5_000).repeat(200).into());
         // A small disk refuses a burst of writes until it is measured again.
         client.put_for_sure(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await;
     }
-    Some(disk)
+    disk
 }
 
 /// Keys of two hashes each, with small values.
@@ -107,7 +104,7 @@ fn hashed_keys(count: usize) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
 #[tokio::test]
 async fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
     let mut first = Member::new(&Subject::kuorum(), &[QUOTA, SHORT_LOG[0], SHORT_LOG[1]]);
-    let Some(disk) = start_with_compressible_values(&mut first, 80).await else { return };
+    let disk = start_with_compressible_values(&mut first, 80).await;
     let file = saved(&first);
     let beside = disk.path().join("saved.db").display().to_string();
     let refused = run_with(&[], &["snapshot", "save", &beside, "--endpoints", &first.endpoint()]);
@@ -137,7 +134,7 @@ async fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
     let server = WebDav::started();
     let credentials = format!("--plugin-credentials={}", server.credentials().display());
     let mut member = Member::new(&Subject::kuorum(), &[QUOTA, &credentials]);
-    let Some(_disk) = start_with_compressible_values(&mut member, 5).await else { return };
+    let _disk = start_with_compressible_values(&mut member, 5).await;
     let grant = format!("store={}/backups", server.url());
     let setup = ["--config-json", r#"{"folder": "a"}"#, "--http", &grant, "--credentials", "store=dav"];
     ask(&member, &[&["load", "builtin:backup-webdav"], &setup[..]].concat()).json();
@@ -150,7 +147,7 @@ async fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
 #[tokio::test]
 async fn versions_that_compress_only_together_are_saved_on_a_full_disk_and_restored() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    let Some(disk) = on_small_disk(&mut member, 400) else { return };
+    let disk = on_small_disk(&mut member, 400);
     let client = member.start_ready().await;
     for _ in 0..4 {
         let mut random = Random::new(3);
@@ -193,7 +190,7 @@ async fn a_restore_from_backups_frees_compacted_history_on_the_way() {
     }
     assert!(back_up().out.contains("incr"));
     let mut restored = Member::new(&Subject::kuorum(), &[QUOTA]);
-    let Some(_disk) = on_small_disk(&mut restored, VOLUME_MIB) else { return };
+    let _disk = on_small_disk(&mut restored, VOLUME_MIB);
     let client = restore(&mut restored, backups.path()).await;
     assert_eq!(put_all(&client, [(b"k".to_vec(), value)]).await, 92);
 }
@@ -201,7 +198,7 @@ async fn a_restore_from_backups_frees_compacted_history_on_the_way() {
 #[tokio::test]
 async fn a_backup_that_does_not_fit_is_not_begun() {
     let home = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(home.path().join("backups"), 1) else { return };
+    let disk = SmallDisk::mount(home.path().join("backups"), 1);
     let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", disk.path().display())]).await;
     put_all(&member.client(), [(b"k".to_vec(), vec![0; 1_200_000])]).await;
     let refused = run_with(&[], &["backup", "now", "--full", "--endpoints", &member.endpoint()]);
@@ -216,7 +213,7 @@ async fn an_empty_member_without_space_says_what_helps() {
         put_all(&first.client(), [(vec![key], random.bytes(1_000_000))]).await;
     }
     let mut learner = learner_of(&first, &[]).await;
-    let Some(_disk) = on_small_disk(&mut learner, 40) else { return };
+    let _disk = on_small_disk(&mut learner, 40);
     learner.start();
     let line = logged(&mut learner, "no room for the leader's store").await;
     assert!(line.contains("enlarge it") && !line.contains("rebuild"), "{line}");

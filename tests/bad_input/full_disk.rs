@@ -1,5 +1,5 @@
-//! A full disk. The tests mount a small file system, which needs root. Without that, two of them give the process a file size
-//! limit, which makes the same writes fail. No value here compresses, unless a test says so.
+//! A full disk. The tests mount a small file system. One gives the process a file size limit instead, which makes the same
+//! writes fail. No value here compresses, unless a test says so.
 
 mod recovery;
 
@@ -33,12 +33,9 @@ enum Small {
 }
 
 impl Small {
-    /// Mounts a disk for these files of the member. `None` if mounting is refused.
-    fn mount(self, member: &mut Member, mebibytes: u64) -> Option<SmallDisk> {
-        let Some(disk) = SmallDisk::mount(member.home().join("disk"), mebibytes) else {
-            eprintln!("mounting is refused: no disk is filled");
-            return None;
-        };
+    /// Mounts a disk for these files of the member.
+    fn mount(self, member: &mut Member, mebibytes: u64) -> SmallDisk {
+        let disk = SmallDisk::mount(member.home().join("disk"), mebibytes);
         let (data_dir, wal_dir) = match self {
             Self::DataDirectory => (disk.path(), None),
             Self::LogAlone => (member.home(), Some(disk.path())),
@@ -47,7 +44,7 @@ impl Small {
         let (data_dir, wal_dir) = (data_dir.join("data"), wal_dir.map(|dir| dir.join("wal")));
         member.flags.extend(wal_dir.map(|dir| format!("--wal-dir={}", dir.display())));
         member.set_data_dir(data_dir);
-        Some(disk)
+        disk
     }
 }
 
@@ -77,18 +74,23 @@ impl Noise {
 
 #[tokio::test]
 async fn a_full_disk_is_said_and_loses_nothing() {
-    fill_and_restart(Small::DataDirectory).await;
+    fill_and_restart(Some(Small::DataDirectory)).await;
 }
 
 #[tokio::test]
 async fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
-    fill_and_restart(Small::LogAlone).await;
+    fill_and_restart(Some(Small::LogAlone)).await;
+}
+
+#[tokio::test]
+async fn a_file_size_limit_is_said_and_loses_nothing() {
+    fill_and_restart(None).await;
 }
 
 #[tokio::test]
 async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-    let Some(disk) = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB) else { return };
+    let disk = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB);
     let mut client = member.start_ready().await;
     // Just enough for one table.
     for number in 0..148 {
@@ -109,7 +111,7 @@ async fn a_compaction_on_a_full_disk_waits_for_space() {
     // A flush that runs while the disk fills may free enough space for the compaction.
     for _ in 0..10 {
         let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-        let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+        let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
         let mut client = member.start_ready().await;
         for _ in 0..50 {
             client.kv.put(noise.put("f", 400_000)).await.unwrap();
@@ -135,9 +137,7 @@ async fn a_compaction_on_a_full_disk_waits_for_space() {
 #[tokio::test]
 async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 1) else {
-        return eprintln!("mounting is refused: nothing was tested");
-    };
+    let disk = SmallDisk::mount(member.home().join("disk"), 1);
     let file = disk.path().join("audit");
     member.flags.push(format!("--audit-log={}", file.display()));
     let mut client = member.start_ready().await;
@@ -172,9 +172,7 @@ async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
 #[tokio::test]
 async fn an_etcd_is_replaced_only_where_there_is_space() {
     let mut member = Member::new(&Subject::etcd(), &[]);
-    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB) else {
-        return eprintln!("mounting is refused: nothing was tested");
-    };
+    let disk = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB);
     member.set_data_dir(disk.path().join("data"));
     member.start();
     member.ready().await.kv.put(kv::put("a", "1")).await.unwrap();
@@ -236,10 +234,11 @@ async fn db_bytes(client: &Client) -> u64 {
     client.status().await.db_size.cast_unsigned()
 }
 
-async fn fill_and_restart(small: Small) {
+/// Without a small disk, the member gets a file size limit.
+async fn fill_and_restart(small: Option<Small>) {
     let subject = Subject::kuorum();
     let mut member = Member::new(&subject, &["--quota-backend-bytes=8000000000"]);
-    let disk = small.mount(&mut member, DISK_MIB);
+    let disk = small.map(|small| small.mount(&mut member, DISK_MIB));
     if disk.is_none() {
         member.wrapper = vec![OsString::from("prlimit"), format!("--fsize={FILE_BYTES}").into()];
     }

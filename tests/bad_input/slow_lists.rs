@@ -117,9 +117,7 @@ async fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
 #[tokio::test]
 async fn stalled_lists_give_way_when_the_disk_fills_up() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    let Some(disk) = SmallDisk::mount(member.home().join("disk"), 512) else {
-        return eprintln!("mounting is refused: nothing was tested");
-    };
+    let disk = SmallDisk::mount(member.home().join("disk"), 512);
     member.set_data_dir(disk.path().join("data"));
     let mut client = member.start_ready().await;
     fill(&mut client).await;

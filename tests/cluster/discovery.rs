@@ -83,9 +83,7 @@ async fn members_find_each_other_at_another_cluster() {
 
 #[tokio::test]
 async fn members_are_named_by_srv_records() {
-    let Some(names) = NameServer::start() else {
-        return eprintln!("not tested: it takes the right to mount, and a port below 1024");
-    };
+    let names = NameServer::start();
     let mut found = Vec::new();
     let ports: Vec<u16> = Cluster::new(&Subject::kuorum(), 2, &[]).members.iter().map(|m| m.peer_port).collect();
     names.set_members(&ports);

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use self::site::Site;
 use crate::{Watching, corruption, repair};
 
-/// The drills of `make test`. The variable KUORUM_DRILLS names others, or `all`.
+/// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,backups";
 
 #[test]
@@ -160,7 +160,7 @@ async fn slow_disk() {
 
 async fn full_disk() {
     let home = tempfile::tempdir().unwrap();
-    let disk = SmallDisk::mount(home.path().join("disk"), 400).expect("this drill needs the right to mount");
+    let disk = SmallDisk::mount(home.path().join("disk"), 400);
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     cluster.members[0].set_data_dir(disk.path().join("data"));
     let mut site = Site::of(cluster).start().await;

@@ -48,8 +48,8 @@ struct Stage {
     cluster: Cluster,
     network: Network,
     random: Random,
-    /// Disks of the members that have their own. They must be dropped after the members.
-    disks: Vec<(usize, SmallDisk)>,
+    /// The members' disks, if they have their own. They must be dropped after the members.
+    disks: Vec<SmallDisk>,
 }
 
 impl Stage {
@@ -245,23 +245,18 @@ fn clients_see_one_store_over_slow_links() {
 #[test]
 fn clients_see_one_store_while_a_disk_is_full() {
     let mount = |stage: &mut Stage| {
-        for (number, member) in stage.cluster.members.iter_mut().enumerate() {
-            match SmallDisk::mount(member.home().join("disk"), DISK_MIB) {
-                Some(disk) => {
-                    member.set_data_dir(disk.path().join("data"));
-                    stage.disks.push((number, disk));
-                }
-                None => eprintln!("mounting is refused: the disk of member {number} is never full"),
-            }
+        for member in &mut stage.cluster.members {
+            let disk = SmallDisk::mount(member.home().join("disk"), DISK_MIB);
+            member.set_data_dir(disk.path().join("data"));
+            stage.disks.push(disk);
         }
     };
     run_rounds("disk_full", mount, async |stage| {
         let leader = stage.cluster.leader().await;
         // The leader's disk is full as often as any other one.
         let number = if stage.random.one_in(2) { leader } else { stage.cluster.follower().await };
-        let disk = stage.disks.iter().find(|(owner, _)| *owner == number);
-        let Some((_, disk)) = disk else { return };
-        // With less free space than its reserve, a member refuses writes. Without any space it may stop.
+        let disk = &stage.disks[number];
+        // With less free space than its reserve, a member refuses writes. Without any space it falls behind.
         let spared_bytes = if stage.random.one_in(2) { SPARED_BYTES } else { 0 };
         disk.fill(spared_bytes);
         let (low, high) = FAULT_MILLISECONDS;
@@ -270,16 +265,13 @@ fn clients_see_one_store_while_a_disk_is_full() {
         let mut client = stage.cluster.client(number);
         let member = &mut stage.cluster.members[number];
         let deadline = Deadline::after(MENDED_WITHIN);
-        // A member that exits for lack of space may need a moment.
-        while get(&mut client, "mended", true).await.is_err() || !member.is_running() {
-            if member.exited_within(Duration::ZERO).is_some() {
-                assert!(
-                    member.log().contains("No space left on device"),
-                    "it ended without a reason\n{}",
-                    member.log_tail()
-                );
-                member.start_ready().await;
-            }
+        while get(&mut client, "mended", true).await.is_err() {
+            assert!(
+                member.is_running(),
+                "a full disk has ended it
+{}",
+                member.log_tail()
+            );
             assert!(!deadline.has_passed(), "it does not answer\n{}", member.log_tail());
             tokio::time::sleep(POLL).await;
         }

@@ -259,9 +259,7 @@ async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
 async fn directories_may_be_mount_points() {
     for mounted in ["member", "member/snap"] {
         let mut site = Site::new();
-        let Some(_disk) = SmallDisk::mount(site.path(mounted), 1_024) else {
-            return eprintln!("mounting is refused: nothing was tested");
-        };
+        let _disk = SmallDisk::mount(site.path(mounted), 1_024);
         site.serves(Subject::etcd(), "", "1").await;
         site.kuorum_serves("1", "2").await;
         assert!(site.path("member/store").is_dir() && !site.path("member/snap/db").exists());

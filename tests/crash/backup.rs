@@ -327,9 +327,7 @@ fn listed(member: &Member) -> Vec<serde_json::Value> {
 #[tokio::test]
 async fn old_backups_are_deleted_for_new_ones() {
     let home = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(home.path().join("disk"), 28) else {
-        return eprintln!("mounting is refused: nothing was tested");
-    };
+    let disk = SmallDisk::mount(home.path().join("disk"), 28);
     let dir = format!("--backup-dir={}", disk.path().display());
     // The disk fits two full backups, and there would be ten before the first expires.
     let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=1s", "--backup-keep=10s"];

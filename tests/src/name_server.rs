@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 /// The types of records, and the code for a name that is not there.
@@ -24,16 +24,17 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Starts the server. It ends with the test's process. `None` if the OS does not allow it.
-    pub fn start() -> Option<NameServer> {
-        let mounts = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
-        if !mounts.is_ok_and(|status| status.success()) {
-            return None;
-        }
+    /// Starts the server. It ends with the test's process.
+    ///
+    /// # Panics
+    /// Panics without the rights to mount and to listen on port 53.
+    pub fn start() -> NameServer {
+        let mounts = Command::new("unshare").args(["--mount", "true"]).status();
+        assert!(mounts.is_ok_and(|status| status.success()), "this test needs the right to mount: run `make test-all`");
         // Other tests may run at the same time.
         let [_, _, high, low] = std::process::id().to_be_bytes();
         let address = Ipv4Addr::new(127, 53, high, low.max(1));
-        let socket = UdpSocket::bind((address, 53)).ok()?;
+        let socket = UdpSocket::bind((address, 53)).expect("this test may listen on port 53 of a loopback address");
         let members = Arc::<Mutex<Vec<u16>>>::default();
         let known = Arc::clone(&members);
         std::thread::spawn(move || {
@@ -46,7 +47,7 @@ impl NameServer {
                 }
             }
         });
-        Some(NameServer { address, members })
+        NameServer { address, members }
     }
 
     pub fn set_members(&self, ports: &[u16]) {

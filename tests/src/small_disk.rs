@@ -2,24 +2,22 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// A mounted tmpfs. It is unmounted when dropped.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts the file system. `None` if mounting is not allowed.
-    pub fn mount(at: PathBuf, mebibytes: u64) -> Option<SmallDisk> {
+    /// Mounts the file system.
+    ///
+    /// # Panics
+    /// Panics without the right to mount.
+    pub fn mount(at: PathBuf, mebibytes: u64) -> SmallDisk {
         std::fs::create_dir_all(&at).expect("the member's home is writable");
-        let status = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "tmpfs"])
-            .arg(&at)
-            .stderr(Stdio::null())
-            .status();
-        match status {
-            Ok(status) if status.success() => Some(SmallDisk(at)),
-            Ok(_) | Err(_) => None,
-        }
+        let size = format!("size={mebibytes}m");
+        let status = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&at).status();
+        assert!(status.is_ok_and(|status| status.success()), "this test needs the right to mount: run `make test-all`");
+        SmallDisk(at)
     }
 
     pub fn path(&self) -> &Path {

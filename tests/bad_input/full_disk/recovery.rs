@@ -54,7 +54,7 @@ async fn recover_by_the_manual(seed: u64) {
     let (mut member, mut random) = (Member::new(&Subject::kuorum(), &[]), Random::new(seed));
     // With the WAL elsewhere, the store alone has to free space.
     let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 256), (Small::StoreAlone, DISK_MIB)]);
-    let Some(disk) = small.mount(&mut member, mebibytes) else { return };
+    let disk = small.mount(&mut member, mebibytes);
     member.start();
     // Values from before this would be converted, which takes their space twice.
     until(&mut member, "it has value files", async |member| member.data_dir().join("member/store/values").exists())
@@ -136,7 +136,7 @@ fn follow_the_manual(member: &Member) {
 #[tokio::test]
 async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     member.start();
     // Long keys that do not compress: their tombstones take more than the ballast.
     let (mut noise, parts) = (Noise::new(1), 9);
@@ -179,7 +179,7 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
 #[tokio::test]
 async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_stay() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    let Some(disk) = Small::DataDirectory.mount(&mut member, DISK_MIB) else { return };
+    let disk = Small::DataDirectory.mount(&mut member, DISK_MIB);
     let mut client = member.start_ready().await;
     let id = client.kv.put(Noise::new(1).put("a", 1 << 20)).await.unwrap().into_inner().header.unwrap().member_id;
     fill_until_refused(&mut member, &disk, 0).await;
@@ -208,7 +208,7 @@ async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_s
 
 #[tokio::test]
 async fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_clear() {
-    let Some((mut cluster, disks)) = overfill_a_follower(Small::DataDirectory).await else { return };
+    let (mut cluster, disks) = overfill_a_follower(Small::DataDirectory).await;
     super::said(&mut cluster.members[2], "the WAL takes no entries").await;
     cluster.client(2).kv.range(pb::RangeRequest { serializable: true, limit: 1, ..range(KEPT) }).await.unwrap();
     disks[2].resize(4 * DISK_MIB);
@@ -228,7 +228,7 @@ async fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_
 
 #[tokio::test]
 async fn a_follower_whose_store_waits_for_space_stops_when_asked_and_catches_up_later() {
-    let Some((mut cluster, disks)) = overfill_a_follower(Small::StoreAlone).await else { return };
+    let (mut cluster, disks) = overfill_a_follower(Small::StoreAlone).await;
     assert!(cluster.members[2].stop().success());
     cluster.members[2].start();
     disks[2].resize(4 * DISK_MIB);
@@ -239,10 +239,10 @@ async fn a_follower_whose_store_waits_for_space_stops_when_asked_and_catches_up_
 
 /// Starts three members, and fills the disk of the last. The others then take more than its ballast, its WAL and its write buffer
 /// have space for.
-async fn overfill_a_follower(small: Small) -> Option<(Cluster, Vec<SmallDisk>)> {
+async fn overfill_a_follower(small: Small) -> (Cluster, Vec<SmallDisk>) {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     let disks = cluster.members.iter_mut().zip([4 * DISK_MIB, 4 * DISK_MIB, DISK_MIB]);
-    let disks = disks.map(|(member, mebibytes)| small.mount(member, mebibytes)).collect::<Option<Vec<_>>>()?;
+    let disks = disks.map(|(member, mebibytes)| small.mount(member, mebibytes)).collect::<Vec<_>>();
     cluster.start().await;
     disks[2].fill(0);
     until(&mut cluster.members[2], "it follows", async |member| {
@@ -254,7 +254,7 @@ async fn overfill_a_follower(small: Small) -> Option<(Cluster, Vec<SmallDisk>)> 
     for number in 0..50 {
         client.put_for_sure(noise.put(format!("{KEPT}{number}"), 1 << 20)).await;
     }
-    Some((cluster, disks))
+    (cluster, disks)
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
     for (small, mebibytes) in [(Small::DataDirectory, 2 * DISK_MIB), (Small::LogAlone, DISK_MIB)] {
         block_on(async {
             let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-            let Some(disk) = small.mount(&mut member, mebibytes) else { return };
+            let disk = small.mount(&mut member, mebibytes);
             let mut client = member.start_ready().await;
             client.lease.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 3_600 }).await.unwrap();
             let put = |number: usize| PutRequest {
@@ -297,7 +297,7 @@ fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
 #[tokio::test]
 async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
-    let Some(_disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    let _disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     let mut client = member.start_ready().await;
     // Keys in random order, so that each merge rewrites all tables.
     while alarms(&client).await.is_empty() {
@@ -318,7 +318,7 @@ async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
 #[tokio::test]
 async fn the_status_of_an_upgrade_shows_a_conversion_that_waits_for_space() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &["--max-feature-level=2"]), Noise::new(1));
-    let Some(disk) = Small::StoreAlone.mount(&mut member, DISK_MIB) else { return };
+    let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     member.start();
     write(&mut member, &[noise.put("large", 100_000)]).await;
     member.kill();

@@ -31,18 +31,13 @@ async fn status_agrees_with_the_writes() {
     let (mut random, home) = (Random::new(random::seed("status_agrees_with_the_writes")), tempfile::tempdir().unwrap());
     let disks = ["a", "b", "c"].map(|name| SmallDisk::mount(home.path().join(name), 400));
     let faults = [Fault::Kill, Fault::Pause, Fault::Cut, Fault::Hold, Fault::Hang, Fault::Fill];
-    let faults = &faults[..faults.len() - usize::from(disks[0].is_none())];
     let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &[]);
-    cluster
-        .members
-        .iter_mut()
-        .zip(disks.iter().flatten())
-        .for_each(|(member, disk)| member.set_data_dir(disk.path().join("data")));
+    cluster.members.iter_mut().zip(&disks).for_each(|(member, disk)| member.set_data_dir(disk.path().join("data")));
     let mut site = Site::of(cluster).start().await;
     network.introduce(site.cluster.ids().await);
     for _ in 0..random::count("KUORUM_STATUS_ROUNDS", 1) {
         let members = *random.pick::<&[usize]>(&[&[0], &[1], &[0, 1], &[0, 2], &[1, 2]]);
-        let chosen = Vec::from_iter(members.iter().map(|member| (*member, *random.pick(faults))));
+        let chosen = Vec::from_iter(members.iter().map(|member| (*member, *random.pick(&faults))));
         chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, true));
         check(&site, &chosen).await;
         chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, false));
@@ -50,12 +45,7 @@ async fn status_agrees_with_the_writes() {
     }
 }
 
-fn set(
-    site: &mut Site,
-    (network, disks): (&Network, &[Option<SmallDisk>]),
-    (number, fault): (usize, Fault),
-    is_on: bool,
-) {
+fn set(site: &mut Site, (network, disks): (&Network, &[SmallDisk]), (number, fault): (usize, Fault), is_on: bool) {
     let member = &mut site.cluster.members[number];
     match (fault, is_on) {
         (Fault::Kill, true) => member.kill(),
@@ -65,8 +55,8 @@ fn set(
         (Fault::Hold, true) => isolate(network, number, Condition::Held),
         (Fault::Cut | Fault::Hold, false) => network.heal(),
         (Fault::Hang, _) => site.set(number, "hang", is_on),
-        (Fault::Fill, true) => disks[number].as_ref().unwrap().fill(0),
-        (Fault::Fill, false) => disks[number].as_ref().unwrap().clear(),
+        (Fault::Fill, true) => disks[number].fill(0),
+        (Fault::Fill, false) => disks[number].clear(),
     }
 }
 

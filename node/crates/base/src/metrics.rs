@@ -37,6 +37,7 @@ pub use peer::{PeerMetrics, TransferDirection, TransferMetrics};
 pub use plugin::{
     CallMetrics, CustomMetricKind, CustomSeries, PlanMetrics, PluginMetrics, PolicyMetrics, VerdictCounters,
 };
+pub use process::cpu_time_of;
 pub use process::threads::ThreadSample;
 pub use window::{LatencyWindow, WINDOW_SLICE};
 

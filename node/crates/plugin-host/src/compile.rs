@@ -6,8 +6,8 @@
 //! machine only delays it. An error in the plugin comes back as one line.
 //!
 //! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine without idle
-//! time it would never finish, so after a while it is restarted with only a higher nice value. Code that requests are waiting
-//! for is compiled at the node's own priority.
+//! time it would never finish, so a child that starves is restarted with only a higher nice value. Code that requests are
+//! waiting for is compiled at the node's own priority.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
@@ -18,6 +18,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use kuorum_base::files::memory::{self, memory_bytes};
+use kuorum_base::metrics;
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
@@ -47,7 +48,7 @@ const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 12;
 /// Unoptimized, Cranelift needs this much longer.
 const CPU_FACTOR: u64 = if cfg!(slow_compiler) { 10 } else { 1 };
-/// The SCHED_IDLE attempt may last for the CPU time limit divided by this. That is three seconds for a small component.
+/// The SCHED_IDLE attempt may wait for a CPU for the CPU time limit divided by this. That is three seconds for a small component.
 const IDLE_DIVISOR: u64 = 3;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The size limit of compiled code, which is about five times the size of its source.
@@ -122,7 +123,7 @@ fn cpu_seconds(file_bytes: usize) -> u64 {
     CPU_SECONDS_BASE + ((CPU_SECONDS_PER_MIB * file_bytes as u64) >> 20)
 }
 
-/// Runs the child on the file. Returns `None` if it was killed at the timeout.
+/// Runs the child on the file. Returns `None` if it was killed after `timeout` without a CPU.
 fn run(mut command: Command, file: &[u8], timeout: Duration) -> Result<Option<Vec<u8>>, CompileError> {
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(CompileError::Io)?;
@@ -156,7 +157,7 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits for the child, kills it at the timeout, and reaps it in any case. Returns `None` if it was killed.
+/// Waits for the child, kills it if it starves, and reaps it in any case. Returns `None` if it was killed.
 fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
     let ended_in_time = wait_for_end(child, timeout);
     if !matches!(ended_in_time, Ok(true)) {
@@ -170,12 +171,17 @@ fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> 
 fn wait_for_end(child: &mut Child, timeout: Duration) -> io::Result<bool> {
     let began = engine::now();
     while child.try_wait()?.is_none() {
-        if began.elapsed() >= timeout {
+        if began.elapsed() >= timeout && is_starved(began.elapsed(), metrics::cpu_time_of(child.id()), timeout) {
             return Ok(false);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(true)
+}
+
+/// Whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart loses its work.
+fn is_starved(age: Duration, cpu_time: Option<Duration>, timeout: Duration) -> bool {
+    age.saturating_sub(cpu_time.unwrap_or_default()) >= timeout
 }
 
 fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<Vec<u8>, CompileError> {
@@ -338,6 +344,16 @@ mod tests {
     fn it_restarts_when_no_cpu_becomes_idle() {
         let code = shell(r#"case $0 in when-idle) exec sleep 3600 ;; *) cat ;; esac"#).unwrap();
         assert_eq!(code, vec![7; 1 << 20]);
+    }
+
+    #[test]
+    fn it_is_not_restarted_while_it_gets_a_cpu() {
+        let seconds = Duration::from_secs;
+        assert!(!is_starved(seconds(20), Some(seconds(19)), seconds(7)));
+        assert!(!is_starved(seconds(20), Some(seconds(40)), seconds(7)));
+        assert!(is_starved(seconds(20), Some(seconds(13)), seconds(7)));
+        assert!(is_starved(seconds(7), None, seconds(7)));
+        assert!(metrics::cpu_time_of(std::process::id()).is_some());
     }
 
     #[test]

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 use wasmtime::{
-    Config, Engine, InstanceAllocationStrategy, Linker, Module, PoolingAllocationConfig, Store, StoreLimits, Trap,
+    Config, Engine, InstanceAllocationStrategy, Linker, Module, OptLevel, PoolingAllocationConfig, Store, StoreLimits,
+    Trap,
 };
 
 use super::limits::{
@@ -199,6 +200,10 @@ fn configuration(pooled: bool) -> Config {
     config.cranelift_nan_canonicalization(true).wasm_relaxed_simd(false);
     // No plugin language needs these features, and turning them off reduces the attack surface.
     config.wasm_memory64(false).wasm_gc(false);
+    if cfg!(slow_compiler) {
+        // The first script then loads a fifth sooner. Results and fuel are the same.
+        config.cranelift_opt_level(OptLevel::None);
+    }
     if pooled {
         let mut pool = PoolingAllocationConfig::new();
         pool.total_component_instances(INSTANCES_MAX)

@@ -7,6 +7,7 @@ pub(super) mod threads;
 
 use std::fmt::Write as _;
 use std::fs;
+use std::time::Duration;
 
 /// Clock ticks in /proc are hundredths of a second on every Linux (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -22,13 +23,24 @@ pub(super) fn append(text: &mut String) {
     }
 }
 
-fn append_stat(text: &mut String, stat: &str) {
+/// The CPU time that a process has used, in all its threads.
+pub fn cpu_time_of(process_id: u32) -> Option<Duration> {
+    cpu_seconds(&fs::read_to_string(format!("/proc/{process_id}/stat")).ok()?).map(Duration::from_secs_f64)
+}
+
+fn cpu_seconds(stat: &str) -> Option<f64> {
+    Some((stat_field(stat, 14)? + stat_field(stat, 15)?) / TICKS_PER_SECOND)
+}
+
+/// A field by its number in proc_pid_stat(5).
+fn stat_field(stat: &str, number: usize) -> Option<f64> {
     // Field 2 is the command name in parentheses, which may contain anything. The rest starts with field 3.
-    let Some((_, rest)) = stat.rsplit_once(')') else { return };
-    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3).and_then(|field| field.parse::<f64>().ok());
-    if let (Some(user), Some(system)) = (field(14), field(15)) {
-        let seconds = (user + system) / TICKS_PER_SECOND;
+    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(number - 3)?.parse().ok()
+}
+
+fn append_stat(text: &mut String, stat: &str) {
+    let field = |number| stat_field(stat, number);
+    if let Some(seconds) = cpu_seconds(stat) {
         line(text, "process_cpu_seconds_total", "counter", "CPU time used, user and system.", seconds);
     }
     if let Some(bytes) = field(23) {

@@ -2,6 +2,7 @@
 //!
 //! The commands use it. So does a founding member, which applies its policy file over a connection to itself.
 
+pub(crate) mod code_cache;
 pub(crate) mod connection;
 pub(crate) mod http1;
 pub(crate) mod login;
@@ -30,4 +31,10 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 pub(crate) fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// Kuorum's directory among the user's caches. `None` if the user has no home.
+pub(crate) fn user_cache_dir() -> Option<PathBuf> {
+    let caches = path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
+    Some(caches?.join("kuorum"))
 }

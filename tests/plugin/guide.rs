@@ -69,8 +69,7 @@ fn the_front_page_tells_the_truth() {
         let asked = format!("curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}\\n' -H '{header}' {client}/version");
         assert_eq!(shell.run(&asked).0.concat(), code, "{header}");
     }
-    let script = front.split_once("```js\n").and_then(|(_, rest)| rest.split("```").next()).expect("there is a policy");
-    std::fs::write(home.path().join("replicas.js"), script).unwrap();
+    std::fs::write(home.path().join("replicas.js"), crate::scripts::front_page_script()).unwrap();
     shell.run(&format!("cp {}/replicas.js .", home.path().display()));
     shell.follow(page, others);
 }

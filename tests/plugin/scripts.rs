@@ -1,10 +1,12 @@
 //! Policy scripts on a member: like any plugin, without state, and strict about what they return.
 
 use std::fs;
+use std::os::unix::fs::{DirEntryExt as _, PermissionsExt as _};
+use std::time::UNIX_EPOCH;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{ask, plugin};
+use kuorum_tests::plugin_command::{ask, plugin, run_with};
 use kuorum_tests::plugin_file::{KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
@@ -97,4 +99,46 @@ async fn a_script_needs_its_feature_level() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--max-feature-level=3"]).await;
     let printed = load(&cluster, 0, &fixture("probe.js"), &[]);
     assert!(printed.code == 1 && printed.err.contains("a script, or a plugin that uses WASI"), "{printed:?}");
+}
+
+#[tokio::test]
+async fn the_script_of_the_front_page_loads_into_a_running_member_and_refuses_a_put() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let script = cluster.members[0].home().join("replicas.js");
+    fs::write(&script, front_page_script()).unwrap();
+    put(&cluster, 0, "/apps/web", "300").await.unwrap();
+    load(&cluster, 0, &script, &["--wait=600", "--timeout=15m"]).json();
+    ask(&cluster.members[0], &["activate", "replicas"]).json();
+    put(&cluster, 0, "/apps/web", "3").await.unwrap();
+    for value in [b"300".to_vec(), vec![b'3'; 1 << 20], vec![0xff], Vec::new()] {
+        let refused = put(&cluster, 0, "/apps/web", value).await.unwrap_err();
+        assert_eq!(refused.message(), "/apps/web needs 1 to 9 replicas");
+    }
+}
+
+#[test]
+fn test_and_simulate_compile_the_engine_once_for_all_scripts() {
+    let home = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir().unwrap();
+    let path = |name: &str| home.path().join(name).display().to_string();
+    // A compilation replaces the file, which then has another inode.
+    let cached_after = |words: &[&str]| {
+        let printed = run_with(&[("XDG_CACHE_HOME", &path("cache"))], &[&["plugin"], words].concat());
+        assert_eq!(printed.code, 0, "{printed:?}");
+        Vec::from_iter(fs::read_dir(path("cache/kuorum/code")).unwrap().map(|entry| entry.unwrap().ino()))
+    };
+    fs::write(path("replicas.js"), front_page_script()).unwrap();
+    let first = cached_after(&["test", &path("replicas.js")]);
+    assert_eq!(first.len(), 1);
+    plugin(&["new", "other", "--lang=js", "--kind=compaction", "--path", &path("other"), "--output=json"]).json();
+    let engine = fs::read_dir(path("cache/kuorum/code")).unwrap().next().unwrap().unwrap().path();
+    for command in ["test", "simulate"] {
+        fs::File::open(&engine).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        assert_eq!(cached_after(&[command, &path("other/other.js")]), first, "{command} compiled the engine");
+        assert_ne!(fs::metadata(&engine).unwrap().modified().unwrap(), UNIX_EPOCH, "{command} did not use the cache");
+    }
+}
+
+pub(crate) fn front_page_script() -> &'static str {
+    let (_, rest) = include_str!("../../README.md").split_once("```js\n").expect("there is a policy");
+    rest.split_once("```").expect("its block ends").0
 }

@@ -1,6 +1,8 @@
 //! Runs `kuorum plugin` the way an operator's script would.
 
+use std::fs::Permissions;
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{ChildStderr, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -67,8 +69,12 @@ fn run(command: &str, words: &[&str]) -> Printed {
 
 /// Runs `kuorum` with these arguments and environment variables.
 pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
-    let output =
-        isolated(Subject::kuorum().binary).envs(variables.iter().copied()).args(words).stdin(Stdio::null()).output();
+    // No test fills the user's cache of compiled code, or depends on it.
+    let cache = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let cache = cache.expect("the temporary directory is writable");
+    let mut command = isolated(Subject::kuorum().binary);
+    command.env("XDG_CACHE_HOME", cache.path());
+    let output = command.envs(variables.iter().copied()).args(words).stdin(Stdio::null()).output();
     let output = output.expect("the binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Printed {

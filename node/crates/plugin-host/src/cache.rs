@@ -8,6 +8,8 @@
 //! configuration is never found. Nothing here comes from another member. Code is verified against its checksum before it runs.
 //! A corrupt entry is removed, and its plugin is recompiled. An unwritable cache only costs time. Entries are renamed into
 //! place without an fsync, because the checksum detects a torn write.
+//!
+//! Commands such as `plugin test` share a directory of the user. A process holds a lock on the directory while it changes it.
 
 use std::fs;
 use std::io;
@@ -55,7 +57,7 @@ impl CodeCache {
     }
 
     fn remove_temp_files(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.dir)?;
+        let _lock = self.lock()?;
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if has_extension(&path, TEMP_EXTENSION) {
@@ -63,6 +65,15 @@ impl CodeCache {
             }
         }
         Ok(())
+    }
+
+    /// Creates the directory, and locks it until the result is dropped.
+    fn lock(&self) -> io::Result<fs::File> {
+        fs::create_dir_all(&self.dir)?;
+        let dir = fs::File::open(&self.dir)?;
+        // NFS locks no directory. A race then costs only a compilation, since the checksum still holds.
+        dir.lock().ok();
+        Ok(dir)
     }
 
     fn path(&self, file: &[u8]) -> PathBuf {
@@ -94,7 +105,7 @@ impl CodeCache {
     pub(super) fn put(&self, file: &[u8], code: &[u8]) -> io::Result<()> {
         let path = self.path(file);
         let temp = path.with_extension(TEMP_EXTENSION);
-        fs::create_dir_all(&self.dir)?;
+        let _lock = self.lock()?;
         disk_reserve::check(&self.dir, code.len() as u64)?;
         let mut bytes = Vec::with_capacity(MAGIC.len() + CHECKSUM_BYTES + code.len());
         bytes.extend_from_slice(MAGIC);
@@ -231,6 +242,19 @@ mod tests {
         fs::create_dir_all(cache.path(b"file").join("taken")).unwrap();
         cache.put(b"file", b"code").unwrap_err();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn several_commands_share_a_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let command = || {
+            for _ in 0..100 {
+                let cache = cache(dir.path());
+                cache.put(b"file", b"code").unwrap();
+                assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Found(b"code".to_vec()));
+            }
+        };
+        std::thread::scope(|scope| drop([(); 4].map(|()| scope.spawn(command))));
     }
 
     #[test]

@@ -8,22 +8,22 @@ use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describ
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
-use crate::client::scratch_dir::ScratchDir;
+use crate::client::code_cache::CodeCacheDir;
 use crate::policy_file::content::{read, source};
 
 pub(super) struct LocalHost {
     host: PluginHost,
-    _scratch: ScratchDir,
+    _cache: CodeCacheDir,
 }
 
 impl LocalHost {
     /// Starts a host whose plugins can read these keys. Their own log lines are not shown.
     pub(super) fn start(stored: MemoryKv) -> Result<Self> {
         init_logging(Level::Error)?;
-        let scratch = ScratchDir::new()?;
+        let cache = CodeCacheDir::open()?;
         let host =
-            PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
-        Ok(Self { host, _scratch: scratch })
+            PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
+        Ok(Self { host, _cache: cache })
     }
 
     /// Prepares the plugin in a file, and lets it read all prefixes that it requests.

@@ -23,8 +23,8 @@ use self::description::LoadDescription;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
 use super::local_host::init_logging;
+use crate::client::code_cache::CodeCacheDir;
 use crate::client::output::{self, OutputFormat};
-use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::{self, source};
 
 /// The number of the plugin's own error lines that are shown.
@@ -78,9 +78,9 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
     let (load, load_text) = described.resolve(recorded, kinds.contains(&PolicyKind::Compaction))?;
 
     init_logging(Level::Fatal)?;
-    let scratch = ScratchDir::new()?;
+    let cache = CodeCacheDir::open()?;
     let mut host =
-        PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
+        PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
     host.set_listener(Arc::new(ErrorLines::default()));
     let (config, limits) = (args.plugin.config.text()?, args.plugin.limits.into());
     let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));

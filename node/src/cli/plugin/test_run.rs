@@ -25,6 +25,7 @@ use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCas
 use super::local_host::init_logging;
 use super::local_target::{LocalTarget, NEWEST_BACKUP};
 use super::target_test::{self, LargeBackup, TargetTestFlags};
+use crate::client::code_cache::CodeCacheDir;
 use crate::client::output::{self, OutputFormat, key_text};
 use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::{read, source};
@@ -72,7 +73,8 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     // Hides the host's log lines about compiling.
     init_logging(Level::Warn)?;
     let grants = target_test::grant_temp_dirs(grants, &manifest, &scratch.0)?;
-    let host = PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(cases.stored()));
+    let cache = CodeCacheDir::open()?;
+    let host = PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_external(grants.open()?);
     let limits: PluginLimits = setup.limits.into();

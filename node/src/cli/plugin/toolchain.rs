@@ -14,7 +14,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::client::output;
-use crate::client::path_variable;
+use crate::client::{path_variable, user_cache_dir};
 
 pub(super) const TARGET: &str = "wasm32-unknown-unknown";
 
@@ -212,9 +212,9 @@ fn find_or_build_sysroot() -> Result<PathBuf> {
 }
 
 fn cache_dir() -> Result<PathBuf> {
-    let caches = path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
-    let caches = caches.context("there is nowhere to keep the standard library: set HOME or XDG_CACHE_HOME")?;
-    Ok(caches.join("kuorum").join("wasm-std"))
+    let caches =
+        user_cache_dir().context("there is nowhere to keep the standard library: set HOME or XDG_CACHE_HOME")?;
+    Ok(caches.join("wasm-std"))
 }
 
 /// Builds the standard library through an empty crate. Returns a sysroot with the result.

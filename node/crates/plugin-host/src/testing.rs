@@ -1,11 +1,10 @@
-//! Builds plugins from WebAssembly text, for tests.
+//! Builds plugins from core modules, for tests.
 
 use wit_component::StringEncoding;
 use wit_parser::Resolve;
 
-/// Makes a core module of a text, with the interface embedded.
-pub fn embed(text: &str, world: &str) -> Vec<u8> {
-    let mut module = wat::parse_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+/// Embeds the interface in a core module.
+pub fn embed(mut module: Vec<u8>, world: &str) -> Vec<u8> {
     let mut resolve = Resolve::default();
     let wit = include_str!("../../../../plugin-sdk/wit/policy.wit");
     let package = resolve.push_str("policy.wit", wit).expect("the WIT is valid");

@@ -1,7 +1,6 @@
 //! Builds test plugins from WebAssembly text.
 
 use super::*;
-pub(crate) use crate::testing::embed;
 
 /// A builder for a plugin's core module and manifest.
 #[derive(Clone)]
@@ -189,10 +188,21 @@ pub(crate) fn deny_with_read(op: u32, offset: u32, max: u32) -> String {
 
 /// A body that reads a key.
 pub(crate) fn get(key: &str) -> String {
-    let stores: String = key
-        .bytes()
-        .enumerate()
-        .map(|(index, byte)| format!("(i32.store8 (i32.const {}) (i32.const {byte}))\n", 256 + index))
-        .collect();
+    // One instruction for each run of equal bytes keeps a long key quick to compile.
+    let (mut stores, mut address) = (String::new(), 256);
+    for run in key.as_bytes().chunk_by(u8::eq) {
+        stores += &format!(
+            "(memory.fill (i32.const {address}) (i32.const {}) (i32.const {}))
+",
+            run[0],
+            run.len()
+        );
+        address += run.len();
+    }
     format!("{stores} (call $get (i32.const 256) (i32.const {}) (i32.const 512))", key.len())
+}
+
+/// Makes a core module of a text, with the interface embedded.
+pub(crate) fn embed(text: &str, world: &str) -> Vec<u8> {
+    crate::testing::embed(wat::parse_str(text).unwrap_or_else(|error| panic!("{error}\n{text}")), world)
 }

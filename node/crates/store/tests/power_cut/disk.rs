@@ -4,7 +4,7 @@
 //! file makes its content durable, and a sync of a directory its names. Nothing else does. Just before each sync, the model takes
 //! images of what a crash would leave.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsString, c_int};
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -59,7 +59,7 @@ struct Disk {
     /// Whether only the end is of interest.
     cuts_at_end: bool,
     cuts: Vec<Cut>,
-    seen: HashSet<Image>,
+    seen: BTreeSet<Image>,
 }
 
 #[expect(unsafe_code, reason = "it replaces libc's function, with the same signature")]

@@ -74,7 +74,7 @@ impl FakeTarget {
                 (i32.store (i32.const 104) (i32.const 3))
                 (i32.const 96)))"#
         );
-        let file = testing::embed(&text, "backup-sink");
+        let file = testing::embed(wat::parse_str(&text).unwrap(), "backup-sink");
         let source = PluginSource {
             name: "keeps".to_owned(),
             number: 1,

@@ -87,9 +87,3 @@ pub fn date() -> String {
 pub fn date_before(ago: Duration) -> String {
     humantime::format_rfc3339_millis(std::time::SystemTime::now() - ago).to_string()
 }
-
-/// Nanoseconds since the epoch, for seeds only.
-#[expect(clippy::disallowed_methods, reason = "the clock seam of the suites: a fresh seed a run")]
-pub(crate) fn nanoseconds_now() -> u128 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_nanos())
-}

@@ -1,7 +1,7 @@
 //! Random numbers from a seed. The generator is our own (splitmix64), so that a seed printed today still works after
 //! any upgrade of a crate.
 
-/// The variable with the seed of a run. It repeats a failing run.
+/// The variable with the seed of a run. `make test-all` sets a fresh one.
 const SEED_VARIABLE: &str = "KUORUM_SEED";
 
 #[derive(Clone, Debug)]
@@ -46,15 +46,9 @@ impl Random {
     }
 }
 
-/// The seed of this run, from the environment or else from the clock. Prints it either way.
+/// The seed of this run. It is fixed, unless the environment names another. Prints it either way.
 pub fn seed(test: &str) -> u64 {
-    let seed = match std::env::var(SEED_VARIABLE) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE}={text} is not a number")),
-        Err(_) => {
-            let now = u64::try_from(crate::clock::nanoseconds_now() & u128::from(u64::MAX)).expect("masked to 64 bits");
-            Random::new(now).number() >> 20
-        }
-    };
+    let seed = count(SEED_VARIABLE, 1);
     eprintln!("{test}: {SEED_VARIABLE}={seed}");
     seed
 }

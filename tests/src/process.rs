@@ -1,8 +1,10 @@
 //! Child processes: signals, cleanup, and their CPU time, memory and disk writes from /proc.
 
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::now;
 
@@ -26,8 +28,17 @@ impl Drop for KillOnDrop {
 
 /// Sends a signal by name ("TERM", "STOP", "CONT") to one process, which must exist.
 pub fn signal(id: u32, name: &str) {
-    let status = Command::new("kill").arg(format!("-{name}")).arg(id.to_string()).status().expect("kill(1) runs");
-    assert!(status.success(), "signal {name} to {id} refused");
+    let signal = match name {
+        "CONT" => Signal::CONT,
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        _ => panic!("the signal {name} is unknown"),
+    };
+    let process = Pid::from_raw(id.cast_signed()).expect("a process id is positive");
+    kill_process(process, signal).unwrap_or_else(|error| panic!("signal {name} to {id}: {error}"));
 }
 
 /// A process by its id.

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The variable with the path of the binary under test. Without it, the suites use the one that `make` builds.
+/// The variable with the path of the binary under test. Without it, the suites use the one that Cargo built with them.
 const BINARY_VARIABLE: &str = "KUORUM_BIN";
 /// The variable that is `etcd` when the binary under test is a real etcd. The suites themselves are then tested.
 const IDENTITY_VARIABLE: &str = "KUORUM_BIN_IS";
@@ -30,9 +30,9 @@ impl Subject {
     pub fn kuorum() -> Subject {
         let binary = match std::env::var_os(BINARY_VARIABLE) {
             Some(path) => PathBuf::from(path),
-            None => target_dir().join("debug").join("kuorum"),
+            None => profile_dir().join("kuorum"),
         };
-        require(&binary, "make compile");
+        require(&binary, "cargo build");
         Subject {
             binary,
             name: "kuorum",
@@ -80,6 +80,12 @@ pub fn target_dir() -> PathBuf {
         Some(path) => PathBuf::from(path),
         None => workspace().join("target"),
     }
+}
+
+/// The directory of the Cargo profile that this program was built with. A test lies below it, in `deps`.
+fn profile_dir() -> PathBuf {
+    let program = std::env::current_exe().expect("a process has a binary");
+    program.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).expect("a file has a directory").to_path_buf()
 }
 
 fn require(binary: &Path, command: &str) {

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Usage: release.sh DIRECTORY
 #        release.sh --build amd64|arm64
+#        release.sh --advisories
 #
 # Makes the packages for distribution, on Debian on amd64. With --build it only builds one binary, and prints its path.
 # node/docs/installing.md lists the variables.
@@ -24,6 +25,17 @@ install_zig() {
 
 install_crate() { # install_crate SUBCOMMAND VERSION FLAG...
   [[ $(cargo "$1" --version 2>/dev/null) = *" $2" ]] || cargo install --locked --root "$tools/cargo" "cargo-$1@$2" "${@:3}"
+}
+
+# Fetches the RustSec database, unless ADVISORIES_OFFLINE is set. cargo-deny refuses a copy that was fetched over 90 days ago.
+check_advisories() { # check_advisories SOURCE
+  local workspace
+  install_crate deny 0.19.0
+  for workspace in "${WORKSPACES[@]}"; do
+    cargo deny --manifest-path "$1/$workspace/Cargo.toml" --workspace --locked check ${ADVISORIES_OFFLINE:+--disable-fetch} \
+      --config "$here/deny.toml" --allow advisory-not-detected advisories ||
+      fail "$workspace/Cargo.lock did not pass the check of advisories: update a crate named above, or give a reason in deny.toml"
+  done
 }
 
 build() ( # build ARCHITECTURE prints the path of the binary
@@ -67,7 +79,7 @@ fetch_arm64_glibc() (
 describe_source() ( # describe_source COMMIT
   mkdir "$work/source" "$work/notices"
   git -C "$root" archive "$1" | tar -x -C "$work/source"
-  for workspace in plugins/admission-rules plugin-sdk/js/engine .; do
+  for workspace in "${WORKSPACES[@]}"; do
     cd "$work/source/$workspace"
     cargo fetch --quiet --locked
     cargo about generate --config "$here/about.toml" --workspace --frozen --fail --format json --output-file /dev/null \
@@ -90,13 +102,18 @@ if [[ $* =~ ^--build\ (amd64|arm64)$ ]]; then
   build "$2"
   exit
 fi
-[[ $# = 1 && $1 != -* ]] || fail "usage: $0 DIRECTORY, or $0 --build amd64|arm64"
+if [ "$*" = --advisories ]; then
+  check_advisories "$root"
+  exit
+fi
+[[ $# = 1 && $1 != -* ]] || fail "usage: $0 DIRECTORY, $0 --build amd64|arm64, or $0 --advisories"
 [ "$(dpkg --print-architecture)" = amd64 ] || fail "a release is made on Debian on amd64"
 for tool in llvm-strip:llvm qemu-aarch64:qemu-user ${MINISIGN_KEY:+minisign:minisign}; do
   command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing: install ${tool#*:}"
 done
 [[ -z ${MINISIGN_KEY:-} || -r $MINISIGN_KEY ]] || fail "the key $MINISIGN_KEY is not readable"
 [ -n "${DEBEMAIL:-$(git -C "$root" config user.email)}" ] || fail "the .deb needs a maintainer: set DEBFULLNAME and DEBEMAIL"
+check_advisories "$root"
 install_zig
 install_crate about 0.9.3 --features cli
 install_crate cyclonedx 0.5.10
@@ -111,6 +128,8 @@ fetch_arm64_glibc
 report=$("$(realpath "$amd64")" --version | grep -v Arch)
 diff - <(qemu-aarch64 -L "$work/arm64" "$arm64" --version | grep -v Arch) <<<"$report" || fail "the binaries are not of one commit"
 describe_source "$(sed -n 's/^Git SHA: //p' <<<"$report")"
+# Binaries that were built before may be of another commit.
+if [ -n "${AMD64_BIN:-}" ]; then check_advisories "$work/source"; fi
 NOTICES=$work/notices "$here/build.sh" "$amd64" "$1" "$arm64" "$work/arm64"
 if [ -n "${MINISIGN_KEY:-}" ]; then
   minisign -S -s "$MINISIGN_KEY" -m "$1/SHA256SUMS"

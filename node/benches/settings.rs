@@ -5,6 +5,7 @@ use std::time::Duration;
 use criterion::Criterion;
 
 /// The server's allocator, since most of these loops allocate.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -10,7 +10,8 @@ shopt -s inherit_errexit
 
 # That of RHEL 8.
 readonly GLIBC=${GLIBC:-2.28}
-readonly PROFILE=${PROFILE:-dist}
+readonly PROFILE=${PROFILE:-release}
+readonly WORKSPACES=(plugins/admission-rules plugin-sdk/js/engine .)
 readonly -A TRIPLES=([amd64]=x86_64-unknown-linux-gnu [arm64]=aarch64-unknown-linux-gnu)
 
 fail() {

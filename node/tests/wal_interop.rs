@@ -75,6 +75,7 @@ fn append_history(log: &mut Log, first: u64, base_term: u64) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_reads_our_wal() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("wal");
@@ -88,6 +89,7 @@ fn etcd_reads_our_wal() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn we_read_and_continue_etcds_wal() {
     for seed in 1..6 {
         let directory = tempfile::tempdir().unwrap();

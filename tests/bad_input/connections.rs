@@ -95,6 +95,7 @@ async fn http_1_junk_is_answered_with_an_error() {
 }
 
 #[tokio::test]
+#[ignore = "needs a thousand file descriptors"]
 async fn a_thousand_idle_connections_are_held() {
     let mut side = Side::started(&Subject::kuorum(), &[]).await;
     let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS).map(|_| connect(&side)).collect();
@@ -121,6 +122,7 @@ async fn burst<T>(side: &mut Side, end: impl Fn(TcpStream) -> T) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_burst_of_connections_takes_little_memory_and_closed_ones_start_no_calls() {
     let mut side = Side::started(&Subject::kuorum(), &[]).await;
     lives(&mut side, "the start").await;

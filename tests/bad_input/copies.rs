@@ -102,6 +102,7 @@ fn hashed_keys(count: usize) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
     let mut first = Member::new(&Subject::kuorum(), &[QUOTA, SHORT_LOG[0], SHORT_LOG[1]]);
     let disk = start_with_compressible_values(&mut first, 80).await;
@@ -130,6 +131,7 @@ async fn a_store_that_compresses_well_is_saved_backed_up_copied_and_restored() {
 }
 
 #[tokio::test]
+#[ignore = "needs rclone and the right to mount"]
 async fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
     let server = WebDav::started();
     let credentials = format!("--plugin-credentials={}", server.credentials().display());
@@ -145,6 +147,7 @@ async fn a_download_from_a_plugin_is_verified_on_a_small_volume() {
 
 /// The versions of a key are equal, and far apart in revision order.
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn versions_that_compress_only_together_are_saved_on_a_full_disk_and_restored() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let disk = on_small_disk(&mut member, 400);
@@ -165,6 +168,7 @@ async fn versions_that_compress_only_together_are_saved_on_a_full_disk_and_resto
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restore_brings_no_compacted_changes_back() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let revision = put_all(&member.client(), hashed_keys(20_000)).await;
@@ -176,6 +180,7 @@ async fn a_restore_brings_no_compacted_changes_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_restore_from_backups_frees_compacted_history_on_the_way() {
     let backups = tempfile::tempdir().unwrap();
     let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", backups.path().display())]).await;
@@ -196,6 +201,7 @@ async fn a_restore_from_backups_frees_compacted_history_on_the_way() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_backup_that_does_not_fit_is_not_begun() {
     let home = tempfile::tempdir().unwrap();
     let disk = SmallDisk::mount(home.path().join("backups"), 1);
@@ -206,6 +212,7 @@ async fn a_backup_that_does_not_fit_is_not_begun() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn an_empty_member_without_space_says_what_helps() {
     let first = Member::started(&Subject::kuorum(), &SHORT_LOG).await;
     let mut random = Random::new(5);
@@ -239,6 +246,7 @@ async fn has_raised_quota(member: &mut Member) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn what_fitted_etcds_quota_fits_after_a_takeover() {
     let mut member = etcd_with_hashed_keys().await;
     let etcd_bytes = db_bytes(&member).await;
@@ -270,6 +278,7 @@ async fn what_fitted_etcds_quota_fits_after_a_takeover() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn what_fitted_etcds_quota_fits_after_a_warm_takeover_and_a_restore() {
     let mut etcd = etcd_with_hashed_keys().await;
     let mut restored = Member::new(&Subject::kuorum(), &[&etcd.flags[0]]);

@@ -73,11 +73,13 @@ impl Noise {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_full_disk_is_said_and_loses_nothing() {
     fill_and_restart(Some(Small::DataDirectory)).await;
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
     fill_and_restart(Some(Small::LogAlone)).await;
 }
@@ -88,6 +90,7 @@ async fn a_file_size_limit_is_said_and_loses_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
     let disk = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB);
@@ -107,6 +110,7 @@ async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_momen
 
 /// An operator who compacts history to free space must not lose the member by that, even if the ballast is used up.
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_compaction_on_a_full_disk_waits_for_space() {
     // A flush that runs while the disk fills may free enough space for the compaction.
     for _ in 0..10 {
@@ -135,6 +139,7 @@ async fn a_compaction_on_a_full_disk_waits_for_space() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let disk = SmallDisk::mount(member.home().join("disk"), 1);
@@ -170,6 +175,7 @@ async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
 
 /// The disk fits etcd's data, but at first not a converted copy as well.
 #[tokio::test]
+#[ignore = "needs etcd and the right to mount"]
 async fn an_etcd_is_replaced_only_where_there_is_space() {
     let mut member = Member::new(&Subject::etcd(), &[]);
     let disk = SmallDisk::mount(member.home().join("disk"), 2 * DISK_MIB);

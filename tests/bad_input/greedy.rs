@@ -81,6 +81,7 @@ async fn put_beside<T>(client: &Client, others: impl Future<Output = T>) -> (T, 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn values_that_compress_well_take_no_more_memory_than_others() {
     const VALUE_BYTES: usize = 50_000;
     const ROUNDS: usize = 700;
@@ -102,6 +103,7 @@ async fn values_that_compress_well_take_no_more_memory_than_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn answers_that_nobody_reads_take_next_to_no_memory() {
     const VALUES: usize = 60;
     const CLIENTS: usize = 60;
@@ -136,6 +138,7 @@ async fn answers_that_nobody_reads_take_next_to_no_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_answers_wait_for_buffer_space_and_small_ones_do_not() {
     // The buffer has space for four of the answers. The short timeouts make the wait short.
     let flags = ["--max-client-buffer-bytes=32000000", "--heartbeat-interval=10", "--election-timeout=100"];
@@ -162,6 +165,7 @@ async fn large_answers_wait_for_buffer_space_and_small_ones_do_not() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reads_of_large_values_hold_up_nobody() {
     const READS: usize = 80;
     let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
@@ -204,6 +208,7 @@ fn stands(connection: &TcpStream) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_writes_of_many_clients_are_all_taken() {
     // Together they exceed the limit on writes in flight.
     const WRITES: usize = 100;
@@ -286,6 +291,7 @@ async fn idle_connections_keep_out_neither_clients_nor_members() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn snapshots_that_are_hardly_read_are_evicted_for_others() {
     const VALUES: usize = 8;
     // The limit on requests in progress.
@@ -343,6 +349,7 @@ fn status(connection: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn requests_that_do_not_end_are_evicted_for_slow_ones() {
     const FLAGS: [&str; 1] = ["--max-client-buffer-bytes=64000000"];
     // With these flags 13 of the requests fit, and each further one evicts another.

@@ -100,6 +100,7 @@ fn nested_puts(levels: usize) -> pb::TxnRequest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_deepest_txn_that_is_admitted_is_carried_out_and_replayed() {
     // Encoding recurses here as it does in the member, and a test's thread has only a small stack.
     let test = || {

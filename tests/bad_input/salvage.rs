@@ -57,6 +57,7 @@ async fn restored(source: &Member) -> Pairs {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
     let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(1));
     let [old, lost, outdated, kept] = [(); 4].map(|()| random.bytes(5_000));
@@ -104,6 +105,7 @@ async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_corrupt_block_costs_only_its_own_versions() {
     let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
     let mut expected = Pairs::new();

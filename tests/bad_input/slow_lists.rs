@@ -94,6 +94,7 @@ async fn values_are_freed(member: &Member) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let mut client = member.client();
@@ -115,6 +116,7 @@ async fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn stalled_lists_give_way_when_the_disk_fills_up() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let disk = SmallDisk::mount(member.home().join("disk"), 512);

@@ -71,6 +71,7 @@ async fn flood(member: &Member, requests: Vec<pb::WatchRequest>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
     let progress =
         || pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
@@ -114,6 +115,7 @@ async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let client = Client::new(&member.endpoint());

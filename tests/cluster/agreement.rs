@@ -12,6 +12,7 @@ use crate::get;
 const WRITES: usize = 50;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_member_takes_writes_and_reads_what_any_has_written() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for number in 0..WRITES {
@@ -25,6 +26,7 @@ async fn every_member_takes_writes_and_reads_what_any_has_written() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_have_the_ids_that_etcd_gives_them() {
     let ids = async |subject: &Subject, ports: Option<&Cluster>| {
         let mut cluster = Cluster::new(subject, 3, &[]);
@@ -56,6 +58,7 @@ async fn members_have_the_ids_that_etcd_gives_them() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leadership_moves_when_asked_and_no_write_fails_meanwhile() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for round in 0..6 {

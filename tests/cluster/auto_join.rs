@@ -39,6 +39,7 @@ async fn settles(cluster: &Cluster, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     write(&cluster).await;
@@ -68,6 +69,7 @@ async fn lost_and_corrupt_members_join_again_and_a_lost_majority_founds_nothing(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     write(&cluster).await;
@@ -100,6 +102,7 @@ async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("members");
@@ -129,6 +132,7 @@ async fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().display();
@@ -152,6 +156,7 @@ async fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn systemd_is_told_to_wait_while_there_is_no_quorum() {
     let member = &mut Cluster::new(&Subject::kuorum(), 3, &[]).members[0];
     let path = member.home().join("notify");

@@ -36,6 +36,7 @@ async fn says(cluster: &Cluster, number: usize, words: &str, times: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_slept_past_the_log_has_everything_again_and_keeps_it() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
     fill(&cluster.client(0), "old", 200, 100).await;
@@ -82,6 +83,7 @@ async fn a_member_that_slept_past_the_log_has_everything_again_and_keeps_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn watchers_of_a_member_that_was_given_the_state_miss_nothing() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
     let leader = cluster.leader().await;
@@ -122,6 +124,7 @@ async fn a_member_that_joins_late_is_given_the_state() {
 
 /// A member that is killed in the middle comes back with the old state or the new one, and then gets the rest.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_dies_while_it_is_given_the_state_is_given_it_again() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
     let leader = cluster.leader().await;

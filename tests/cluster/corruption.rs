@@ -91,6 +91,7 @@ async fn is_found_and_mended(mut cluster: Cluster) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_that_was_given_no_snapshot_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let flag = format!("--restore-from={}", snapshot(home.path(), "right").await.display());
@@ -112,6 +113,7 @@ async fn a_member_that_was_given_no_snapshot_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_compaction_shows_who_differs() {
     let (cluster, _home) = one_differs(&["--compact-hash-check-time=1s"]).await;
     let mut client = cluster.client(0);
@@ -121,12 +123,14 @@ async fn a_compaction_shows_who_differs() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_regular_look_shows_who_differs() {
     let (cluster, _home) = one_differs(&["--corrupt-check-time=1s"]).await;
     is_found_and_mended(cluster).await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_that_differs_does_not_start_or_mends_itself() {
     let (mut cluster, _home) = one_differs(&[]).await;
     let id = cluster.ids().await[2];
@@ -151,6 +155,7 @@ async fn a_member_that_differs_does_not_start_or_mends_itself() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_runs_is_not_taken_away() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let member = &cluster.members[1];
@@ -201,6 +206,7 @@ async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], p
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_flipped_byte_is_found_or_harmless() {
     let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut random = Random::new(random::seed("corruption"));

@@ -50,6 +50,7 @@ async fn members_on_one_machine_meet_over_unix_sockets() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_find_each_other_at_another_cluster() {
     let mut registry = Member::started(&Subject::etcd(), &[]).await;
     let flags = [format!("--discovery-endpoints={}", registry.endpoint()), "--discovery-token=t".to_owned()];
@@ -82,6 +83,7 @@ async fn members_find_each_other_at_another_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd and the right to mount"]
 async fn members_are_named_by_srv_records() {
     let names = NameServer::start();
     let mut found = Vec::new();

@@ -26,6 +26,7 @@ use crate::{Watching, corruption, repair};
 const QUICK: &str = "quorum,hung-disks,history,watcher,backups";
 
 #[test]
+#[ignore = "needs etcd"]
 fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
     let drills: [(_, LocalBoxFuture<'_, ()>); _] = [
         ("quorum", quorum().boxed_local()),

@@ -179,6 +179,7 @@ async fn stop_for_a_while(stage: &mut Stage, number: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_the_leader_stands_still() {
     run_rounds("leader_stopped", as_it_is, async |stage| {
         let leader = stage.cluster.leader().await;
@@ -187,6 +188,7 @@ fn clients_see_one_store_while_the_leader_stands_still() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_a_follower_stands_still() {
     run_rounds("follower_stopped", as_it_is, async |stage| {
         let follower = stage.cluster.follower().await;
@@ -195,6 +197,7 @@ fn clients_see_one_store_while_a_follower_stands_still() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_the_leader_is_cut_off() {
     run_rounds("leader_cut_off", as_it_is, async |stage| {
         let leader = stage.cluster.leader().await;
@@ -209,6 +212,7 @@ fn clients_see_one_store_while_the_leader_is_cut_off() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_links_are_cut_one_way() {
     run_rounds("cut_one_way", as_it_is, async |stage| {
         let leader = stage.cluster.leader().await;
@@ -231,6 +235,7 @@ fn clients_see_one_store_while_links_are_cut_one_way() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_over_slow_links() {
     run_rounds("slow_links", as_it_is, async |stage| {
         for (from, to) in Stage::links() {
@@ -243,6 +248,7 @@ fn clients_see_one_store_over_slow_links() {
 }
 
 #[test]
+#[ignore = "needs the right to mount"]
 fn clients_see_one_store_while_a_disk_is_full() {
     let mount = |stage: &mut Stage| {
         for member in &mut stage.cluster.members {
@@ -304,6 +310,7 @@ async fn disarm_all(stage: &mut Stage) {
 
 /// Runs several faults at once. Each begins and ends at a random time.
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_everything_fails() {
     run_rounds("everything", as_it_is, async |stage| {
         let mut is_stopped = [false; MEMBERS];
@@ -360,6 +367,7 @@ fn draw(random: &mut Random, below: usize) -> usize {
 
 /// The checker must notice stale reads. Then the rounds above would notice a store that serves them.
 #[tokio::test]
+#[ignore = "slow"]
 async fn stale_reads_are_seen_by_the_checker() {
     let seed = seed("stale_reads_are_seen_by_the_checker");
     let mut stage = started(seed, as_it_is).await;

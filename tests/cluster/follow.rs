@@ -37,6 +37,7 @@ const FREQUENTLY: Duration = Duration::from_millis(300);
 const ENTRIES_PAST_THE_WINDOW: usize = 800;
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn three_members_under_load_become_kuorum() {
     let megabytes: u64 = count("KUORUM_TAKEOVER_MB", 1);
     let pause_max = Duration::from_millis(count("KUORUM_TAKEOVER_PAUSE_MS", 60_000));
@@ -172,6 +173,7 @@ fn tail(dir: &Path) -> (File, Vec<u8>) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_copy_that_is_made_amid_deletes_and_compactions_agrees() {
     let mut site = Site::lone(&["--backend-batch-interval=5ms"]).await;
     fill(&site.etcd.client(0), 5).await;
@@ -190,6 +192,7 @@ async fn a_copy_that_is_made_amid_deletes_and_compactions_agrees() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_killed_follower_begins_again() {
     let mut random = Random::new(seed("killed follower"));
     let mut site = Site::lone(&[]).await;
@@ -208,6 +211,7 @@ async fn a_killed_follower_begins_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_stale_copy_of_a_killed_follower_is_never_served() {
     for keeps_the_flag in [true, false] {
         let mut site = Site::lone(&[]).await;
@@ -246,6 +250,7 @@ async fn purge_unread_segment(site: &mut Site, value: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_follower_behind_a_purged_segment_skips_nothing() {
     let mut site = Site::lone(&["--max-wals=1", "--snapshot-count=10"]).await;
     site.follow(0).await;
@@ -264,6 +269,7 @@ async fn a_follower_behind_a_purged_segment_skips_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_follower_begins_again_when_etcd_receives_a_raft_snapshot() {
     let flags = ["--snapshot-count=50", "--snapshot-catchup-entries=10"];
     let mut site = Site::of(Cluster::new(&Subject::etcd(), 3, &flags)).await;
@@ -284,6 +290,7 @@ async fn a_follower_begins_again_when_etcd_receives_a_raft_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_torn_tail_is_left_out() {
     let mut site = Site::lone(&[]).await;
     let mut client = site.etcd.client(0);
@@ -329,6 +336,7 @@ async fn strand_an_entry(signal: &str) -> (Site, usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_entry_that_etcd_overwrites_is_never_applied() {
     let (mut site, old_leader) = strand_an_entry("STOP").await;
     site.etcd.members[old_leader].signal("CONT");
@@ -342,6 +350,7 @@ async fn an_entry_that_etcd_overwrites_is_never_applied() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_uncommitted_entry_is_overwritten_after_the_takeover() {
     let (mut site, old_leader) = strand_an_entry("KILL").await;
     let others = [1, 2].map(|after| (old_leader + after) % 3);
@@ -355,6 +364,7 @@ async fn an_uncommitted_entry_is_overwritten_after_the_takeover() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn defragmenting_etcd_is_not_taken_for_its_end() {
     let mut site = Site::lone(&[]).await;
     let mut client = site.etcd.client(0);
@@ -374,6 +384,7 @@ async fn defragmenting_etcd_is_not_taken_for_its_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn follow_only_outlasts_restarts_of_etcd_and_leaves_no_files() {
     let mut site = Site::lone(&[]).await;
     let member_dir = site.path(0, "");
@@ -398,6 +409,7 @@ async fn follow_only_outlasts_restarts_of_etcd_and_leaves_no_files() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_files_of_etcd_are_unchanged_and_lead_back() {
     for has_wal_dir in [false, true] {
         let mut etcd = Site::lone_etcd(&[]);
@@ -439,6 +451,7 @@ fn refuses(mut follower: Member, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_follower_that_is_started_wrongly_says_so_and_harms_nothing() {
     refuses(Member::new(&Subject::kuorum(), &["--follow-etcd"]), "--follow-etcd");
     let mut site = Site::lone(&[]).await;

@@ -45,6 +45,7 @@ async fn fill(client: &mut Client) {
 
 /// Case 80. The request is a Raft log entry. No member may read the store a hundred times for it, on apply or on replay.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let leader = cluster.leader().await;

@@ -64,6 +64,7 @@ async fn renewed(client: &Client, ids: impl Iterator<Item = i64> + Send + 'stati
 /// A client with many leases sends all renewals at once. It sends them again while it waits for answers, as if a
 /// member stood still.
 #[tokio::test]
+#[ignore = "slow"]
 async fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -88,6 +89,7 @@ async fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
 
 /// A client that hears that its lease is gone registers again. It must not find its own old key then.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lease_is_gone_only_once_its_keys_are() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &["--election-timeout=1300"]).await;
     let mut random = Random::new(seed("a_lease_is_gone_only_once_its_keys_are"));
@@ -106,6 +108,7 @@ async fn a_lease_is_gone_only_once_its_keys_are() {
 
 /// The keys of a lease can exceed the size limit of a peer message. The leader must survive that.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_keys_of_a_lease_do_not_travel_between_members() {
     const KEYS: usize = 200;
     const KEY_BYTES: usize = 30_000;

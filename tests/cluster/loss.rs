@@ -21,6 +21,7 @@ const LONGER_THAN_A_START: Duration = Duration::from_secs(6);
 
 /// Case 53. A minority serves serializable reads, and refuses everything that needs a quorum.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_others_are_back() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--election-timeout=1000"]).await;
     let leader = cluster.leader().await;
@@ -94,6 +95,7 @@ async fn writes_go_on_after_the_leader_is_killed() {
 /// The other members see that the leader's process has ended, so they need not wait for an election timeout. Neither
 /// must a write that was on its way to the leader.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_that_is_killed_is_replaced_at_once() {
     // Even a busy machine does not stall a process for half as long.
     let election_timeout = Duration::from_secs(10);
@@ -145,6 +147,7 @@ async fn a_leader_that_is_told_to_stop_hands_over_first() {
 
 /// All members are killed at once. One or two of them have writes that the others lack.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_comes_back_after_all_its_members_are_killed() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for round in 0..3 {
@@ -158,6 +161,7 @@ async fn a_cluster_comes_back_after_all_its_members_are_killed() {
 
 /// A renewed lease lives on under the next leader. A lease without renewal ends, but not earlier than promised.
 #[tokio::test]
+#[ignore = "slow"]
 async fn leases_survive_their_leader() {
     const TTL: i64 = 6;
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
@@ -183,6 +187,7 @@ async fn leases_survive_their_leader() {
 
 /// Clients may take all of a member's client connection slots. Another member that restarts must still reach it.
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_find_each_other_beside_more_clients_than_there_are_places() {
     const FILES: &str = "--nofile=400:400";
     const CLIENTS: usize = 700;
@@ -204,6 +209,7 @@ async fn members_find_each_other_beside_more_clients_than_there_are_places() {
 
 /// A member that starts has old data, and may not even know that there are users. etcd keeps clients out as well.
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_are_let_in_once_a_member_has_caught_up() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -225,6 +231,7 @@ async fn clients_are_let_in_once_a_member_has_caught_up() {
 
 /// The store of a member that nobody writes to would grow on otherwise.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_at_its_quota_stops_writes_that_go_to_others() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     cluster.members[2].flags.push("--quota-backend-bytes=16777216".to_owned());

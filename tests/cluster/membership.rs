@@ -107,6 +107,7 @@ async fn a_removed_leader_hands_over_ends_and_stays_out() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_was_removed_while_it_was_down_says_so() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -120,6 +121,7 @@ async fn a_member_that_was_removed_while_it_was_down_says_so() {
 
 /// A member that was away while others came and went must find its way back.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_was_away_meets_those_who_came_meanwhile() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
     cluster.client(0).put("k", "three").await.unwrap();
@@ -143,6 +145,7 @@ async fn a_member_that_was_away_meets_those_who_came_meanwhile() {
 
 /// With dynamic addresses, each member may get another member's address when all start at once.
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_whose_addresses_have_changed_hands_go_on() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     cluster.client(0).put("k", "before").await.unwrap();
@@ -218,6 +221,7 @@ async fn what_would_cost_the_quorum_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_member_goes_on_alone_when_it_is_told_to_and_can_grow_again() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
     cluster.client(0).put("k", "three").await.unwrap();

@@ -46,6 +46,7 @@ fn becomes(member: &Member, health: &str, problem: &str) -> (i32, Value) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn status_names_each_fault_and_works_without_a_quorum() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let (code, status) = becomes(&cluster.members[0], "ok", "no-backups");
@@ -76,6 +77,7 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn status_sees_a_split_brain_from_the_forced_side() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -103,6 +105,7 @@ async fn status_looks_at_the_backup_target() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4"]).await;
     for number in 0..30 {
@@ -158,6 +161,7 @@ async fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn without_a_quorum_a_user_with_a_password_is_told_so() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 2, &["--bcrypt-cost=4"]).await;
     make_all(&cluster.client(0).channel, &[add_user("root", "secret"), grant_role("root", "root"), enable()], None)

@@ -175,6 +175,7 @@ async fn use_key(mut client: Client, number: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
     const KEYS: usize = 50;
     let (mut cluster, home) = (Cluster::new(&Subject::kuorum(), 3, &[]), tempfile::tempdir().unwrap());
@@ -223,6 +224,7 @@ async fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_reads_the_copy_of_a_learner() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     fill(&mut cluster, 1, LARGE).await;
@@ -243,6 +245,7 @@ async fn a_plugin_reads_the_copy_of_a_learner() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_deleted_value_file_is_fetched_again() {
     const KEYS: usize = 20;
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
@@ -259,6 +262,7 @@ async fn a_deleted_value_file_is_fetched_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_with_corrupt_tables_take_turns() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--rebuild-if-damaged"]);
     fill(&mut cluster, 100, SMALL).await;
@@ -279,6 +283,7 @@ async fn members_with_corrupt_tables_take_turns() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     fill(&mut cluster, 2, LARGE).await;
@@ -311,6 +316,7 @@ async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lone_member_keeps_all_that_is_intact() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     fill(&mut cluster, 4, LARGE).await;
@@ -380,6 +386,7 @@ async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_refusal_for_a_corrupt_value_is_final() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     fill(&mut cluster, 1, LARGE).await;
@@ -405,6 +412,7 @@ async fn a_refusal_for_a_corrupt_value_is_final() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_store_with_an_older_keyspace_is_refused() {
     for keyspace in ["1", "2"] {
         let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);

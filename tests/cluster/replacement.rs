@@ -97,6 +97,7 @@ fn write_until(member: &Member, stop: &Arc<AtomicBool>) -> std::thread::JoinHand
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_members_are_replaced_under_load_without_a_failed_write() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[STRICT_OFF]);
     cluster.members[2].flags.push(format!("--advertise-client-urls=http://127.0.0.1:{}", free_ports().0));
@@ -143,6 +144,7 @@ async fn all_members_are_replaced_under_load_without_a_failed_write() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_dead_member_is_replaced_over_several_runs() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     cluster.members[2].kill();
@@ -171,6 +173,7 @@ async fn a_dead_member_is_replaced_over_several_runs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_sole_member_is_replaced_over_tls_while_tokens_expire() {
     let dir = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(dir.path(), "ca"));

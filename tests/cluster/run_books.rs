@@ -131,6 +131,7 @@ fn sites() -> [Site; 2] {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn each_restore_brings_its_snapshot() {
     let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
     for mut site in sites() {
@@ -152,6 +153,7 @@ async fn each_restore_brings_its_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_restore_that_leaves_the_old_wal_is_refused() {
     let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
     let mut site = Site::with_wal_dir();
@@ -168,6 +170,7 @@ async fn a_restore_that_leaves_the_old_wal_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_restored_directory_that_is_copied_over_a_used_one_is_refused() {
     let mut site = Site::new();
     site.kuorum_serves("", "good").await;
@@ -186,6 +189,7 @@ async fn a_restored_directory_that_is_copied_over_a_used_one_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_directory_member_has_the_only_copy() {
     let mut site = Site::new();
     site.serves(Subject::etcd(), "", "of etcd").await;
@@ -201,6 +205,7 @@ async fn the_directory_member_has_the_only_copy() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_way_back_leads_to_the_data_that_etcd_had() {
     for mut site in sites() {
         site.serves(Subject::etcd(), "", "1").await;
@@ -215,6 +220,7 @@ async fn the_way_back_leads_to_the_data_that_etcd_had() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn data_beside_the_directory_member_moves_in() {
     for mut site in sites() {
         site.serves(Subject::etcd(), "", "of etcd").await;
@@ -236,6 +242,7 @@ async fn data_beside_the_directory_member_moves_in() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
     let (mut site, etcdutl) = (Site::new(), oracle("etcdutl"));
     site.kuorum_serves("", "first").await;
@@ -256,6 +263,7 @@ async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd and the right to mount"]
 async fn directories_may_be_mount_points() {
     for mounted in ["member", "member/snap"] {
         let mut site = Site::new();
@@ -269,6 +277,7 @@ async fn directories_may_be_mount_points() {
 
 /// The steps of "Roll back to etcd" in the manual, under a writer that nobody has stopped.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_way_back_with_the_current_data_loses_no_write() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let (client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::sync_channel(100_000));

@@ -50,6 +50,7 @@ fn last_words(member: &mut Member) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_member_without_its_data_exits_and_is_rebuilt_with_its_usual_flags() {
     let mut cluster = grown().await;
     // In the second round, the others know it under the id that the rebuild gave it.
@@ -67,6 +68,7 @@ async fn a_first_member_without_its_data_exits_and_is_rebuilt_with_its_usual_fla
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_whose_flags_name_no_peer_are_rebuilt() {
     let mut cluster = grown().await;
     let [first, joined, _] = &mut cluster.members[..] else { unreachable!() };
@@ -88,6 +90,7 @@ async fn members_whose_flags_name_no_peer_are_rebuilt() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_late_call_without_a_quorum_ends_a_second_cluster_for_good_and_its_writes_are_kept() {
     let mut cluster = grown().await;
     cluster.kill();
@@ -119,6 +122,7 @@ async fn a_late_call_without_a_quorum_ends_a_second_cluster_for_good_and_its_wri
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn former_peers_do_not_stop_a_member_that_starts_anew_on_purpose() {
     let mut cluster = grown().await;
     let snapshot = cluster.members[1].home().join("saved.db");
@@ -151,6 +155,7 @@ async fn former_peers_do_not_stop_a_member_that_starts_anew_on_purpose() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_member_with_its_data_survives_a_crash_and_a_forced_new_cluster() {
     let mut cluster = grown().await;
     // Only its WAL has the other members yet.

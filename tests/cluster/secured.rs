@@ -20,6 +20,7 @@ const SEEN_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_with_certificates_elect_fail_over_and_serve() {
     let home = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(home.path(), "ca"));
@@ -52,6 +53,7 @@ async fn members_with_certificates_of_their_own_making_find_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_of_another_authority_is_kept_out_and_named() {
     let home = tempfile::tempdir().unwrap();
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(home.path(), name));
@@ -111,6 +113,7 @@ async fn all_look_again(members: &[Member], shown: &Secured, lets_in: bool) {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn certificates_and_authorities_change_and_no_request_fails() {
     let home = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| Authority::new(home.path(), name));

@@ -76,6 +76,7 @@ async fn fill(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
     let mut random = Random::new(seed("takeover"));
     block_on(tokio::task::LocalSet::new().run_until(async {
@@ -152,6 +153,7 @@ fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
     let mut member = Member::started(&Subject::etcd(), &[]).await;
     member.client().put("a", "1").await.unwrap();
@@ -185,6 +187,7 @@ async fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_with_a_corrupt_etcd_gets_the_data_of_the_others() {
     let mut cluster = Cluster::started(&Subject::etcd(), 3, &[]).await;
     cluster.client(0).put("a", "1").await.unwrap();

@@ -59,6 +59,7 @@ fn heartbeat(from: u64, to: u64, term: u64, commit: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn words_in_a_members_name_end_nobody() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let ids = cluster.ids().await;
@@ -125,6 +126,7 @@ async fn a_member_with_another_token_is_kept_out_and_told_why() {
 
 /// A member whose data was wiped could cast a vote that loses writes which it has acknowledged.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_lost_its_directory_is_sent_away() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let follower = cluster.follower().await;

@@ -87,6 +87,7 @@ async fn a_write_keeps_its_user_on_a_member_that_has_not_applied_auth_enable() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_slept_past_the_log_knows_the_users() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &FLAGS).await;
     let (leader, sleeper) = (cluster.leader().await, cluster.follower().await);

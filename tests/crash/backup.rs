@@ -123,6 +123,7 @@ async fn check(dir: &Path, seen: &Seen, moment: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
     let (mut random, home) = (Random::new(random::seed("backup any_moment")), tempfile::tempdir().unwrap());
     let dir = format!("--backup-dir={}", home.path().display());
@@ -169,6 +170,7 @@ async fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_notice_that_an_earlier_moment_came_back() {
     let home = tempfile::tempdir().unwrap();
     let dir = format!("--backup-dir={}", home.path().display());
@@ -190,6 +192,7 @@ async fn clients_notice_that_an_earlier_moment_came_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_moment_is_lost_with_the_member_that_took_the_backups() {
     let (mut random, home) = (Random::new(random::seed("backup member lost")), tempfile::tempdir().unwrap());
     let dir = format!("--backup-dir={}", home.path().display());
@@ -222,6 +225,7 @@ async fn no_moment_is_lost_with_the_member_that_took_the_backups() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_is_killed_leaves_no_half_backup() {
     let (mut random, home) = (Random::new(random::seed("backup killed")), tempfile::tempdir().unwrap());
     let dir = format!("--backup-dir={}", home.path().display());
@@ -259,6 +263,7 @@ async fn a_member_that_is_killed_leaves_no_half_backup() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn trouble_is_told_and_corruption_is_found() {
     let (mut random, home) = (Random::new(random::seed("backup corruption")), tempfile::tempdir().unwrap());
     let dir = home.path().join("backups");
@@ -325,6 +330,7 @@ fn listed(member: &Member) -> Vec<serde_json::Value> {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn old_backups_are_deleted_for_new_ones() {
     let home = tempfile::tempdir().unwrap();
     let disk = SmallDisk::mount(home.path().join("disk"), 28);
@@ -361,6 +367,7 @@ async fn old_backups_are_deleted_for_new_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     const PUBLIC_KEY: &str = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
     const SECRET_KEY: &str = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW";

@@ -45,6 +45,7 @@ async fn start_torn(member: &mut Member, segment: &Path, cut: impl Fn(usize) -> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_tail_torn_at_a_sector_is_cut_off() {
     let (mut member, segment) = killed_member().await;
     let client = start_torn(&mut member, &segment, |end| (end - 1) / SECTOR * SECTOR).await;

@@ -89,6 +89,7 @@ async fn a_snapshot_is_whole_or_not_there() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_restore_is_done_again() {
     let source = Member::started(&Subject::kuorum(), &[]).await;
     let expected = fill(&source).await;
@@ -107,6 +108,7 @@ async fn a_restore_is_done_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_data_of_an_etcd_is_taken_at_the_next_start() {
     let mut in_place = Member::started(&Subject::etcd(), &[]).await;
     let expected = fill(&in_place).await;
@@ -132,6 +134,7 @@ async fn the_data_of_an_etcd_is_taken_at_the_next_start() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rebuild_goes_on() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let expected = fill(&cluster.members[0]).await;

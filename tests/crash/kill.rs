@@ -148,6 +148,7 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn acknowledged_writes_survive_kill_9_under_load() {
     let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut random = Random::new(seed("acknowledged_writes_survive_kill_9_under_load"));

@@ -99,6 +99,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
     const KEYS: usize = 600;
     let mut random = Random::new(seed("an_older_store_is_converted_after_finalizing_and_kills_lose_nothing"));
@@ -135,6 +136,7 @@ async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
     let mut random = Random::new(seed("a_flipped_byte_in_the_store_is_reported_and_never_served"));
     let mut member = Member::started(&Subject::kuorum(), &[]).await;

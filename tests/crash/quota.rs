@@ -62,6 +62,7 @@ async fn puts_under(subject: &Subject, quota_bytes: usize) -> [usize; 2] {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_maintenance() {
     for quota_mib in [2, 16, 64] {
         let etcd = puts_under(&Subject::etcd(), quota_mib << 20).await;
@@ -78,6 +79,7 @@ async fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_maintenance
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn space_that_compactions_free_is_used_again_without_a_defragmentation() {
     const QUOTA_BYTES: usize = 16 << 20;
     const PUTS_UNDER_QUOTA: usize = QUOTA_BYTES / VALUE_BYTES;

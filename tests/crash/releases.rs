@@ -17,6 +17,7 @@ const RECORD_VARIABLE: &str = "KUORUM_GOLDEN_RECORD";
 const INDENT: &str = "    ";
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_every_release_opens_whole() {
     let recorded = std::env::var_os(RECORD_VARIABLE).map(PathBuf::from);
     let releases = match &recorded {

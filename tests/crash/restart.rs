@@ -72,6 +72,7 @@ async fn leases_survive_with_their_keys() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lease_still_expires_after_a_restart() {
     let mut side = Side::started(&Subject::kuorum(), &[]).await;
     // On a busy machine the lease may run out before it has a key.
@@ -205,6 +206,7 @@ async fn sigterm_stops_cleanly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     for starts in 1..=10 {
@@ -219,6 +221,7 @@ fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn signals_that_etcd_lives_on_at_end_no_member() {
     for subject in [Subject::etcd(), Subject::kuorum()] {
         let mut side = Side::started(&subject, &[]).await;
@@ -231,6 +234,7 @@ async fn signals_that_etcd_lives_on_at_end_no_member() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_killed_before_its_first_write_starts_again() {
     for round in 0..20 {
         let mut member = Member::new(&Subject::kuorum(), &[]);

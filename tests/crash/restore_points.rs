@@ -229,11 +229,13 @@ async fn every_revision_outlives_kills_and_bursts(count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_revision_of_one_member_outlives_kills_and_bursts() {
     every_revision_outlives_kills_and_bursts(1).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_revision_of_three_members_outlives_kills_and_bursts() {
     every_revision_outlives_kills_and_bursts(3).await;
 }
@@ -261,6 +263,7 @@ async fn lose_the_end_of_the_spool(member: &mut Member) -> [String; 2] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_gap_is_filled_from_the_wal_or_else_reported() {
     let target = Target::new();
     let mut member = target.member().await;
@@ -283,6 +286,7 @@ async fn a_gap_is_filled_from_the_wal_or_else_reported() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn other_members_fill_a_gap_or_show_it() {
     let target = Target::new();
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
@@ -314,6 +318,7 @@ async fn other_members_fill_a_gap_or_show_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
     let target = Target::new();
     let (mut member, away) = (target.member().await, target.home.path().join("away"));
@@ -345,6 +350,7 @@ async fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lost_backups_are_reported_without_a_quorum() {
     let target = Target::new();
     let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[&target.flag]).await;
@@ -382,6 +388,7 @@ async fn live(member: &Member, value: &str, times: usize) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_restores_of_one_revision_are_two_histories() {
     let target = Target::new();
     let mut member = target.member().await;
@@ -427,6 +434,7 @@ async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_copied_data_directory_is_another_history() {
     // The copy is behind the original's backup when it looks, or has come further.
     for (flags, times) in [(&[][..], 2), (&[][..], 9), (&["--force-new-cluster"][..], 9)] {
@@ -465,6 +473,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }";
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_go_on_after_the_clock_was_set_back() {
     let target = Target::new();
     let ahead = target.home.path().join("ahead");

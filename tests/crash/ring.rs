@@ -127,6 +127,7 @@ async fn hand_on(from: Member, to: &Subject, restore: impl FnOnce(&Member, &[&st
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_random_history_is_the_same_after_each_move() {
     let mut random = Random::new(seed("ring"));
     let etcd = Member::started(&Subject::etcd(), &FLAGS).await;

@@ -77,6 +77,7 @@ pub(crate) fn words(flags: &[String]) -> Vec<&str> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_store_goes_from_etcd_to_kuorum_and_back() {
     let source = Member::started(&Subject::etcd(), &[]).await;
     let leases = fill(&source.endpoint());
@@ -121,6 +122,7 @@ async fn a_store_goes_from_etcd_to_kuorum_and_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_killed_etcds_directory_is_taken_with_the_end_of_its_log() {
     let mut source = Member::started(&Subject::etcd(), &[]).await;
     let leases = fill(&source.endpoint());
@@ -144,6 +146,7 @@ async fn a_killed_etcds_directory_is_taken_with_the_end_of_its_log() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_begins_with_a_snapshot_and_keeps_what_comes_later() {
     let source = Member::started(&Subject::kuorum(), &[]).await;
     done(etcdctl(&source.endpoint(), &["put", "a", "1"]));
@@ -164,6 +167,7 @@ async fn a_member_begins_with_a_snapshot_and_keeps_what_comes_later() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     let source = Member::started(&Subject::kuorum(), &[]).await;
     done(etcdctl(&source.endpoint(), &["put", "a", "1"]));
@@ -193,6 +197,7 @@ async fn a_file_that_is_no_whole_snapshot_changes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn users_go_from_etcd_to_kuorum_and_back() {
     let mut source = Member::started(&Subject::etcd(), &["--bcrypt-cost=4"]).await;
     let endpoint = source.endpoint();

@@ -313,7 +313,7 @@ if has recordings; then recording; fi
 if has takeover; then takeover; fi
 
 cd "$golden"
-KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --test crash releases::
+KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --no-default-features --test crash -- --include-ignored releases::
 
 # A transcript that another release has already becomes a link.
 cd "$release"

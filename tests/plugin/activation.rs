@@ -139,6 +139,7 @@ async fn long_between(cluster: &Cluster, asked: usize, above: i64, to: i64) -> u
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
     let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;

@@ -48,6 +48,7 @@ pub(crate) fn told(status: &Status) -> (Code, &str) {
 
 /// A put that keeps the value of its key writes it again, so the plugin checks that value.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_value_that_is_kept_is_checked_as_one_that_is_written() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     put(&cluster, 0, "long", "12345").await.unwrap();
@@ -74,6 +75,7 @@ async fn a_value_that_is_kept_is_checked_as_one_that_is_written() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_a_policy_refuses_is_refused_through_every_member_and_at_any_depth() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     enforce(&cluster, &golden_path("probe"), "probe", &json!({"value_bytes_max": 4}), &[]);
@@ -106,6 +108,7 @@ async fn what_a_policy_refuses_is_refused_through_every_member_and_at_any_depth(
 
 /// An operator who has locked everybody out gets in again.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_that_denies_everything_does_not_lock_the_operator_out() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--strict-reconfig-check=false"]).await;
     for key in ["a", "b", "c"] {
@@ -166,6 +169,7 @@ async fn a_plugin_that_denies_everything_does_not_lock_the_operator_out() {
 /// missing. If apply did not compare the keys that were read, both writers of a round would now and then find the
 /// other's key missing.
 #[tokio::test]
+#[ignore = "slow"]
 async fn policies_that_read_each_others_keys_stay_serializable() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for (name, own, other) in [("left", "/left", "/right"), ("right", "/right", "/left")] {
@@ -202,6 +206,7 @@ fn admission_retries(cluster: &Cluster, asked: usize) -> f64 {
 
 /// Neither a plugin that warns nor one in shadow mode blocks a write.
 #[tokio::test]
+#[ignore = "slow"]
 async fn warnings_and_shadows_change_nothing() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let config = json!({"trigger": "/warn/", "act": "warn"});

@@ -15,6 +15,7 @@ use crate::{POLL, load, put};
 const ASKED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_in_force_decides_when_to_back_up() {
     let home = tempfile::tempdir().unwrap();
     let flag = format!("--backup-dir={}", home.path().display());
@@ -42,6 +43,7 @@ async fn a_plugin_in_force_decides_when_to_back_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--plugin-dirs=archive={}", archive.path().display());
@@ -68,6 +70,7 @@ async fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn decisions_about_the_quota_hinder_no_restore() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().to_str().unwrap();

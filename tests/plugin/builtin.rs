@@ -9,6 +9,7 @@ use kuorum_tests::s3::S3;
 use kuorum_tests::subject::{Subject, target_dir, workspace};
 
 #[test]
+#[ignore = "needs Rust's Wasm target"]
 fn the_carried_plugins_were_built_from_the_source() {
     let mut check = Command::new(workspace().join("node/builtin/build.py"));
     check.arg(Subject::kuorum().binary).args(["--check", "--quick"]);
@@ -52,6 +53,7 @@ impl Bare {
 }
 
 #[test]
+#[ignore = "needs an S3 server"]
 fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
     let (home, s3) = (tempfile::tempdir().unwrap(), S3::started());
     s3.make_bucket("backups");
@@ -83,6 +85,7 @@ fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
 }
 
 #[test]
+#[ignore = "needs Rust's Wasm target"]
 fn a_new_project_builds_after_a_move_into_another_workspace() {
     let home = tempfile::tempdir().unwrap();
     let mut shell = Bare::start(home.path());

@@ -169,6 +169,7 @@ async fn a_member_looks_at_what_it_is_to_load() {
 
 /// Every command refuses an invalid plugin name, and escapes it so that it harms no terminal.
 #[tokio::test]
+#[ignore = "slow"]
 async fn words_that_are_no_name_are_refused_in_one_line() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let long = "n".repeat(100_000);

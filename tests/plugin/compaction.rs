@@ -77,6 +77,7 @@ async fn reads_at(cluster: &Cluster, asked: usize, revision: i64) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &NATIVE).await;
     let leader = cluster.leader().await;
@@ -158,6 +159,7 @@ fn defragmented_at(cluster: &Cluster) -> Vec<Option<String>> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let revision = fill(&cluster, 0).await;

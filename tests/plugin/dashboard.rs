@@ -93,6 +93,7 @@ fn missing(target: &Value, known: &BTreeMap<&str, BTreeSet<(&str, &str)>>) -> Op
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_metric_and_label_that_is_asked_for_is_there() {
     let read = |name| std::fs::read_to_string(workspace().join("node/docs/grafana").join(name)).unwrap();
     let dashboard: Value = serde_json::from_str(&read("kuorum.json")).unwrap();

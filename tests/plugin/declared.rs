@@ -49,6 +49,7 @@ fn actions(printed: &Printed) -> Vec<Value> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_file_is_applied_once_and_a_configuration_changes_alone() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let member = &cluster.members[0];
@@ -93,6 +94,7 @@ async fn a_file_is_applied_once_and_a_configuration_changes_alone() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn founders_serve_nobody_before_their_policies_and_never_apply_them_again() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     let path = write_policies(&cluster.members[0], "/a/", "burn");

@@ -32,6 +32,7 @@ fn txn(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_delete_gets_around_a_plugin_and_the_ways_out_stay_open() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let mut client = cluster.client(0);
@@ -68,6 +69,7 @@ async fn no_delete_gets_around_a_plugin_and_the_ways_out_stay_open() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn below_level_2_such_a_plugin_is_refused_and_an_older_one_is_warned_of() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--max-feature-level=1"]).await;
     let refused = load(&cluster, 0, &probe(&cluster), &[]);
@@ -82,6 +84,7 @@ async fn below_level_2_such_a_plugin_is_refused_and_an_older_one_is_warned_of() 
 
 /// Writers add keys through two members, while a third deletes the range as often as it can.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_limit_on_deleted_keys_holds_under_writes_and_in_a_replay() {
     const KEYS_MAX: i64 = 6;
     const ROUNDS: usize = 40;

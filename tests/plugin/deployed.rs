@@ -109,6 +109,7 @@ fn in_seconds(seconds: u64) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_key_comes_from_the_environment_if_the_entry_asks_for_it() {
     let s3 = Mock::start(bucket());
     let variables = [
@@ -125,6 +126,7 @@ fn a_key_comes_from_the_environment_if_the_entry_asks_for_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
     let issued = AtomicUsize::new(0);
     let sts = Mock::start(move |_| {
@@ -169,6 +171,7 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
     let agent = Mock::start(|asked| match asked.header("authorization") {
         "s3cret-pod" => {
@@ -201,6 +204,7 @@ fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn plain_http_goes_to_the_proxy_with_whole_urls() {
     let proxy = Mock::start(bucket());
     let url = format!("http://ann:s3cret%21@{}", proxy.address);
@@ -215,6 +219,7 @@ fn plain_http_goes_to_the_proxy_with_whole_urls() {
 }
 
 #[test]
+#[ignore = "slow"]
 #[expect(deprecated, reason = "the node has no other provider either")]
 fn https_goes_through_a_tunnel_of_the_proxy() {
     let made = rcgen::generate_simple_self_signed(["s3.localhost".to_owned()]).unwrap();
@@ -237,6 +242,7 @@ fn https_goes_through_a_tunnel_of_the_proxy() {
 }
 
 #[test]
+#[ignore = "slow"]
 #[expect(deprecated, reason = "the node has no other provider either")]
 fn a_server_is_checked_by_the_same_rules_as_a_member() {
     let keep_at = |host: &str| {
@@ -263,6 +269,7 @@ fn a_server_is_checked_by_the_same_rules_as_a_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
     let start_of = |asked: &Asked| Some(asked.header("range").split(['=', '-']).nth(1)?.parse::<usize>().ok()? >> 20);
     let (bucket, lists, is_fourth_asked) = (bucket(), AtomicUsize::new(0), AtomicBool::new(false));

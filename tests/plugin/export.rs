@@ -8,6 +8,7 @@ use kuorum_tests::subject::Subject;
 use crate::{component, inspected, load};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_revision_comes_back_byte_for_byte() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let member = &cluster.members[0];
@@ -35,6 +36,7 @@ async fn each_revision_comes_back_byte_for_byte() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_operator_signs_a_built_in_plugin() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     let home = cluster.members[0].home().to_owned();

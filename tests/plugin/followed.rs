@@ -62,6 +62,7 @@ async fn told_of_many(cluster: &Cluster, tail: &Tail) -> (u64, u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn verdicts_are_told_as_they_happen() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let path = component(&cluster, "one", 0);
@@ -102,6 +103,7 @@ async fn verdicts_are_told_as_they_happen() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let path = component(&cluster, "one", 0);

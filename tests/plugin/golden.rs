@@ -27,6 +27,7 @@ const COMPONENTS: [(&str, &str); 14] = [
 ];
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_golden_component_is_made_ready() {
     let directory = std::fs::read_dir(workspace().join("tests/golden")).unwrap();
     let names = directory.map(|entry| entry.unwrap().file_name().into_string().unwrap());

@@ -17,6 +17,7 @@ fn ports() -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs Rust's Wasm target"]
 fn the_guide_tells_the_truth() {
     let page = "plugin-sdk/README.md";
     let guide = std::fs::read_to_string(workspace().join(page)).expect("there is a guide");
@@ -36,6 +37,7 @@ fn the_guide_tells_the_truth() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn the_front_page_tells_the_truth() {
     let page = "README.md";
     let front = std::fs::read_to_string(workspace().join(page)).expect("there is a front page");
@@ -75,6 +77,7 @@ fn the_front_page_tells_the_truth() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     let page = "node/docs/clustering.md";
     let text = std::fs::read_to_string(workspace().join(page)).expect("there is a page on clustering");

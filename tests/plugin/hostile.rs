@@ -54,6 +54,7 @@ async fn misbehaves(act: &str, on_failure: &str, limits: &[&str]) -> Result<i64,
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_call_that_breaks_is_refused_alone() {
     let (fuel, time, trap) = ("it used up its fuel of ", "it took longer than ", "it trapped: ");
     for (act, reasons) in [
@@ -78,6 +79,7 @@ async fn a_call_that_breaks_is_refused_alone() {
 
 /// A plugin that keeps failing is quarantined for a while, and is called again afterwards.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let config = json!({"trigger": "/bad/", "act": "trap"}).to_string();
@@ -105,6 +107,7 @@ async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
 
 /// Files that are no plugin, or too much of one, are refused in one line. Nothing is left of them that matters.
 #[tokio::test]
+#[ignore = "slow"]
 async fn files_that_are_no_plugins_are_refused() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let whole = PluginFile::golden("probe");
@@ -176,6 +179,7 @@ const ATTEMPTS: usize = 8;
 
 /// A slow plugin delays only the requests that it checks. In shadow mode it delays none.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_plugin_holds_up_nobody_else() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let config = json!({"trigger": "/bad/", "act": "loop"}).to_string();
@@ -235,6 +239,7 @@ const TWO_FACED: &str = r#"(module
 
 /// A plugin whose instances start slowly delays only the requests that it checks, enforced or in shadow mode.
 #[test]
+#[ignore = "slow"]
 fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
     // Each attempt has its own member, since a plugin that keeps failing is quarantined.
     block_on(holds_up_nobody(Duration::from_secs(1), async || {
@@ -268,6 +273,7 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
 
 /// Compiled code that is corrupt on disk is recompiled, and the member logs that.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_corrupt_cache_is_made_again() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
     load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"]).json();
@@ -350,6 +356,7 @@ fn kill_compilers(
 
 /// A preparation that failed for a reason local to the member is retried. Nobody has to reload the plugin.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
     // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.

@@ -31,6 +31,7 @@ async fn hash(cluster: &Cluster, number: usize) -> u32 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
     let leader = cluster.leader().await;
@@ -72,6 +73,7 @@ async fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_learner_prepares_what_is_in_force_and_then_may_vote() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &SHORT_LOG).await;
     let one = component(&cluster, "one", 300_000);

@@ -63,6 +63,7 @@ fn tested(file: &Path, questions: &Value) -> Printed {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_languages_give_the_same_answers() {
     let table: Value = serde_json::from_slice(&fs::read(fixture("questions.json")).unwrap()).unwrap();
     let home = tempfile::tempdir().unwrap();
@@ -78,6 +79,7 @@ fn all_languages_give_the_same_answers() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
     let sources =
         [("js", "probe.js", "probe.js"), ("go", "go/main.go", "main.go"), ("python", "python/app.py", "app.py")];
@@ -135,6 +137,7 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
 }
 
 #[tokio::test]
+#[ignore = "needs Go"]
 async fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
     let [home, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (file, archive) = (built(home.path(), "go", "backup-target", |_| ()), archive.path().display());

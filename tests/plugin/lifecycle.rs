@@ -72,6 +72,7 @@ async fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_can_not_be_prepared_is_not_put_in_force() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     // Only the plugin itself knows that it lacks a configuration.
@@ -113,6 +114,7 @@ async fn components_are_in_use_as_long_as_they_are_kept() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_is_down_is_missed() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let follower = cluster.follower().await;

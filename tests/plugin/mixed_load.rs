@@ -166,6 +166,7 @@ async fn value_bytes_max(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn clients_of_etcd_do_not_notice_how_plugins_change() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let manifest = |version: &str| {

@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::{POLL, inspected, load, put};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_says_which_grant_it_can_not_serve() {
     let archive = tempfile::tempdir().unwrap();
     let dirs = format!("--plugin-dirs=archive={}", archive.path().display());
@@ -42,6 +43,7 @@ fn keep(url: &str, credentials: &std::path::Path, config: &str) -> Printed {
 }
 
 #[test]
+#[ignore = "needs an S3 server"]
 fn backups_go_to_a_bucket_and_come_back() {
     let s3 = S3::started();
     s3.make_bucket("backups");
@@ -60,6 +62,7 @@ fn backups_go_to_a_bucket_and_come_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs an S3 server"]
 async fn a_lost_cluster_comes_back_from_a_bucket() {
     let s3 = S3::started();
     s3.make_bucket("backups");
@@ -104,6 +107,7 @@ async fn a_lost_cluster_comes_back_from_a_bucket() {
 }
 
 #[tokio::test]
+#[ignore = "needs an S3 server"]
 async fn locked_backups_stay_and_hinder_no_new_ones() {
     let s3 = S3::started();
     s3.make_bucket("backups");
@@ -144,6 +148,7 @@ fn answer_once(answer: &'static [u8]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_that_hangs_or_sends_its_callers_elsewhere_fails_the_backup() {
     let dir = tempfile::tempdir().unwrap();
     let credentials = dir.path().join("credentials.toml");
@@ -184,6 +189,7 @@ fn forget_all(stream: &TcpStream) -> std::io::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

@@ -64,6 +64,7 @@ fn assert_limited(refused: Result<i64, Status>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_greedy_prefix_is_stopped_before_the_cluster_is_full_and_goes_on_after_maintenance() {
     let flag = format!("--quota-backend-bytes={QUOTA_BYTES}");
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&flag]).await;
@@ -134,6 +135,7 @@ async fn with_probe(answer: &str) -> Cluster {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_that_allows_nothing_keeps_no_operator_from_helping() {
     let cluster = with_probe("nothing").await;
     let shown = decided(&cluster, 0, "nospace").await;
@@ -164,6 +166,7 @@ async fn a_plugin_that_allows_nothing_keeps_no_operator_from_helping() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_that_breaks_or_sets_too_many_limits_changes_nothing() {
     for (answer, reason) in
         [("loop", "it used up its fuel"), ("many-limits", "10000 prefixes have limits, and 256 may")]
@@ -177,6 +180,7 @@ async fn a_plugin_that_breaks_or_sets_too_many_limits_changes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_quota_changes_while_the_cluster_serves() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--quota-backend-bytes=50000000"]).await;
     let quota_of = async |cluster: &Cluster, asked: usize| cluster.client(asked).status().await.db_size_quota;

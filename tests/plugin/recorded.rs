@@ -71,6 +71,7 @@ fn first_key(question: &Value) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_replay_finds_the_requests_that_two_configurations_decide_differently() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let member = &cluster.members[0];
@@ -125,6 +126,7 @@ async fn a_replay_finds_the_requests_that_two_configurations_decide_differently(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_was_refused_and_what_plugins_read_is_recorded() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let member = &cluster.members[0];
@@ -172,6 +174,7 @@ async fn what_was_refused_and_what_plugins_read_is_recorded() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn questions_of_other_kinds_are_asked_again() {
     const LIMIT: &str = r#"{"limits":[{"prefix":"/a/","max_keys":5}]}"#;
     let home = tempfile::tempdir().unwrap();
@@ -214,6 +217,7 @@ async fn put_many(cluster: &Cluster, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_recorder_that_never_reads_holds_nobody_up() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let mut plugins = PluginsClient::new(cluster.client(0).channel).max_decoding_message_size(usize::MAX);

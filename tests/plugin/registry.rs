@@ -45,6 +45,7 @@ fn push_as(docker: &Path, words: &[&str]) -> Printed {
 }
 
 #[tokio::test]
+#[ignore = "needs Go"]
 async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let member = &cluster.members[0];
@@ -76,6 +77,7 @@ async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn a_registry_gets_the_login_that_docker_keeps() {
     let registry = Registry::start(&["ann:secret"]);
     let docker = tempfile::tempdir().unwrap();

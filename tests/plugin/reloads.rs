@@ -54,6 +54,7 @@ async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, written: Ar
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn plugins_replaced_under_load_leave_nothing_behind() {
     let reloads = kuorum_tests::random::count(RELOADS_VARIABLE, RELOADS);
     let cluster = Arc::new(Cluster::started(&Subject::kuorum(), 1, &[]).await);

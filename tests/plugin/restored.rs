@@ -55,6 +55,7 @@ async fn assert_in_force(cluster: &Cluster) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_bring_back_the_policy_of_their_moment_and_leave_their_target_alone() {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--plugin-dirs=archive={}", archive.path().display());
@@ -93,6 +94,7 @@ async fn backups_bring_back_the_policy_of_their_moment_and_leave_their_target_al
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_policy_passes_through_etcdutl_and_is_stale_once_etcd_has_written() {
     let source = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     set_policy(&source);

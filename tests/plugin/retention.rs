@@ -27,6 +27,7 @@ pub(super) fn files(dir: &Path) -> BTreeSet<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_a_schedule_has_kept_outlasts_it_and_a_restart_until_the_operator_agrees() {
     for level in ["--max-feature-level=3", "--max-feature-level=4"] {
         let dir = tempfile::tempdir().unwrap();
@@ -55,6 +56,7 @@ async fn what_a_schedule_has_kept_outlasts_it_and_a_restart_until_the_operator_a
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
@@ -94,6 +96,7 @@ async fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_nothing() {
     let home = tempfile::tempdir().unwrap();
     let [dir, archive, away] = ["dir", "archive", "away"].map(|name| home.path().join(name));

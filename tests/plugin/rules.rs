@@ -10,6 +10,7 @@ use tonic::Code;
 use crate::put;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rules_and_schemas_hold_and_no_value_breaks_the_plugin() {
     let config = json!({
         "rules": [

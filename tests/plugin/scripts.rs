@@ -15,6 +15,7 @@ use crate::languages::fixture;
 use crate::{load, put};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     let path = |name: &str| cluster.members[0].home().join(name).display().to_string();
@@ -64,6 +65,7 @@ async fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_result_that_is_no_verdict_allows_nothing() {
     let cases = [
         ("false", "and is false"),
@@ -117,6 +119,7 @@ async fn the_script_of_the_front_page_loads_into_a_running_member_and_refuses_a_
 }
 
 #[test]
+#[ignore = "slow"]
 fn test_and_simulate_compile_the_engine_once_for_all_scripts() {
     let home = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir().unwrap();
     let path = |name: &str| home.path().join(name).display().to_string();

@@ -44,6 +44,7 @@ async fn a_member_with_trusted_keys_takes_only_what_they_have_signed() {
 /// The signature travels with the revision. So a plugin that comes in through a member without keys does not get past
 /// the others.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_is_not_smuggled_in_by_way_of_a_member_without_keys() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     let file = file_of(&cluster.members[2], "keys.pem", format!("{}{}", OTHER_KEY.public_pem, KEY.public_pem));

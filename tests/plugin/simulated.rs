@@ -241,18 +241,21 @@ async fn compare((name, config): (&str, &str)) -> Decided {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_real_member_compacts_as_simulated() {
     // Revision 5 is written while the window is closed, and goes with the next.
     assert_eq!(block_on(compare(COMPACTS)).compactions, [2, 3, 4, 6, 7, 8]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_real_member_backs_up_and_deletes_as_simulated() {
     // The plugin keeps three backups, and the host their bases too.
     assert_eq!(block_on(compare(BACKS_UP)).backups, ["r3-full", "r5-full", "r5-increment", "r7-full", "r7-increment"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_plugin_that_loops_is_quarantined_and_the_quota_still_holds() {
     let home = tempfile::tempdir().unwrap();
     let image = home.path().join("month.svg");

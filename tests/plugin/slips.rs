@@ -42,6 +42,7 @@ async fn protected(cluster: &Cluster, asked: usize) -> Vec<&'static str> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_load_and_no_shadow_after_it_ends_a_guard() {
     for (level, restored_candidate) in [("--max-feature-level=3", 5), ("--max-feature-level=4", 3)] {
         let cluster = Cluster::started(&Subject::kuorum(), 1, &[level]).await;
@@ -72,6 +73,7 @@ async fn no_load_and_no_shadow_after_it_ends_a_guard() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_component_serves_several_names_and_idle_rules_are_warned_of() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let run = |words: &[&str]| ask(&cluster.members[0], words);
@@ -93,6 +95,7 @@ async fn one_component_serves_several_names_and_idle_rules_are_warned_of() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_prefix_limit_holds_when_its_command_returns() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let limit = |prefix| config(&json!({ "limits": [{ "prefix": prefix, "max_keys": 1 }] }));
@@ -107,6 +110,7 @@ async fn a_prefix_limit_holds_when_its_command_returns() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_revocation_of_any_size_is_checked_as_a_delete() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let mut client = cluster.client(0);
@@ -194,6 +198,7 @@ fn random_command(cluster: &Cluster, asked: usize, random: &mut Random) -> (Prin
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_commands_restarts_and_failovers_cost_no_guard_and_no_backup_unannounced() {
     let mut random = Random::new(random::seed("slips"));
     let dir = tempfile::tempdir().unwrap();

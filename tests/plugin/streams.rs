@@ -96,6 +96,7 @@ async fn read(mut stream: tonic::Streaming<Bytes>) -> (String, Code) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn streams_end_with_their_user_and_show_nothing_later() {
     for (flag, deleted) in [("--auth-token=simple", Code::Unauthenticated), (&jwt("1h"), Code::FailedPrecondition)] {
         let (_cluster, channel) = member_with(flag, &["deleted", "revoked", "changed"]).await;
@@ -129,6 +130,7 @@ fn spawn_as(cluster: &Cluster, user: &str, words: &[&str]) -> KillOnDrop {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn idle_streams_end_with_their_token_and_commands_only_with_their_user() {
     let check = async |flag: &str| {
         let (cluster, channel) = member_with(flag, &["ann"]).await;

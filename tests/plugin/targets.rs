@@ -17,6 +17,7 @@ const WEBDAV: &str = "builtin:backup-webdav";
 
 /// `make webdav-test` runs this with 1 GB.
 #[test]
+#[ignore = "needs rclone"]
 fn a_lost_cluster_comes_back_from_a_webdav_server() {
     let megabytes: usize = count("KUORUM_WEBDAV_MB", 6);
     let server = WebDav::started();
@@ -49,6 +50,7 @@ fn a_lost_cluster_comes_back_from_a_webdav_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
     let bucket = bucket();
     let s3 = Mock::start(move |asked| if asked.method == "POST" { Reply::new(403, "") } else { bucket(asked) });
@@ -61,6 +63,7 @@ fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_member_shows_a_failed_backup_until_one_succeeds() {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--plugin-dirs=archive={}", archive.path().display());

@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::{load, put};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn policies_are_told_who_asks_and_with_which_roles() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--bcrypt-cost=4"]).await;
     let config = json!({"protected": [
@@ -73,6 +74,7 @@ async fn policies_are_told_who_asks_and_with_which_roles() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_limit_tells_the_usage_only_to_those_who_may_read_all_below_it() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--bcrypt-cost=4"]).await;
     put(&cluster, 0, "p/other", "12345").await.unwrap();

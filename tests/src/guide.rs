@@ -161,7 +161,7 @@ impl Shell {
             std::fs::create_dir_all(to.parent().expect("it is below the clone")).expect("the clone can be written to");
             symlink(from, to).expect("the clone can be written to");
         };
-        for profile in ["trial", "release"] {
+        for profile in ["debug", "release"] {
             link(&Subject::kuorum().binary, &format!("target/{profile}/kuorum"));
         }
         link(&oracle("etcdctl"), ".programs/etcdctl");

@@ -37,12 +37,16 @@ fn layers() -> Vec<String> {
 
 /// The packages that `cargo tree` lists, each with its features.
 fn tree(arguments: &[&str]) -> BTreeMap<String, String> {
+    let package = |line: String| Some((line.split_once(' ')?.0.to_owned(), line.split_once('|')?.1.to_owned()));
+    tree_lines(arguments).into_iter().filter_map(package).collect()
+}
+
+fn tree_lines(arguments: &[&str]) -> Vec<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.current_dir(workspace()).args(["tree", "--prefix=none", "--format={p}|{f}"]).args(arguments);
     let output = cargo.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let package = |line: &str| Some((line.split_once(' ')?.0.to_owned(), line.split_once('|')?.1.to_owned()));
-    String::from_utf8(output.stdout).unwrap().lines().filter_map(package).collect()
+    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.replace(" (*)", "")).collect()
 }
 
 #[test]
@@ -76,6 +80,14 @@ fn a_release_has_no_failpoints_or_test_doubles() {
     let has_testing = |edges| tree(&["--workspace", edges])["kuorum-base"].contains("testing");
     assert!(!has_testing("--edges=normal,build"));
     assert!(has_testing("--edges=normal,build,dev"));
+}
+
+#[test]
+fn make_check_reuses_the_dependencies_of_make_test() {
+    let lines = |selection: &str| BTreeSet::from_iter(tree_lines(&[selection, "--no-default-features"]));
+    let (of_check, of_test) = (lines("--package=kuorum-features"), lines("--workspace"));
+    let differing: Vec<_> = of_check.difference(&of_test).collect();
+    assert!(differing.is_empty(), "add to tests/features/Cargo.toml what gives these more features: {differing:#?}");
 }
 
 /// Pairs of a top module and a top module that it imports by `crate::`, both as `CRATE/MODULE`.

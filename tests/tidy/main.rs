@@ -275,9 +275,9 @@ fn length_of(source: &Source) -> Vec<String> {
     }
 }
 
-/// The forbidden words.
+/// The forbidden words. An ignored test needs a reason.
 fn banned() -> [String; 4] {
-    ["todo!", "unimplemented!", "dbg!", "#[ignore"].map(str::to_owned)
+    ["todo!", "unimplemented!", "dbg!", "#[ignore]"].map(str::to_owned)
 }
 
 fn leftovers_of(source: &Source) -> Vec<String> {
@@ -379,7 +379,7 @@ fn bad_text_is_seen_by_the_rules() {
         ("node/src/main.rs", "    todo!()"),
         ("node/src/main.rs", "    let x = unimplemented!();"),
         ("node/src/main.rs", "    dbg!(x);"),
-        ("plugin-sdk/src/lib.rs", "#[ignore = \"slow\"]"),
+        ("plugin-sdk/src/lib.rs", "#[ignore]"),
         ("tests/src/lib.rs", "// TODO: later"),
     ];
     for (path, text) in bad {

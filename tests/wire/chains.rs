@@ -49,6 +49,7 @@ fn verdicts(subject: &Subject, secured: &Secured, dir: &str) -> Vec<Vec<String>>
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn generated_chains_get_the_verdicts_of_etcd() {
     let seed = seed("generated_chains_get_the_verdicts_of_etcd");
     for round in 0..count("KUORUM_CHAINS", CHAINS_PER_ROUND).div_ceil(CHAINS_PER_ROUND) {

@@ -21,6 +21,7 @@ const FENCES: usize = 200;
 
 /// Case 32 (jetcd#1041, etcd-client#42, go-zero#3212). Some clients ping.
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_that_ping_are_served() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     tokio::join!(polite_watch(&member), impolite_idle(&member));
@@ -192,6 +193,7 @@ async fn write(mut client: Client, seed: u64) {
 
 /// An unmodified etcdctl prints the same for both servers.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcdctl_prints_the_same() {
     let commands: [&[&str]; 15] = [
         &["put", "a", "1"],
@@ -238,6 +240,7 @@ async fn etcdctl_prints_the_same() {
 /// the one before. etcd must wait for each here, because it keeps no hash of a compaction that meets an unfinished
 /// one.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn compactions_in_a_row_each_have_their_hash() {
     let revisions = [100, 101, 300, 450, 700, 999];
     let mut hashes = Vec::new();

@@ -54,6 +54,7 @@ async fn downgraded(subject: &Subject) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_downgrade_lowers_the_version_and_its_end_raises_it_again() {
     let kuorum = downgraded(&Subject::kuorum()).await;
     assert_eq!(kuorum, downgraded(&Subject::etcd()).await);

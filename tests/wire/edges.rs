@@ -53,36 +53,43 @@ async fn alone(subject: &Subject, script: &Script) -> Option<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn key_value_edges_are_answered_as_by_etcd() {
     replay("edges/kv").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn txn_edges_are_answered_as_by_etcd() {
     replay("edges/txn").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn watch_edges_are_answered_as_by_etcd() {
     replay("edges/watch").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn lease_edges_are_answered_as_by_etcd() {
     replay("edges/lease").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn maintenance_edges_are_answered_as_by_etcd() {
     replay("edges/maintenance").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn cluster_edges_are_answered_as_by_etcd() {
     replay("edges/cluster").await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn shrunk_cases_of_earlier_differences_stay_fixed() {
     replay("cases").await;
 }

@@ -74,6 +74,7 @@ async fn answered(client: &Client, method: &'static str, message: Bytes) -> Stri
 
 /// A known field with a wrong wire type is skipped, and a field that comes twice is merged.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn odd_messages_mean_what_they_mean_to_etcd() {
     let members =
         [Subject::kuorum(), Subject::etcd()].map(|subject| async move { Member::started(&subject, &[]).await });
@@ -106,6 +107,7 @@ async fn odd_messages_mean_what_they_mean_to_etcd() {
 
 /// Go's clientv3 3.5.0 sends an invalid server name.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_client_may_call_its_server_anything() {
     for subject in [Subject::kuorum(), Subject::etcd()] {
         let member = Member::started(&subject, &[]).await;

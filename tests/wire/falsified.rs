@@ -20,6 +20,7 @@ fn script() -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn two_etcds_show_no_difference() {
     let lines = script();
     let script = Script::of_lines("two etcds", lines.iter().map(String::as_str));
@@ -28,6 +29,7 @@ async fn two_etcds_show_no_difference() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_falsified_answer_is_seen_and_shrunk() {
     let lines = script();
     let script = Script::of_lines("falsified", lines.iter().map(String::as_str));
@@ -44,6 +46,7 @@ async fn a_falsified_answer_is_seen_and_shrunk() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_falsified_event_is_seen() {
     let lines = ["watch S1 a", "put a 1", "events S1"];
     let script = Script::of_lines("event", lines);

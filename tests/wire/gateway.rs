@@ -188,6 +188,7 @@ fn difference(members: &[Member; 2], method: &str, path: &str, headers: &str, bo
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn answers_in_json_are_those_of_etcd() {
     let members = both().await;
     let ask = |(path, body): &(&str, &str)| difference(&members, "POST", &format!("/v3/{path}"), "", body);
@@ -206,6 +207,7 @@ async fn answers_in_json_are_those_of_etcd() {
 
 /// serde_json and Go have other words for broken syntax. The codes are the same.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn broken_json_is_refused_with_the_same_code() {
     let members = both().await;
     let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
@@ -220,6 +222,7 @@ async fn broken_json_is_refused_with_the_same_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_large_body_is_refused_and_a_large_answer_is_whole() {
     let members = both().await;
     for (bytes, value) in [(1 << 20, "QUJD"), (3 << 20, "QUJD"), (40 << 20, "QUJD")] {
@@ -239,6 +242,7 @@ async fn a_large_body_is_refused_and_a_large_answer_is_whole() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn streams_are_lines_that_come_at_once() {
     for member in both().await {
         let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
@@ -264,6 +268,7 @@ async fn streams_are_lines_that_come_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_page_can_watch_over_a_websocket() {
     let headers = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: Bearer, token\r\n";
@@ -293,6 +298,7 @@ async fn a_page_can_watch_over_a_websocket() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_lock_is_handed_on_and_a_caller_that_goes_leaves_its_place() {
     for member in both().await {
         let ask = |path: &str, body: &str| Answer::ask(member.client_port, "POST", path, "", body.as_bytes());
@@ -319,6 +325,7 @@ async fn a_lock_is_handed_on_and_a_caller_that_goes_leaves_its_place() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn paths_with_empty_parts_lead_to_those_without() {
     let members = both().await;
     for path in ["/v3//kv/range", "/v3/./kv/../kv/range?a=b", "//version", "/v3beta/kv/range", "/version/.."] {

@@ -109,6 +109,7 @@ fn ids_alone_are_hidden() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn pages_are_those_of_etcd() {
     let client = ["/health", "/livez", "/readyz", "/readyz?verbose", "/livez/serializable_read", "/version", "/foo"];
     let peer = ["/members", "/version", "/health", "/metrics", "/foo"];
@@ -137,6 +138,7 @@ async fn pages_are_those_of_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_hashes_that_members_ask_for_are_those_of_etcd() {
     let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
     for member in &sides {
@@ -170,6 +172,7 @@ fn series(member: &Member) -> BTreeSet<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn what_etcds_metrics_show_is_shown_here_as_well() {
     let sides = [Member::started(&Subject::kuorum(), &[]).await, Member::started(&Subject::etcd(), &[]).await];
     let [kuorum, etcd] = sides.each_ref().map(|member| {

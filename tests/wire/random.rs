@@ -15,6 +15,7 @@ const REQUESTS: usize = 20_000;
 const EPISODE: usize = 1_000;
 
 #[test]
+#[ignore = "needs etcd"]
 fn random_requests_are_answered_as_by_etcd() {
     let requests = kuorum_tests::random::count(REQUESTS_VARIABLE, REQUESTS);
     let first = seed("random_requests_are_answered_as_by_etcd");

@@ -42,6 +42,7 @@ fn is_refused(member: &Member, words: &str, put: impl Fn() -> Printed) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
     let home = tempfile::tempdir().unwrap();
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(home.path(), name));
@@ -88,6 +89,7 @@ async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn keys_may_have_the_curve_p521() {
     let file = |name: &str| crate::own_directory("keys").join(name);
     let pair = Pair { certificate: file("p521.pem"), key: file("p521.key") };
@@ -114,6 +116,7 @@ fn keys_may_have_the_curve_p521() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn one_port_serves_clients_with_and_without_tls() {
     let home = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(home.path(), "ca"));
@@ -138,6 +141,7 @@ async fn one_port_serves_clients_with_and_without_tls() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn clients_on_the_same_machine_use_a_unix_socket() {
     for subject in [Subject::kuorum(), Subject::etcd()] {
         let mut member = Member::new(&subject, &[]);
@@ -154,6 +158,7 @@ async fn clients_on_the_same_machine_use_a_unix_socket() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn certificates_that_members_make_are_for_those_who_do_not_ask() {
     for subject in [Subject::kuorum(), Subject::etcd()] {
         let mut member = Member::new(&subject, &["--auto-tls"]);

@@ -228,6 +228,7 @@ fn compared(differences: &mut Vec<String>, asker: &str, call: &Call, [ours, etcd
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn everybody_may_do_what_etcd_lets_them_do() {
     let mut pair = Pair::started(&FLAGS).await;
     fill(&pair).await;
@@ -270,6 +271,7 @@ async fn compare_all(askers: &[&str], mut told: impl AsyncFnMut(&Call, &str, usi
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn logins_are_refused_as_by_etcd() {
     let pair = Pair::started(&FLAGS).await;
     let login = |name: &str, password: &str| {
@@ -370,6 +372,7 @@ fn random_request(random: &mut Random) -> Call {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn random_histories_of_users_are_authorized_as_by_etcd() {
     let mut random = Random::new(seed("random_histories_of_users_are_authorized_as_by_etcd"));
     let mut pair = Pair::started(&["--bcrypt-cost=4"]).await;
@@ -395,6 +398,7 @@ async fn random_histories_of_users_are_authorized_as_by_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn plugins_are_roots_alone() {
     let mut pair = Pair::started(&FLAGS).await;
     fill(&pair).await;
@@ -412,6 +416,7 @@ async fn plugins_are_roots_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn users_and_roles_outlive_a_restart() {
     let mut pair = Pair::started(&FLAGS).await;
     fill(&pair).await;
@@ -444,6 +449,7 @@ async fn users_and_roles_outlive_a_restart() {
 /// etcd looks for the permission of the same range at the first one with its key alone. It then adds another, and the wider one
 /// stays in effect.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_permission_can_be_narrowed() {
     let pair = Pair::started(&FLAGS).await;
     let grants = [(Readwrite, ("k", "")), (Readwrite, ("k", "m")), (Read, ("k", "m"))];
@@ -497,6 +503,7 @@ async fn exchange(method: &str, key: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn each_takes_the_others_signed_tokens() {
     // Most of the time goes by while servers start.
     for some in METHODS.chunks(4) {

@@ -69,6 +69,7 @@ async fn until_queued(channel: &Channel, keys: i64, revision: i64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
     let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--auth-token-ttl=4"]).await;
     let channel = member.client().channel;

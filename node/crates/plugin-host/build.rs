@@ -2,11 +2,7 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs\ncargo:rustc-check-cfg=cfg(slow_compiler)");
-    // The profile dev optimizes its dependencies.
-    if [("PROFILE", "release"), ("OPT_LEVEL", "0")]
-        .iter()
-        .all(|(name, value)| std::env::var(name).is_ok_and(|it| it == *value))
-    {
+    if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
         println!("cargo:rustc-cfg=slow_compiler");
     }
 }

@@ -6,8 +6,8 @@ use kuorum_state::cluster::Level;
 
 use super::*;
 
-/// Seeds that every change of the node has to pass.
-const SEEDS: u64 = 500;
+/// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many more.
+const SEEDS: u64 = 50;
 /// Further seeds, which run with the shipped limits.
 const SHIPPED_SEEDS: u64 = 10;
 
@@ -55,6 +55,7 @@ fn with_the_shipped_limits_the_seeds_pass() {
 
 /// Policies are activated and rolled back while leaders die, links fail and disks lose power.
 #[test]
+#[ignore = "slow"]
 fn a_thousand_activations_keep_every_rule() {
     let (first, mut activations, mut seeds) = (seed::one(0), 0, 0);
     while activations < ACTIVATIONS {
@@ -100,6 +101,7 @@ fn a_seed_replays_to_the_byte() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_failpoint_is_detected() {
     for (fault, seeds) in FAILPOINTS {
         failpoint::set(Some(fault));

@@ -34,6 +34,7 @@ const DELETED_BYTES: u64 = 36 << 20;
 const LANES: usize = 3;
 
 #[test]
+#[ignore = "needs etcd and the right to mount"]
 fn the_steps_of_the_manual_free_space_on_any_full_disk() {
     let (seed, rounds) = (random::seed("full_disk"), random::count("KUORUM_DISK_ROUNDS", 10));
     let next = AtomicU64::new(0);
@@ -134,6 +135,7 @@ fn follow_the_manual(member: &Member) {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
@@ -177,6 +179,7 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_stay() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let disk = Small::DataDirectory.mount(&mut member, DISK_MIB);
@@ -207,6 +210,7 @@ async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_s
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_clear() {
     let (mut cluster, disks) = overfill_a_follower(Small::DataDirectory).await;
     super::said(&mut cluster.members[2], "the WAL takes no entries").await;
@@ -227,6 +231,7 @@ async fn a_follower_outlasts_its_full_disk_and_the_alarm_needs_only_a_quorum_to_
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_follower_whose_store_waits_for_space_stops_when_asked_and_catches_up_later() {
     let (mut cluster, disks) = overfill_a_follower(Small::StoreAlone).await;
     assert!(cluster.members[2].stop().success());
@@ -258,6 +263,7 @@ async fn overfill_a_follower(small: Small) -> (Cluster, Vec<SmallDisk>) {
 }
 
 #[test]
+#[ignore = "needs the right to mount"]
 fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
     for (small, mebibytes) in [(Small::DataDirectory, 2 * DISK_MIB), (Small::LogAlone, DISK_MIB)] {
         block_on(async {
@@ -295,6 +301,7 @@ fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd and the right to mount"]
 async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
     let _disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
@@ -316,6 +323,7 @@ async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn the_status_of_an_upgrade_shows_a_conversion_that_waits_for_space() {
     let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &["--max-feature-level=2"]), Noise::new(1));
     let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);

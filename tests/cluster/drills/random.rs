@@ -27,6 +27,7 @@ enum Fault {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn status_agrees_with_the_writes() {
     let (mut random, home) = (Random::new(random::seed("status_agrees_with_the_writes")), tempfile::tempdir().unwrap());
     let disks = ["a", "b", "c"].map(|name| SmallDisk::mount(home.path().join(name), 400));

@@ -8,6 +8,7 @@ use kuorum_tests::{kv, raw};
 use super::{Pair, password};
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn open_watches_outlast_their_user_as_in_etcd() {
     let mut pair = Pair::started(&["--bcrypt-cost=4"]).await;
     for name in ["root", "former"] {

@@ -58,6 +58,7 @@ const PATHS: [(&str, &str); 34] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn users_with_signed_tokens_may_do_the_same() {
     let key = crate::own_directory("keys").join("secret.txt");
     let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", key.display());
@@ -75,6 +76,7 @@ async fn users_with_signed_tokens_may_do_the_same() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn users_with_certificates_may_do_the_same() {
     let home = tempfile::tempdir().unwrap();
     let authority = Authority::new(home.path(), "ca");
@@ -120,6 +122,7 @@ fn put_in_json(member: &Member, secured: &Secured) -> serde_json::Value {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn users_may_do_the_same_over_the_gateway() {
     let mut pair = Pair::started(&FLAGS).await;
     fill(&pair).await;

@@ -188,6 +188,7 @@ fn open(path: &str) -> Result<BoltReader, BoltReadError> {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_runs_on_our_file_and_we_read_its_own() {
     let Some(oracle) = Oracle::find() else { return };
     let snapshot = oracle.path("snapshot");

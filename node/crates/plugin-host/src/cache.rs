@@ -9,7 +9,8 @@
 //! A corrupt entry is removed, and its plugin is recompiled. An unwritable cache only costs time. Entries are renamed into
 //! place without an fsync, because the checksum detects a torn write.
 //!
-//! Commands such as `plugin test` share a directory of the user. A process holds a lock on the directory while it changes it.
+//! Commands such as `plugin test` share a directory of the user, without a lock. Each writes its own temporary file. If another
+//! removes a file meanwhile, that costs at most a compilation.
 
 use std::fs;
 use std::io;
@@ -20,6 +21,7 @@ use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::warn;
 use rustix::event::Timespec;
 use rustix::fs::{AtFlags, CWD, Timestamps, UTIME_NOW, utimensat};
+use rustix::process::{Resource, getrlimit};
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"KUOCODE1";
@@ -50,14 +52,14 @@ impl CodeCache {
     /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is unusable.
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Self {
         let cache = Self { dir: dir.to_owned(), fingerprint };
-        if let Err(error) = cache.remove_temp_files() {
+        if let Err(error) = unless_gone(cache.remove_temp_files()) {
             warn!("the cache of compiled code is unusable", path = dir.to_owned(), error = error.to_string());
         }
         cache
     }
 
     fn remove_temp_files(&self) -> io::Result<()> {
-        let _lock = self.lock()?;
+        fs::create_dir_all(&self.dir)?;
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if has_extension(&path, TEMP_EXTENSION) {
@@ -65,15 +67,6 @@ impl CodeCache {
             }
         }
         Ok(())
-    }
-
-    /// Creates the directory, and locks it until the result is dropped.
-    fn lock(&self) -> io::Result<fs::File> {
-        fs::create_dir_all(&self.dir)?;
-        let dir = fs::File::open(&self.dir)?;
-        // NFS locks no directory. A race then costs only a compilation, since the checksum still holds.
-        dir.lock().ok();
-        Ok(dir)
     }
 
     fn path(&self, file: &[u8]) -> PathBuf {
@@ -103,14 +96,23 @@ impl CodeCache {
 
     /// Stores compiled code, and evicts the least recently used entries beyond the limits.
     pub(super) fn put(&self, file: &[u8], code: &[u8]) -> io::Result<()> {
+        unless_gone(self.write(file, code))
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.dir.display())))
+    }
+
+    fn write(&self, file: &[u8], code: &[u8]) -> io::Result<()> {
         let path = self.path(file);
-        let temp = path.with_extension(TEMP_EXTENSION);
-        let _lock = self.lock()?;
+        let temp = path.with_extension(format!("{}.{TEMP_EXTENSION}", std::process::id()));
+        fs::create_dir_all(&self.dir)?;
         disk_reserve::check(&self.dir, code.len() as u64)?;
         let mut bytes = Vec::with_capacity(MAGIC.len() + CHECKSUM_BYTES + code.len());
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&Sha256::digest(code));
         bytes.extend_from_slice(code);
+        // SIGXFSZ would end a command.
+        if getrlimit(Resource::Fsize).current.is_some_and(|limit| bytes.len() as u64 > limit) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
         if let Err(error) = files::replace(&path, &temp, &bytes, false) {
             // A partial file would waste disk space, which may be short already.
             fs::remove_file(temp).ok();
@@ -146,6 +148,11 @@ impl CodeCache {
         }
         Ok(())
     }
+}
+
+/// Accepts that another process has removed a file.
+fn unless_gone(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 fn has_extension(path: &Path, extension: &str) -> bool {
@@ -245,16 +252,15 @@ mod tests {
     }
 
     #[test]
-    fn several_commands_share_a_directory() {
+    fn a_write_survives_other_commands_that_open_the_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let command = || {
-            for _ in 0..100 {
-                let cache = cache(dir.path());
-                cache.put(b"file", b"code").unwrap();
-                assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Found(b"code".to_vec()));
+        let writer = cache(dir.path());
+        std::thread::scope(|scope| {
+            let writing = scope.spawn(|| (0..200).for_each(|_| writer.put(b"file", b"code").unwrap()));
+            while !writing.is_finished() {
+                assert_ne!(cache(dir.path()).get(b"file").unwrap(), CacheLookup::Corrupt);
             }
-        };
-        std::thread::scope(|scope| drop([(); 4].map(|()| scope.spawn(command))));
+        });
     }
 
     #[test]

@@ -27,6 +27,9 @@ BUILD_DEBUG := $(CARGO) build $(WORKSPACE) --bin kuorum --test tidy
 RULES := plugins/admission-rules
 RULES_FLAGS := --manifest-path $(RULES)/Cargo.toml --target-dir $(TARGET) --locked
 TEST_NAMES := $(basename $(notdir $(filter-out $(RULES)/%,$(wildcard node/tests/*.rs proto/tests/*.rs plugins/*/tests/*.rs)))) power_cut
+SUITES := bad_input cluster crash plugin wire
+# In front of a command, this gives it a fresh seed, unless you have named one.
+FRESH_SEED := KUORUM_SEED=$${KUORUM_SEED:-$$((RANDOM * 32768 + RANDOM))}
 
 # A kill round is about a second; the full run is what a release asks for.
 KUORUM_KILL_ROUNDS ?= 20
@@ -54,7 +57,7 @@ ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: builtins builtins-test package package-test deployment-test lint-scripts webdav-test console-test kubernetes-rules languages-test
-.PHONY: help test-all long-test sim-test script-test advisories
+.PHONY: help test-all long-test sim-test script-test suite-binary advisories
 .PHONY: check compat release release-test run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -67,10 +70,12 @@ RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_W
 ##@ Every day
 
 # Scripts may have target/trial in their PATH.
+LINK_TRIAL := mkdir -p $(TARGET)/trial && ln -sf ../debug/kuorum $(TARGET)/trial/kuorum
+
 run: ## build Kuorum without optimizations, and start it
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
 	@$(BUILD_DEBUG)
-	@mkdir -p $(TARGET)/trial && ln -sf ../debug/kuorum $(TARGET)/trial/kuorum
+	@$(LINK_TRIAL)
 	@echo "Starting Kuorum. It serves 127.0.0.1:2379 and keeps its data in default.etcd. To stop it: Ctrl-C" >&2
 	@echo "The console: http://127.0.0.1:2379/console/" >&2
 	@exec $(TARGET)/debug/kuorum $(RUN_FLAGS)
@@ -89,7 +94,7 @@ test: ## the tests that need only Rust and a C compiler
 	$(CARGO) test $(RULES_FLAGS) --no-run
 	@{ $(CARGO_TEST) --no-fail-fast -- --test-threads=$(JOBS) && $(CARGO) test $(RULES_FLAGS); } \
 		2> >(tee $(TARGET)/test.stderr | grep --line-buffered -av '^{"level"' >&2) | tee $(TARGET)/test.log; \
-	status=$$?; awk -f tests/runner/summary.awk $(TARGET)/test.log && exit $$status
+	status=$$?; awk -v status=$$status -f tests/runner/summary.awk $(TARGET)/test.log && exit $$status
 
 # Cheap checks first; the suites that start processes come last.
 test-all: setup lint alerts script-test oracle compile package-test console-test sim-test long-test ## the linters and all tests that `test` ignores; installs what they need
@@ -101,6 +106,7 @@ PROFILE_DIR = $(CARGO_PROFILE:dev=debug)
 
 build: ## the optimized binary, in target/release
 	$(CARGO) build --profile $(CARGO_PROFILE) --package kuorum
+	$(if $(filter trial,$(PROFILE)),$(LINK_TRIAL))
 
 help: ## this list
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' Makefile
@@ -135,7 +141,7 @@ package: go-present ## the tarball, .deb, image and chart, for your own machines
 
 # The packages for distribution, for amd64 and arm64. node/docs/installing.md lists the variables.
 release: go-present ## the packages for distribution, for amd64 and arm64
-	node/packaging/release.sh "$(PACKAGE_DIR)"
+	PROFILE=$(CARGO_PROFILE) node/packaging/release.sh "$(PACKAGE_DIR)"
 
 advisories: ## check the dependencies against the RustSec database
 	node/packaging/release.sh --advisories
@@ -149,13 +155,13 @@ release-test: ## run a release on glibc 2.28 and under qemu-user
 ##@ Parts of the tests
 
 # Packages the binary twice, and has each package serve a put.
-package-test: compile ## have each package serve a put
+package-test: suite-binary ## have each package serve a put
 	KUORUM_BIN=$(KUORUM_BIN) tests/clients/packages.py
 
 # The console in headless Chromium, against three members. Only some: make console-test CONSOLE='-k login'
 CONSOLE ?=
 
-console-test: compile ## the console in Chromium: CONSOLE='-k login'
+console-test: suite-binary ## the console in Chromium: CONSOLE='-k login'
 	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/clients/console.py $(CONSOLE)
 
 setup: ## install the tools that are missing
@@ -199,8 +205,10 @@ alerts: ## test the Prometheus rules
 # The simulation is built with the binary, so that both share their compiled code.
 BUILD_FAST := $(CARGO) build --profile fast --package kuorum --features sim --bins
 
-compile: ## build all tests, and the binary of the long suites
+compile: suite-binary ## build all tests, and the binary of the long suites
 	$(CARGO) build $(WORKSPACE) --bins --tests
+
+suite-binary: ## build only that binary, unless KUORUM_BIN names another
 	$(if $(filter $(TARGET)/fast/kuorum,$(KUORUM_BIN)),$(BUILD_FAST))
 
 # Only some: make long-test TESTS='full_disk:: faults::'. KUORUM_SEED=N repeats the seeds of a run.
@@ -217,12 +225,12 @@ long-test: compile oracle ## the ignored and the black-box tests, with fresh see
 	$(RUN_TESTS)
 
 blackbox: compile oracle ## only the tests of the binary
-	$(RUN_TESTS) --black-box
+	$(RUN_TESTS) $(SUITES:%=--suite %)
 
 # The seeds 0..500, and fresh ones of each kind: plain, with lost data, and with the shipped limits.
 sim-test: ## simulate 800 clusters
 	$(BUILD_FAST)
-	@fresh=$$(($${KUORUM_SEED:-RANDOM * 32768 + RANDOM} % 999000)); \
+	@$(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); \
 	for first in 0 100 200 300 400 $$fresh $$((1000000 + fresh)) $$((2000000 + fresh)); do echo $$first..$$((first + 100)); done | \
 		xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --seeds
 
@@ -269,7 +277,7 @@ fuzz: ## the parsers under libFuzzer: FUZZ=wal FUZZ_SECONDS=60
 DRILLS ?= all
 
 drills: compile oracle ## provoke each problem of `kuorum status`: DRILLS=lag,quota
-	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 \
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 $(FRESH_SEED) \
 		$(CARGO_TEST) --test cluster -- --include-ignored --nocapture drills::
 
 blackbox-full: oracle ## the tests of the binary, with many more kills and faults
@@ -291,7 +299,7 @@ PREVIOUS ?= 0339067
 PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: compile $(PREVIOUS_BIN) ## a rolling upgrade from a release, and back: PREVIOUS=COMMIT
-	KUORUM_BIN=$(KUORUM_BIN) $(TARGET)/debug/upgrade $(PREVIOUS_BIN)
+	KUORUM_BIN=$(KUORUM_BIN) $(FRESH_SEED) $(TARGET)/debug/upgrade $(PREVIOUS_BIN)
 
 # Compares the public interfaces with the previous release's. Only some: make compat COMPAT='flags json'
 compat: compile $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'

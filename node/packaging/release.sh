@@ -50,7 +50,7 @@ build() ( # build ARCHITECTURE prints the path of the binary
   RUSTFLAGS=$(printf -- '--remap-path-prefix=%s ' "$root=/kuorum" "$target=/target" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust") \
     CFLAGS=-ffile-prefix-map=$cargo_home=/cargo CARGO_TARGET_DIR=$target \
     cargo zigbuild --locked --profile "$PROFILE" -p kuorum --bin kuorum --target "$triple.$GLIBC" >&2
-  echo "$target/$triple/$PROFILE/kuorum"
+  echo "$target/$triple/${PROFILE/#dev/debug}/kuorum"
 )
 
 check_binary() { # check_binary FILE MACHINE

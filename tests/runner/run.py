@@ -108,7 +108,8 @@ class Runner:
     def run(self, test: Test) -> Outcome:
         wrapper = AS_ROOT if "mount" in (test.ignored_because or "") and os.geteuid() != 0 else []
         command = [*wrapper, test.executable, "--exact", test.name, "--include-ignored", "--nocapture"]
-        environment, began, note = {"KUORUM_LIMITS": test.limits, **self.environment}, time.monotonic(), ""
+        environment = self.environment | ({"KUORUM_LIMITS": "small"} if test.limits == "small" else {})
+        began, note = time.monotonic(), ""
         with tempfile.TemporaryFile("w+", errors="replace") as log:
             process = subprocess.Popen(
                 command, cwd=test.directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
@@ -130,7 +131,7 @@ class Runner:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("filters", nargs="*", help="run only the tests that have one of these texts in their name")
-    parser.add_argument("--black-box", action="store_true", help="run only the tests of the binary")
+    parser.add_argument("--suite", action="append", default=[], help="run only this test binary; may be repeated")
     parser.add_argument("--jobs", type=int, required=True, help="the number of tests at a time")
     parser.add_argument("--timeout-minutes", type=float, default=20, help="the time after which a test counts as hanging")
     arguments = parser.parse_args()
@@ -139,7 +140,9 @@ def main() -> int:
     known += [replace(test, limits="small") for test in matching(known, groups["small_limits"])]
     random, long, alone = (set(matching(known, groups[name])) for name in ["fresh_seeds", "long", "alone"])
     tests = [test for test in known if test.is_black_box or test.ignored_because is not None or test in random]
-    tests = matching([test for test in tests if test.is_black_box or not arguments.black_box], arguments.filters or [""])
+    if unknown := set(arguments.suite) - {test.suite for test in tests}:
+        parser.error(f"there is no suite {', '.join(unknown)}")
+    tests = matching([test for test in tests if test.suite in arguments.suite or not arguments.suite], arguments.filters or [""])
     # The order of the last words mixes the suites, so that tests that wait run beside tests that compute.
     tests.sort(key=lambda test: (test not in long, test.name[::-1]))
 

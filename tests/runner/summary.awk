@@ -13,4 +13,5 @@ END {
     close("sort -rn")
     printf "%d passed, %d failed, %d skipped\n", passed, failed, ignored
     printf "To run the %d ignored tests and the linters: make test-all. It installs what they need. See tests/README.md.\n", ignored
+    if (status != 0) print "FAILED. A test binary that crashed is not counted, and later suites may not have run."
 }

@@ -37,7 +37,11 @@ impl Subject {
             binary,
             name: "kuorum",
             is_etcd: std::env::var(IDENTITY_VARIABLE).is_ok_and(|identity| identity == "etcd"),
-            has_small_limits: std::env::var(LIMITS_VARIABLE).is_ok_and(|limits| limits == "small"),
+            has_small_limits: match std::env::var(LIMITS_VARIABLE).unwrap_or_default().as_str() {
+                "" | "shipped" => false,
+                "small" => true,
+                other => panic!("{LIMITS_VARIABLE}={other} is neither shipped nor small"),
+            },
         }
     }
 

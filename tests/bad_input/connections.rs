@@ -95,7 +95,6 @@ async fn http_1_junk_is_answered_with_an_error() {
 }
 
 #[tokio::test]
-#[ignore = "needs a thousand file descriptors"]
 async fn a_thousand_idle_connections_are_held() {
     let mut side = Side::started(&Subject::kuorum(), &[]).await;
     let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS).map(|_| connect(&side)).collect();

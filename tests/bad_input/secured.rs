@@ -35,7 +35,7 @@ async fn put(client: &mut Client) -> Duration {
 }
 
 #[tokio::test]
-#[ignore = "needs a thousand file descriptors"]
+#[ignore = "slow"]
 async fn silent_handshakes_hold_up_nobody() {
     let (member, _home) = secured_member().await;
     let mut standing = member.client();

@@ -228,8 +228,8 @@ async fn texts_of_plugins_break_no_table_and_are_whole_in_json() {
 #[test]
 fn a_file_size_limit_only_keeps_compiled_code_out_of_the_cache() {
     let cache = tempfile::tempdir().unwrap();
-    let mut command = std::process::Command::new("prlimit");
-    command.arg("--fsize=1000").arg(Subject::kuorum().binary).args(["plugin", "test"]).arg(golden_path("c-guard"));
+    let mut command = Command::new("prlimit");
+    command.arg("--fsize=16384").arg(Subject::kuorum().binary).args(["plugin", "test"]).arg(golden_path("c-guard"));
     let printed = kuorum_tests::etcdctl::run(command.args(crate::FAR_DEADLINE).env("XDG_CACHE_HOME", cache.path()));
     assert!(printed.success && printed.stderr.contains("file too large"), "{printed:?}");
 }

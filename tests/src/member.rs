@@ -15,7 +15,7 @@ use crate::certificates::Secured;
 use crate::client::Client;
 use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
 use crate::ports::free_ports;
-use crate::process::signal;
+use crate::process::{allow_many_files, signal};
 use crate::subject::{SMALL_LIMITS, Subject, isolated};
 
 /// How many lines of the log a failure prints.
@@ -45,6 +45,7 @@ pub struct Member {
 impl Member {
     /// Makes a member with an empty directory and free ports. It is not started yet.
     pub fn new(subject: &Subject, flags: &[&str]) -> Member {
+        allow_many_files();
         let home = tempfile::Builder::new()
             .prefix(&format!("{}-test-", subject.name))
             .tempdir()

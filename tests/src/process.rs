@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 
 use crate::clock::now;
 
@@ -39,6 +39,12 @@ pub fn signal(id: u32, name: &str) {
     };
     let process = Pid::from_raw(id.cast_signed()).expect("a process id is positive");
     kill_process(process, signal).unwrap_or_else(|error| panic!("signal {name} to {id}: {error}"));
+}
+
+/// Raises this process's limit of open files. Tests of many connections exceed the usual soft limit of 1,024.
+pub(crate) fn allow_many_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("a soft limit may rise to the hard one");
 }
 
 /// A process by its id.

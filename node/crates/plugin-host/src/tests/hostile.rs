@@ -134,17 +134,25 @@ fn a_slow_start_moves_off_the_io_worker() {
 /// The preparation can't see that this plugin is slow. Only its calls show it.
 #[test]
 fn a_plugin_that_becomes_slow_moves_off_the_io_worker() {
-    let test = TestHost::new();
-    let slow = "(loop $again (memory.fill (i32.const 65536) (i32.const 1) (i32.const 16777216))
-        (local.set $i (i32.add (local.get $i) (i32.const 1))) (br_if $again (i32.lt_u (local.get $i) (i32.const 20))))";
-    let body = format!("(drop (memory.grow (i32.const 300))) {slow}");
-    let mut guest = TestPlugin::new("fills").check(&body);
+    /// Makes a call slow on every machine.
+    struct SlowKv;
+    impl KvReader for SlowKv {
+        fn get(&self, _: &[u8], _: i64) -> Result<Option<KvPair>, KvError> {
+            std::thread::sleep(Duration::from_millis(20));
+            Ok(None)
+        }
+        fn scan(&self, _: &[u8], _: Option<&[u8]>, _: usize, _: bool, _: i64) -> Result<Vec<KvPair>, KvError> {
+            Ok(Vec::new())
+        }
+    }
+    let mut test = TestHost::new();
+    test.host.reader = Arc::new(SlowKv);
+    let mut guest = TestPlugin::new("reads").check(&guest::get("/a")).kv_read(&["/"]);
     guest.limits.deadline_ms = None;
     let prepared = test.prepare(&guest).unwrap();
     assert!(!prepared.may_take_long());
-    while !prepared.may_take_long() {
-        drop(call(&prepared));
-    }
+    (0..5).for_each(|_| drop(call(&prepared)));
+    assert!(prepared.may_take_long());
 }
 
 /// Function types with subtypes are refused wherever they stand. The engine would not compile them either.

@@ -29,12 +29,15 @@ impl Drop for KillOnDrop {
 /// Sends a signal by name ("TERM", "STOP", "CONT") to one process, which must exist.
 pub fn signal(id: u32, name: &str) {
     let signal = match name {
+        "ALRM" => Signal::ALARM,
         "CONT" => Signal::CONT,
         "HUP" => Signal::HUP,
         "INT" => Signal::INT,
         "KILL" => Signal::KILL,
         "STOP" => Signal::STOP,
         "TERM" => Signal::TERM,
+        "USR1" => Signal::USR1,
+        "USR2" => Signal::USR2,
         _ => panic!("the signal {name} is unknown"),
     };
     let process = Pid::from_raw(id.cast_signed()).expect("a process id is positive");

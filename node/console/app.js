@@ -3,9 +3,9 @@
 import { call, isProxied, redeemLink, useLoad } from './api.js';
 import { visible } from './bytes.js';
 import { enumName } from './format.js';
-import { currentRoute, href } from './route.js';
+import { NAVIGATED, currentRoute, href } from './route.js';
 import { Empty, Failure, Notice, Tabs, html } from './ui.js';
-import { useEffect, useErrorBoundary, useRef, useState } from './vendor/hooks.js';
+import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from './vendor/hooks.js';
 import { render } from './vendor/preact.js';
 import { Activity } from './views/activity.js';
 import { Backups } from './views/backups.js';
@@ -51,8 +51,10 @@ const VIEWS = new Map(
 
 function App() {
   const [{ view, params }, setRoute] = useState(currentRoute);
-  useEffect(() => {
-    addEventListener('hashchange', () => redeemLink().then(() => setRoute(currentRoute())));
+  useLayoutEffect(() => {
+    const follow = () => setRoute(currentRoute());
+    addEventListener(NAVIGATED, follow);
+    addEventListener('hashchange', () => redeemLink().then(follow));
   }, []);
   const polled = useLoad((signal) => call('Monitor/Identity', {}, { signal, timeoutMs: POLL_TIMEOUT_MS }), [], POLL_MS);
   const { data: identity, error } = polled;
@@ -68,7 +70,7 @@ function App() {
     document.title = [section, visible(identity?.member), 'Kuorum'].filter(Boolean).join(' · ');
   }, [section, identity?.member]);
   const shown = useRef('');
-  useEffect(() => {
+  useLayoutEffect(() => {
     // Keyboards and screen readers continue at the new page, unless it has taken the focus itself.
     if (shown.current && !main.current?.contains(document.activeElement)) main.current?.focus({ preventScroll: true });
     shown.current = isKnown ? page : '';

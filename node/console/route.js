@@ -4,6 +4,9 @@ import { fromText, toHex } from './bytes.js';
 
 /** @typedef {Record<string, string | undefined>} Params */
 
+/** Sent at once by `go` and `replace`. `hashchange` comes later, and a render before it would reset a control to the old URL. */
+export const NAVIGATED = 'kuorum-navigated';
+
 /** @param {string} view @param {Params} [params] */
 export function href(view, params = {}) {
   const encode = (/** @type {string} */ bytes) => bytes.replace(/[^\w/.~:-]/g, (byte) => `%${toHex(byte)}`);
@@ -14,6 +17,13 @@ export function href(view, params = {}) {
 /** @param {string} view @param {Params} [params] */
 export function go(view, params) {
   location.hash = href(view, params);
+  dispatchEvent(new Event(NAVIGATED));
+}
+
+/** Like `go`, without a new entry in the browser's history. @param {string} view @param {Params} [params] */
+export function replace(view, params) {
+  location.replace(href(view, params));
+  dispatchEvent(new Event(NAVIGATED));
 }
 
 /** @returns {{ view: string, params: Params }} */

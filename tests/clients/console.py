@@ -147,6 +147,31 @@ class Keys(ConsoleTest):
         self.page.get_by_label("Also in values").uncheck()
         expect(self.main).to_contain_text("Nothing matches.")
 
+    def test_two_quick_clicks_change_both_search_options(self):
+        self.open("search", text="x")
+        # `await` lets the page render, and lets no event in.
+        click_both = """async (form) => {
+            const boxes = [...form.querySelectorAll('[type=checkbox]')];
+            for (const box of boxes) await box.click();
+            return boxes.map((box) => box.checked);
+        }"""
+        self.assertEqual(self.page.get_by_role("search").evaluate(click_both), [False, True])
+        expect(self.page).to_have_url(re.compile("only=keys&exact=case$"))
+        self.page.go_back()
+        expect(self.page.get_by_label("Match case")).not_to_be_checked()
+
+    def test_text_that_is_typed_before_the_first_paint_stays(self):
+        self.page.add_init_script("""new MutationObserver((_, observer) => {
+            const field = document.querySelector('[type=search]');
+            if (!field) return;
+            observer.disconnect();
+            field.value = 'early';
+            field.dispatchEvent(new Event('input'));
+        }).observe(document, { childList: true, subtree: true })""")
+        self.open("search", prefix="/nothing/", text="x")
+        expect(self.main).to_contain_text("Nothing matches.")
+        self.assertEqual(self.page.get_by_role("searchbox").input_value(), "early")
+
     def test_an_edit_meets_a_conflict_and_keeps_lease_and_line_ends(self):
         lease = self.cluster.ask(0, "lease/grant", TTL=600)["ID"]
         self.put("/edit/a", "\ufeffone\r\ntwo\r\n", lease=lease)

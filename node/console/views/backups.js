@@ -3,7 +3,7 @@
 import { call, useAction, useCall, useLoad } from '../api.js';
 import { visible } from '../bytes.js';
 import { count, number, plural, size, time } from '../format.js';
-import { href } from '../route.js';
+import { href, replace } from '../route.js';
 import { Badge, Card, Empty, Failure, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
 import { useState } from '../vendor/hooks.js';
 
@@ -80,7 +80,7 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
   const typed = Date.parse(params.time ?? '');
   const moment = /** @type {Moment} */ (Number.isNaN(typed) ? { atMs: number(named?.taken_ms), revision: named?.revision } : { atMs: typed });
   // The URL is replaced, so that dragging does not fill the browser's history.
-  const choose = (/** @type {number} */ atMs) => Number.isFinite(atMs) && location.replace(href('backups', { time: new Date(atMs).toISOString() }));
+  const choose = (/** @type {number} */ atMs) => Number.isFinite(atMs) && replace('backups', { time: new Date(atMs).toISOString() });
   const share = (/** @type {number} */ atMs) => (last === first ? 1 : (atMs - first) / (last - first));
   const marks = /** @type {Map<number, { isFull: boolean, isVerified?: boolean }>} */ (new Map());
   for (const { taken_ms, base, verified } of restorable) {

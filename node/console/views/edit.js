@@ -6,7 +6,7 @@ import { count } from '../format.js';
 import { go, href } from '../route.js';
 import { Confirm, Notice, Path, bind, html, submit, whenLoaded } from '../ui.js';
 import { Hidden, ValueDiff, isPlainText, isSecret, jsonOf } from '../value.js';
-import { useEffect, useState } from '../vendor/hooks.js';
+import { useLayoutEffect, useState } from '../vendor/hooks.js';
 
 /** @typedef {import('../messages.js').KeyValue} KeyValue */
 
@@ -65,12 +65,12 @@ function Editor({ name, base: loaded }) {
   const [isSaving, setSaving] = useState(false);
   const value = draft.isHex ? fromHex(draft.text) : fromText(draft.isCrlf ? draft.text.replaceAll('\n', '\r\n') : draft.text);
   const key = base ? name : parse(typedKey);
-  useEffect(() => {
+  useLayoutEffect(() => {
     const warn = (/** @type {Event} */ event) => value !== original && event.preventDefault();
     addEventListener('beforeunload', warn);
     return () => removeEventListener('beforeunload', warn);
   }, [value !== original]);
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (value !== original) unsaved = { id, draft, base };
   }, [draft]);
   const forget = () => (unsaved = undefined);

@@ -3,7 +3,7 @@
 import { logIn, useAction } from '../api.js';
 import { visible } from '../bytes.js';
 import { Notice, bind, html, submit } from '../ui.js';
-import { useEffect, useRef, useState } from '../vendor/hooks.js';
+import { useLayoutEffect, useRef, useState } from '../vendor/hooks.js';
 
 /** @param {{ expiredUser?: string, onLogin: () => void }} props */
 export function Login({ expiredUser, onLogin }) {
@@ -11,7 +11,7 @@ export function Login({ expiredUser, onLogin }) {
   const [password, setPassword] = useState('');
   const { isBusy, error, run } = useAction();
   const first = useRef(/** @type {HTMLElement | null} */ (null));
-  useEffect(() => {
+  useLayoutEffect(() => {
     // A modal dialog of the page behind would keep the form from getting input.
     document.querySelector('dialog')?.close();
     first.current?.focus();

@@ -6,7 +6,7 @@ import { count, plural } from '../format.js';
 import { go } from '../route.js';
 import { Empty, KeyLink, Notice, bind, html, sentence, submit } from '../ui.js';
 import { isSecret } from '../value.js';
-import { useEffect, useRef, useState } from '../vendor/hooks.js';
+import { useEffect, useLayoutEffect, useRef, useState } from '../vendor/hooks.js';
 import { KeysFrame } from './keys.js';
 
 /** @typedef {import('../messages.js').Match} Match */
@@ -20,8 +20,9 @@ export function Search({ params: { prefix = '', text = '', only, exact } }) {
   const [typed, setTyped] = useState(show(text));
   const [round, setRound] = useState(0);
   const field = useRef(/** @type {HTMLElement | null} */ (null));
-  useEffect(() => field.current?.focus(), []);
-  useEffect(() => setTyped(show(text)), [text]);
+  // `useEffect` runs after the paint, and would undo what was typed until then.
+  useLayoutEffect(() => field.current?.focus(), []);
+  useLayoutEffect(() => setTyped(show(text)), [text]);
   const start = (changes = {}) => {
     if (parse(typed) === text) setRound(round + 1);
     go('search', { prefix, text: parse(typed), only, exact, ...changes });

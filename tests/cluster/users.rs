@@ -66,6 +66,16 @@ async fn a_token_is_known_to_every_member_at_once() {
 
 #[tokio::test]
 async fn a_write_keeps_its_user_on_a_member_that_has_not_applied_auth_enable() {
+    call_before_auth_enable_is_applied(put("a"), "ann", "hers").await;
+}
+
+#[tokio::test]
+async fn root_adds_a_role_on_a_member_that_has_not_applied_auth_enable() {
+    call_before_auth_enable_is_applied(add_role("b"), "root", "secret").await;
+}
+
+/// Asserts that the call succeeds for the user, and fails without a login.
+async fn call_before_auth_enable_is_applied(call: Call, user: &str, password: &str) {
     let flags = ["--bcrypt-cost=4", "--election-timeout=10000"];
     let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &flags);
     cluster.start().await;
@@ -75,15 +85,15 @@ async fn a_write_keeps_its_user_on_a_member_that_has_not_applied_auth_enable() {
     make_all(&at_behind, &[put("early")], None).await;
     network.set(leader, behind, Condition::Held);
     fill(&at_leader).await;
-    let token = log_in(&at_leader, "ann", "hers").await.unwrap();
+    let token = log_in(&at_leader, user, password).await.unwrap();
     let index = || metric_sum(&cluster.members[leader], "etcd_server_proposals_committed_total");
-    let (before, write) = (index(), [put("a")]);
+    let (before, write) = (index(), [call]);
     let heal = async {
         eventually!(index() > before, "the member does not propose the write");
         network.heal();
     };
     tokio::join!(make_all(&at_behind, &write, Some(&token)), heal);
-    assert_eq!(told(&at_behind, &put("a"), None).await, "InvalidArgument: etcdserver: user name is empty");
+    assert_eq!(told(&at_behind, &write[0], None).await, "InvalidArgument: etcdserver: user name is empty");
 }
 
 #[tokio::test]

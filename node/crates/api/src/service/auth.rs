@@ -34,6 +34,15 @@ const PASSWORD_BYTES_MAX: usize = 1 << 10;
 
 /// Proposes a change, if the caller is root.
 async fn change(node: &Node, caller: &Caller, change: AuthChange) -> Result<()> {
+    let was_auth_off = !node.users.auth.is_enabled();
+    match change_once(node, caller, change.clone()).await {
+        // This member had not applied AuthEnable yet, and proposed the change without its user.
+        Err(Refusal::Auth(AuthError::NoName)) if was_auth_off => change_once(node, caller, change).await,
+        result => result,
+    }
+}
+
+async fn change_once(node: &Node, caller: &Caller, change: AuthChange) -> Result<()> {
     let author = permit(node, caller, AuthState::check_root).await?.author;
     match node.consensus.propose(node.admitter.auth_change(change)?.with_author(author)).await? {
         Reply::Auth(_) => Ok(()),

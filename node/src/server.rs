@@ -129,7 +129,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let handles = SharedHandles::new(config, &data, (security, logins), started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
-    let member = RunningMember::start(config, &handles, (data, watch_limits), plugins)?;
+    let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     corruption::start_scrub(config, &member.node)?;
     if options.auto_join {
@@ -215,12 +215,18 @@ struct RunningMember {
     _lock: File,
 }
 
+/// The data and settings that a member's threads start with.
+struct MemberParts {
+    data: DataDir,
+    watch_limits: WatchLimits,
+    plugin_settings: plugins::PluginSettings,
+}
+
 impl RunningMember {
     fn start(
         config: &Config,
         handles: &SharedHandles,
-        (data, watch_limits): (DataDir, WatchLimits),
-        plugin_settings: plugins::PluginSettings,
+        MemberParts { data, watch_limits, plugin_settings }: MemberParts,
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);

@@ -20,7 +20,7 @@ use kuorum_raft::consensus::handle::SharedStatus;
 use kuorum_raft::consensus::peer_handler::RaftPeerHandler;
 use kuorum_raft::consensus::pending::{Mailboxes, ResultBatch};
 use kuorum_raft::consensus::{RaftHandle, runner};
-use kuorum_raft::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
+use kuorum_raft::snapshot_transfer::{ReceiverOptions, SnapshotReceiver, SnapshotSender};
 use kuorum_raft::transport::{LocalMember, Peers};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
@@ -56,13 +56,14 @@ impl RaftLinks {
     pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> Result<Self> {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
-        let snapshot_receiver = SnapshotReceiver::new(
-            (data.path.join("member"), data.fence.clone()),
-            data.identity,
-            (config.compaction.batch_revisions_max, data.store.mvcc_limits()),
-            Arc::clone(&shared),
-            Arc::clone(&inbox),
-        );
+        let receiving = ReceiverOptions {
+            dir: data.path.join("member"),
+            identity: data.identity,
+            compaction_records_max: config.compaction.batch_revisions_max,
+            limits: data.store.mvcc_limits(),
+            fence: data.fence.clone(),
+        };
+        let snapshot_receiver = SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::clone(&inbox));
         let peer_rpcs = PeerRpcs::new();
         let (members, member_id) = (data.members.clone(), data.identity.member_id);
         let is_removed = Box::new(move || members.was_removed(member_id));

@@ -129,13 +129,14 @@ fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<
 
 fn peer_handler(id: u64, inbox: &Arc<Inbox<RaftEvent>>, shared: &Arc<SharedStatus>) -> RaftPeerHandler {
     // Raft snapshots take another path here.
-    let receiver = snapshot_transfer::SnapshotReceiver::new(
-        (PathBuf::new(), Fence::in_memory(Level::MAX)),
-        identity(id),
-        (0, MvccLimits::SHIPPED),
-        Arc::clone(shared),
-        Arc::clone(inbox),
-    );
+    let receiving = snapshot_transfer::ReceiverOptions {
+        dir: PathBuf::new(),
+        identity: identity(id),
+        compaction_records_max: 0,
+        limits: MvccLimits::SHIPPED,
+        fence: Fence::in_memory(Level::MAX),
+    };
+    let receiver = snapshot_transfer::SnapshotReceiver::new(receiving, Arc::clone(shared), Arc::clone(inbox));
     RaftPeerHandler::new(Arc::clone(inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false))
 }
 

@@ -20,5 +20,5 @@ mod payload;
 mod receive;
 mod send;
 
-pub use receive::{ReceivedSnapshot, SnapshotReceiver, checkpoint_name};
+pub use receive::{ReceivedSnapshot, ReceiverOptions, SnapshotReceiver, checkpoint_name};
 pub use send::SnapshotSender;

@@ -138,6 +138,12 @@ fn sync_dir(path: &Path) -> Result<(), StorageError> {
     fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(error::io_error(path))
 }
 
+#[derive(Clone, Copy)]
+pub(crate) struct EngineOptions {
+    pub(crate) limits: StorageLimits,
+    pub(crate) block_cache_bytes: u64,
+}
+
 /// The open store. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage(Engine);
@@ -167,10 +173,10 @@ impl Storage {
     pub(crate) fn bulk_load(
         path: &Path,
         make_filter: FilterFactory,
-        (limits, block_cache_bytes): (StorageLimits, u64),
+        options: EngineOptions,
         source: BulkLoad<'_>,
     ) -> Result<Self, StorageError> {
-        let engine = RunningEngine::start(path, make_filter, (limits, block_cache_bytes), false)?;
+        let engine = RunningEngine::start(path, make_filter, options, false)?;
         engine.load(source)?;
         Ok(Self(Engine::Fjall(Arc::new(engine))))
     }

@@ -43,15 +43,20 @@ pub struct ReceivedSnapshot {
 #[derive(Clone)]
 pub struct SnapshotReceiver(Arc<ReceiverInner>);
 
-struct ReceiverInner {
+/// Settings of the stores that are built from received snapshots.
+pub struct ReceiverOptions {
     /// The directory with the store in use.
-    dir: PathBuf,
-    identity: MemberIdentity,
+    pub dir: PathBuf,
+    pub identity: MemberIdentity,
     /// Records that a compaction removes between two pauses.
-    compaction_records_max: usize,
-    limits: MvccLimits,
+    pub compaction_records_max: usize,
+    pub limits: MvccLimits,
     /// Tells the format of a new store. The store of a joining member does not know the cluster's level yet.
-    fence: Fence,
+    pub fence: Fence,
+}
+
+struct ReceiverInner {
+    options: ReceiverOptions,
     shared: Arc<SharedStatus>,
     inbox: Arc<Inbox<RaftEvent>>,
     // A lock between the receiving connection's thread and the apply thread. It is held only briefly.
@@ -68,23 +73,8 @@ struct ReceiverState {
 }
 
 impl SnapshotReceiver {
-    pub fn new(
-        (dir, fence): (PathBuf, Fence),
-        identity: MemberIdentity,
-        (compaction_records_max, limits): (usize, MvccLimits),
-        shared: Arc<SharedStatus>,
-        inbox: Arc<Inbox<RaftEvent>>,
-    ) -> Self {
-        Self(Arc::new(ReceiverInner {
-            dir,
-            identity,
-            compaction_records_max,
-            limits,
-            fence,
-            shared,
-            inbox,
-            state: Mutex::default(),
-        }))
+    pub fn new(options: ReceiverOptions, shared: Arc<SharedStatus>, inbox: Arc<Inbox<RaftEvent>>) -> Self {
+        Self(Arc::new(ReceiverInner { options, shared, inbox, state: Mutex::default() }))
     }
 
     /// Takes the received snapshot at this index.
@@ -144,14 +134,15 @@ impl SnapshotReceiver {
             self.remove(unwanted);
         }
         let name = format!("store-{:x}", mark.index.get());
-        let path = self.0.dir.join(&name);
+        let path = self.0.options.dir.join(&name);
         self.clear(&name)?;
-        let options = MvccOptions::new(self.0.dir.join(checkpoint_name(&name)), self.0.compaction_records_max);
-        let has_value_files = self.0.fence.marked().require(Feature::ValueFiles).is_ok();
-        let options = MvccOptions { has_value_files, limits: self.0.limits, ..options };
-        let identity = self.0.identity.to_record();
+        let options =
+            MvccOptions::new(self.0.options.dir.join(checkpoint_name(&name)), self.0.options.compaction_records_max);
+        let has_value_files = self.0.options.fence.marked().require(Feature::ValueFiles).is_ok();
+        let options = MvccOptions { has_value_files, limits: self.0.options.limits, ..options };
+        let identity = self.0.options.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
-        let (dir, waiting) = (self.0.dir.as_path(), VecDeque::new());
+        let (dir, waiting) = (self.0.options.dir.as_path(), VecDeque::new());
         let mut records =
             RecordStream { dir, connection, waiting, count: 0, checksum: 0, store_bytes: 0, is_refused: false };
         let imported = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
@@ -195,11 +186,11 @@ impl SnapshotReceiver {
 
     /// Removes a store and its index checkpoint.
     fn clear(&self, name: &str) -> io::Result<()> {
-        let path = self.0.dir.join(name);
+        let path = self.0.options.dir.join(name);
         if path.exists() {
             fs::remove_dir_all(path)?;
         }
-        let checkpoint = self.0.dir.join(checkpoint_name(name));
+        let checkpoint = self.0.options.dir.join(checkpoint_name(name));
         if checkpoint.exists() {
             fs::remove_file(checkpoint)?;
         }
@@ -308,13 +299,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(5), 0)), Arc::new(Inbox::new()));
-        let receiver = SnapshotReceiver::new(
-            (dir.path().to_owned(), Fence::in_memory(Level::MAX)),
+        let receiving = ReceiverOptions {
+            dir: dir.path().to_owned(),
             identity,
-            (10, MvccLimits::SMALL),
-            shared,
-            inbox,
-        );
+            compaction_records_max: 10,
+            limits: MvccLimits::SMALL,
+            fence: Fence::in_memory(Level::MAX),
+        };
+        let receiver = SnapshotReceiver::new(receiving, shared, inbox);
         assert!(receiver.is_redundant(Index::new(5)) && !receiver.is_redundant(Index::new(6)));
         receiver.0.state.lock().received.push_back(snapshot(dir.path(), 10));
         assert!(receiver.is_redundant(Index::new(10)) && !receiver.is_redundant(Index::new(9)));
@@ -334,13 +326,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
         let shared = Arc::new(SharedStatus::new(Index::new(5), 0));
-        let receiver = SnapshotReceiver::new(
-            (dir.path().to_owned(), Fence::in_memory(Level::MAX)),
+        let receiving = ReceiverOptions {
+            dir: dir.path().to_owned(),
             identity,
-            (10, MvccLimits::SMALL),
-            Arc::clone(&shared),
-            Arc::new(Inbox::new()),
-        );
+            compaction_records_max: 10,
+            limits: MvccLimits::SMALL,
+            fence: Fence::in_memory(Level::MAX),
+        };
+        let receiver = SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::new(Inbox::new()));
         for index in 10..20 {
             receiver.0.state.lock().received.push_back(snapshot(dir.path(), index));
         }

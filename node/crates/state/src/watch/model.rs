@@ -173,7 +173,7 @@ struct WatchModel {
 }
 
 impl WatchModel {
-    fn new(seed: u64, (mvcc_limits, limits): (MvccLimits, WatchLimits)) -> Self {
+    fn new(seed: u64, mvcc_limits: MvccLimits, limits: WatchLimits) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let options = WatchOptions {
             recent_bytes_max: [0, 400, 5_000, 1 << 20][random.random_range(0..4)],
@@ -419,21 +419,21 @@ impl WatchModel {
 
 #[test]
 fn every_watcher_sees_exactly_its_part_of_the_history() {
-    let events = check(0..SEEDS, (MvccLimits::SMALL, WatchLimits::SMALL));
+    let events = check(0..SEEDS, MvccLimits::SMALL, WatchLimits::SMALL);
     assert!(events > 10_000, "only {events} events were looked at");
 }
 
 #[test]
 fn every_watcher_sees_exactly_its_part_of_the_history_with_the_shipped_limits() {
-    let events = check(SEEDS..SEEDS + SHIPPED_SEEDS, (MvccLimits::SHIPPED, WatchLimits::SHIPPED));
+    let events = check(SEEDS..SEEDS + SHIPPED_SEEDS, MvccLimits::SHIPPED, WatchLimits::SHIPPED);
     assert!(events > 1_000, "only {events} events were looked at");
 }
 
 /// Returns the number of events that the watchers got.
-fn check(seeds: Range<u64>, limits: (MvccLimits, WatchLimits)) -> usize {
+fn check(seeds: Range<u64>, mvcc_limits: MvccLimits, limits: WatchLimits) -> usize {
     let mut events = 0;
     for seed in kuorum_base::seed::range(seeds) {
-        let mut world = WatchModel::new(seed, limits);
+        let mut world = WatchModel::new(seed, mvcc_limits, limits);
         for _ in 0..STEPS {
             world.step();
         }

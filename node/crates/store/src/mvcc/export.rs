@@ -11,7 +11,7 @@ use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, record, startup};
 use crate::storage::values::has_pointer;
-use crate::storage::{BulkLoad, Keyspace, Record, Storage, StorageError, StorageView};
+use crate::storage::{BulkLoad, EngineOptions, Keyspace, Record, Storage, StorageError, StorageView};
 
 /// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
 /// Drop or consume it soon: its view keeps all tables that are replaced meanwhile.
@@ -79,8 +79,8 @@ pub fn import(
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let floor = CompactionFloor::new();
     let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
-    let storage =
-        Storage::bulk_load(path, floor.filters(), (options.storage_limits, options.block_cache_bytes), source)?;
+    let engine = EngineOptions { limits: options.storage_limits, block_cache_bytes: options.block_cache_bytes };
+    let storage = Storage::bulk_load(path, floor.filters(), engine, source)?;
     let mut batch = storage.batch();
     batch.put(Keyspace::Sys, local_record.0, local_record.1);
     batch.commit()?;
@@ -179,7 +179,7 @@ mod tests {
             let refused = Storage::bulk_load(
                 &path,
                 CompactionFloor::new().filters(),
-                (StorageLimits::SMALL, 1 << 20),
+                EngineOptions { limits: StorageLimits::SMALL, block_cache_bytes: 1 << 20 },
                 BulkLoad { next: &mut next, head_bytes: None },
             );
             assert!(matches!(refused.err(), Some(StorageError::CorruptRecord { .. })), "{number}");

@@ -116,14 +116,16 @@ impl Model {
 
 struct TestStore {
     dir: TempDir,
-    limits: (MvccLimits, StorageLimits),
+    limits: MvccLimits,
+    storage_limits: StorageLimits,
     open: Option<(Store, StoreWriter)>,
     applied: LastApplied,
 }
 
 impl TestStore {
-    fn new(limits: (MvccLimits, StorageLimits)) -> Self {
-        let mut subject = Self { dir: TempDir::new().unwrap(), limits, open: None, applied: LastApplied::default() };
+    fn new(limits: MvccLimits, storage_limits: StorageLimits) -> Self {
+        let mut subject =
+            Self { dir: TempDir::new().unwrap(), limits, storage_limits, open: None, applied: LastApplied::default() };
         subject.reopen();
         subject
     }
@@ -131,7 +133,7 @@ impl TestStore {
     fn reopen(&mut self) {
         self.open = None;
         let floor = CompactionFloor::new();
-        let (limits, storage_limits) = self.limits;
+        let Self { limits, storage_limits, .. } = *self;
         let storage = Storage::open_with(&self.dir.path().join("store"), floor.filters(), storage_limits).unwrap();
         let options = MvccOptions { limits, ..MvccOptions::new(self.dir.path().join("index"), 2) };
         let (store, mut writer, applied) = super::open(storage, floor, options).unwrap();
@@ -351,20 +353,20 @@ fn fixed_bytes(subject: &TestStore) -> u64 {
 
 #[test]
 fn random_histories_match_the_model() {
-    check(0..6, (MvccLimits::SMALL, StorageLimits::SMALL));
+    check(0..6, MvccLimits::SMALL, StorageLimits::SMALL);
 }
 
 #[test]
 fn random_histories_match_the_model_with_the_shipped_limits() {
-    check(6..8, (MvccLimits::SHIPPED, StorageLimits::SHIPPED));
+    check(6..8, MvccLimits::SHIPPED, StorageLimits::SHIPPED);
 }
 
-fn check(seeds: Range<u64>, limits: (MvccLimits, StorageLimits)) {
+fn check(seeds: Range<u64>, limits: MvccLimits, storage_limits: StorageLimits) {
     for (round, seed) in (0_i64..).zip(kuorum_base::seed::range(seeds)) {
         println!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let mut model = Model { revision: 1, compacted: -1, ..Model::default() };
-        let mut subject = TestStore::new(limits);
+        let mut subject = TestStore::new(limits, storage_limits);
         for _ in 0..STEPS {
             step(&mut random, &mut model, &mut subject);
             // The conversion begins later with each seed.

@@ -33,12 +33,12 @@ use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
 use super::trees::{KEYSPACES_DIR, Trees, UNUSED_KEY};
-use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueFiles};
+use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueDirOptions, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
-    BLOCK_CACHE_BYTES, BulkLoad, FilterFactory, Keyspace, StorageLimits, corruption, foreign, has_entries, journal,
-    sync_dir,
+    BLOCK_CACHE_BYTES, BulkLoad, EngineOptions, FilterFactory, Keyspace, StorageLimits, corruption, foreign,
+    has_entries, journal, sync_dir,
 };
 
 /// Value files get the file descriptors of the store divided by this, and tables the rest.
@@ -88,24 +88,25 @@ impl Deref for RunningEngine {
 
 impl RunningEngine {
     pub(super) fn open(path: &Path, make_filter: FilterFactory, limits: StorageLimits) -> Result<Self, StorageError> {
+        let options = EngineOptions { limits, block_cache_bytes: BLOCK_CACHE_BYTES };
         if !has_entries(path).map_err(io_error(path))? {
-            Self::create(path, &make_filter, limits)?;
+            Self::create(path, &make_filter, options)?;
         }
         foreign::refuse(path)?;
         tables::with_deferred_deletes(path, || {
             corruption::check_before_open(path)?;
             let has_records = journal::check(path)?;
-            Self::start(path, make_filter, (limits, BLOCK_CACHE_BYTES), has_records)
+            Self::start(path, make_filter, options, has_records)
         })
     }
 
     /// Creates the store under a temporary name, since fjall can't reopen a store that a crash left half created.
-    fn create(path: &Path, make_filter: &FilterFactory, limits: StorageLimits) -> Result<(), StorageError> {
+    fn create(path: &Path, make_filter: &FilterFactory, options: EngineOptions) -> Result<(), StorageError> {
         let temporary = path.with_extension("new");
         if has_entries(&temporary).map_err(io_error(path))? {
             fs::remove_dir_all(&temporary).map_err(io_error(path))?;
         }
-        drop(Self::start(&temporary, Arc::clone(make_filter), (limits, BLOCK_CACHE_BYTES), false)?);
+        drop(Self::start(&temporary, Arc::clone(make_filter), options, false)?);
         fs::rename(&temporary, path).map_err(io_error(path))?;
         path.parent().map_or(Ok(()), sync_dir)
     }
@@ -114,7 +115,7 @@ impl RunningEngine {
     pub(super) fn start(
         path: &Path,
         make_filter: FilterFactory,
-        (limits, cache_bytes): (StorageLimits, u64),
+        EngineOptions { limits, block_cache_bytes }: EngineOptions,
         has_records: bool,
     ) -> Result<Self, StorageError> {
         let (write_back, rev_floor) = (WriteBack::start(path), RevFloor::default());
@@ -122,7 +123,7 @@ impl RunningEngine {
         let hooks = filters::hooks(filters.clone(), write_back.pacer());
         let files_max = FileLimits::of_this_process().tables;
         let value_files_max = files_max / VALUE_FILES_DIVISOR;
-        let trees = Trees::open(path, hooks, cache_bytes, files_max - value_files_max)
+        let trees = Trees::open(path, hooks, block_cache_bytes, files_max - value_files_max)
             .map_err(|source| StorageError::Open { path: path.to_owned(), source: Box::new(source) })?;
         // fjall does not sync the names of the keyspaces that it creates.
         sync_dir(&path.join(KEYSPACES_DIR))?;
@@ -134,7 +135,7 @@ impl RunningEngine {
         let (values, value_files, appender) = ValueDir::open(
             path,
             trees.seqno(Keyspace::Kv),
-            (limits, value_files_max),
+            ValueDirOptions { limits, files_max: value_files_max },
             Arc::clone(&trees.saw_corruption),
         )?;
         let sources = trees.with_state(|trees| Sources { active: Arc::default(), frozen: None, trees, value_files });

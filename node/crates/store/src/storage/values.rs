@@ -136,13 +136,20 @@ impl Pointer {
     }
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct ValueDirOptions {
+    pub(super) limits: StorageLimits,
+    /// Value files that may be open at a time.
+    pub(super) files_max: usize,
+}
+
 impl ValueDir {
     /// Opens the value files of a store, which may have none. Deletes those that a crash has left behind. `seqno` is
     /// the highest sequence number in `kv`.
     pub(super) fn open(
         store: &Path,
         seqno: u64,
-        (limits, files_max): (StorageLimits, usize),
+        ValueDirOptions { limits, files_max }: ValueDirOptions,
         saw_corruption: Arc<AtomicBool>,
     ) -> Result<(Arc<Self>, ValueFiles, Appender), StorageError> {
         let path = store.join(VALUES_DIR);

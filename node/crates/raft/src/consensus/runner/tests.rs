@@ -91,13 +91,14 @@ impl TestNode {
             slow_after: Duration::MAX,
         });
         let identity = MemberIdentity { cluster_id, member_id };
-        let snapshots = snapshot_transfer::SnapshotReceiver::new(
-            (PathBuf::new(), Fence::in_memory(Level::MAX)),
+        let receiving = snapshot_transfer::ReceiverOptions {
+            dir: PathBuf::new(),
             identity,
-            (0, MvccLimits::SMALL),
-            Arc::clone(&shared),
-            Arc::clone(&inbox),
-        );
+            compaction_records_max: 0,
+            limits: MvccLimits::SMALL,
+            fence: Fence::in_memory(Level::MAX),
+        };
+        let snapshots = snapshot_transfer::SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::clone(&inbox));
         let handler =
             Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|| false)));
         let peers = Peers::new(identity, crate::transport::LocalMember::for_tests(0, Vec::new()), members, handler);

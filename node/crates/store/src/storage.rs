@@ -24,6 +24,7 @@ pub mod memory;
 mod merging;
 mod rewriting;
 mod space;
+mod table_contents;
 mod tables;
 #[cfg(test)]
 pub mod tests;

@@ -13,7 +13,8 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
-use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR};
+use super::table_contents;
+use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The file that fjall locks while the store is open.
 const LOCK: &str = "lock";
@@ -33,7 +34,7 @@ const BLOCK_HEADER_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
 const CHECKSUM_MISMATCH: &str = "checksum mismatch";
 
-/// Checks that no other process has the store open, and verifies the manifests.
+/// Checks that no other process has the store open, and verifies the manifests and the ends of their tables.
 ///
 /// # Errors
 /// `CorruptFile`, with the file and the offset.
@@ -71,7 +72,11 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
     super::sync_dir(keyspace)?;
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     match fs::read(&manifest) {
-        Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => Ok(()),
+        Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => {
+            let ids =
+                table_contents::listed_tables(&bytes).ok_or_else(|| corrupt_file(&manifest, 0, "it is malformed"))?;
+            ids.iter().try_for_each(|id| table_contents::check(&keyspace.join(TABLES_DIR).join(id.to_string())))
+        }
         Ok(_) => Err(corrupt_file(&manifest, 0, CHECKSUM_MISMATCH)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(corrupt_file(&path, 0, "it names a missing manifest")),
         Err(error) => Err(io_error(&manifest)(error)),
@@ -233,6 +238,41 @@ mod tests {
             }
         }
         assert!(refused > FLIPS / 4, "{refused} of {FLIPS} were found");
+    }
+
+    #[test]
+    fn a_table_with_a_bad_end_is_named_unless_it_is_unfinished() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("store");
+        fill(&path);
+        let unfinished = path.join("keyspaces/1/tables/999999");
+        fs::write(&unfinished, "torn").unwrap();
+        read_all(&path).unwrap();
+        assert!(!unfinished.exists());
+        let keyspace = path.join("keyspaces/1");
+        let manifest = fs::read(keyspace.join(format!("v{}", manifest_number(&keyspace).unwrap()))).unwrap();
+        let table = keyspace.join(format!("tables/{}", table_contents::listed_tables(&manifest).unwrap()[0]));
+        let original = fs::read(&table).unwrap();
+        let assert_named = |damage: &str| match read_all(&path) {
+            Err(StorageError::CorruptFile { path, .. }) if path == table => {}
+            other => panic!("{damage}: {other:?}"),
+        };
+        for length in [0, 20, original.len() / 2, original.len() - 1] {
+            fs::write(&table, &original[..length]).unwrap();
+            assert_named(&format!("cut to {length}"));
+        }
+        fs::remove_file(&table).unwrap();
+        assert_named("deleted");
+        let contents = original.windows(4).rposition(|magic| magic == b"TOC!").unwrap();
+        for at in contents..original.len() - 8 {
+            let mut bytes = original.clone();
+            bytes[at] ^= 0x80;
+            fs::write(&table, bytes).unwrap();
+            assert_named(&format!("flipped at {at}"));
+        }
+        // Nothing reads the last eight bytes.
+        fs::write(&table, [&original[..original.len() - 8], &[0xff; 8]].concat()).unwrap();
+        read_all(&path).unwrap();
     }
 
     #[test]

@@ -34,7 +34,6 @@ mod monitoring;
 mod plugins;
 mod raft;
 mod rebuild;
-pub(crate) mod recovery;
 mod restore;
 pub(crate) mod salvage;
 mod second_cluster;
@@ -67,6 +66,7 @@ use tokio::sync::Notify;
 
 use data_dir::DataDir;
 use handles::SharedHandles;
+pub(crate) use kuorum_lifecycle::recovery;
 pub(crate) use rebuild::rebuild;
 pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, open_snapshot, store_alone};
 use takeover::follow;

@@ -19,7 +19,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
 
 /// Opens the WAL that continues a store. `mark` is the Raft snapshot that the store was made from, if any.
-pub(crate) fn open_wal(
+pub fn open_wal(
     disk: &Arc<dyn Disk>,
     options: LogOptions,
     mark: Option<&SnapshotMark>,
@@ -34,7 +34,7 @@ pub(crate) fn open_wal(
 }
 
 /// Writes the first entries of a new cluster, which add the founding members.
-pub(crate) fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
+pub fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
     let entries = bootstrap_entries(founders);
     let hard_state = HardState { term: BOOTSTRAP_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
     log.append(&entries, Some(&hard_state), true)?;
@@ -43,7 +43,7 @@ pub(crate) fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<L
 
 /// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would be
 /// accepted next to any WAL.
-pub(crate) fn bootstrap_store(
+pub fn bootstrap_store(
     (store, writer): (&Store, &mut StoreWriter),
     identity: MemberIdentity,
     founders: Vec<Member>,
@@ -59,7 +59,7 @@ pub(crate) fn bootstrap_store(
     Ok(members)
 }
 
-pub(crate) fn members(store: &Store) -> Result<Members> {
+pub fn members(store: &Store) -> Result<Members> {
     let level = Level::of_store(store)?;
     let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
@@ -72,7 +72,7 @@ pub(crate) fn members(store: &Store) -> Result<Members> {
 }
 
 /// Makes an applier with the store's state, for a process that applies entries without serving. Also returns its members.
-pub(super) fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Result<(Applier, Members)> {
+pub fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Result<(Applier, Members)> {
     let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
     let (auth, members) = (Auth::default(), members(store)?);
     apply::recover(store, &leases, &alarms, &registry)?;
@@ -84,6 +84,6 @@ pub(super) fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) 
 ///
 /// # Errors
 /// If the WAL and the store contradict each other.
-pub(crate) fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver, String> {
+pub fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver, String> {
     RaftDriver::new(MemoryLog::recovered(recovered, members, options.applied), options)
 }

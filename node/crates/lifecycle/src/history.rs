@@ -1,0 +1,89 @@
+//! Tells histories apart. A history is all that follows from one founding or one restore.
+//!
+//! etcd's ids derive from the flags, so two foundings with the same flags have the same ids. But each member draws a random id
+//! for its data directory, and publishes it through Raft before it serves. These ids are the identity of the history: no other
+//! founding has any of them. Every release replicates them, so this needs no feature level.
+//!
+//! Members of one history can still differ, as after a rollback of machines. So the identity never justifies a deletion.
+
+use kuorum_state::cluster::{ClusterId, MemberId, Members};
+use serde::{Deserialize, Serialize};
+
+/// How many directories a history remembers. The oldest half stays, and the rest is the newest.
+const DIRECTORIES_MAX: usize = 64;
+
+/// The part of its history that one member knows.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct History {
+    pub cluster: ClusterId,
+    /// The data directories that have served, oldest first. Empty until the cluster has had a quorum.
+    pub directories: Vec<DirectoryId>,
+    pub removed: Vec<MemberId>,
+    /// The removed members that `--force-new-cluster` has dropped. They may have writes that the others lack.
+    pub forced_out: Vec<MemberId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DirectoryId {
+    pub member: MemberId,
+    pub random: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Relation {
+    Same,
+    Other,
+    /// One side has not served yet, or runs a build that does not tell its history.
+    Unknown,
+}
+
+impl History {
+    pub fn new(cluster: ClusterId) -> Self {
+        Self { cluster, directories: Vec::new(), removed: Vec::new(), forced_out: Vec::new() }
+    }
+
+    /// Adds what the replicated member list says.
+    pub fn observe(&mut self, members: &Members) {
+        let started = members.list().into_iter().filter(|member| member.data_dir != 0);
+        started.for_each(|member| self.remember(DirectoryId { member: member.id, random: member.data_dir }));
+        self.removed = members.removed();
+    }
+
+    /// Adds what another member knows of the same history, from before this member's time.
+    pub fn inherit(&mut self, other: &Self) {
+        if self.relation(other) != Relation::Same {
+            return;
+        }
+        for directory in &other.directories {
+            if self.removed.contains(&directory.member) && self.directories.len() < DIRECTORIES_MAX / 2 {
+                self.remember(*directory);
+            }
+        }
+        for id in &other.forced_out {
+            if self.removed.contains(id) && !self.forced_out.contains(id) {
+                self.forced_out.push(*id);
+            }
+        }
+    }
+
+    pub fn relation(&self, other: &Self) -> Relation {
+        if self.cluster != other.cluster {
+            return Relation::Other;
+        }
+        if self.directories.iter().any(|own| other.directories.contains(own)) {
+            return Relation::Same;
+        }
+        let has_twin = |own: &DirectoryId| other.directories.iter().any(|theirs| theirs.member == own.member);
+        if self.directories.iter().any(has_twin) { Relation::Other } else { Relation::Unknown }
+    }
+
+    fn remember(&mut self, directory: DirectoryId) {
+        if self.directories.contains(&directory) {
+            return;
+        }
+        if self.directories.len() >= DIRECTORIES_MAX {
+            self.directories.remove(DIRECTORIES_MAX / 2);
+        }
+        self.directories.push(directory);
+    }
+}

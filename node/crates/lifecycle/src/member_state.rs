@@ -1,0 +1,99 @@
+//! The state that a member tells its peers and `kuorum status`, also while it can't serve.
+
+use std::sync::Arc;
+
+use kuorum_state::cluster::{Member, MemberId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::history::History;
+
+/// The route on the peer URLs that answers with a [`MemberState`] as JSON. Later builds may add fields.
+pub const ROUTE: &str = "/kuorum/member-state";
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MemberState {
+    pub name: String,
+    pub phase: Phase,
+    /// `None` without data that opens.
+    pub data: Option<DataSummary>,
+    /// Why the member waits, or is in conflict with a peer.
+    pub obstacle: Option<Obstacle>,
+    pub set_aside: Vec<SetAsideCopy>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// It opens or restores its data.
+    #[default]
+    Starting,
+    /// It waits without data.
+    NoData,
+    /// It waits with data that is corrupt or unreadable.
+    Corrupt,
+    /// It waits with intact data that its peers do not accept.
+    Excluded,
+    /// It takes part in Raft, and knows no leader.
+    NoLeader,
+    Running,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DataSummary {
+    pub member: MemberId,
+    pub history: History,
+    pub members: Vec<Member>,
+    /// The term and the index of the last entry in the Raft log. The best survivor has the highest pair.
+    pub last_term: u64,
+    pub last_index: u64,
+    /// The store's revision. The Raft log may have later writes.
+    pub revision: i64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Obstacle {
+    pub reason: String,
+    pub remedy: String,
+}
+
+/// Former data of this member, which a rebuild has kept.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetAsideCopy {
+    /// A data directory for `kuorum snapshot salvage`.
+    pub path: String,
+    /// Why the member was rebuilt.
+    pub reason: String,
+    /// `None` until the copy has been read.
+    pub revision: Option<i64>,
+    pub coverage: Coverage,
+}
+
+/// Whether the cluster has all that a copy holds.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Coverage {
+    /// The copy is compared once the member has caught up.
+    Pending,
+    /// The cluster has all that can be read of the copy.
+    Complete,
+    /// The copy has writes that the cluster lacks. The text counts them, and names no key.
+    Lacking(String),
+    /// The text says why the comparison proves nothing, such as a compaction.
+    Unproved(String),
+}
+
+/// The published state. Cheap to clone.
+// A lock, since the threads that start and supervise the member write, and every listener reads. It is held only for a copy.
+#[derive(Clone, Default)]
+pub struct SharedMemberState(Arc<Mutex<MemberState>>);
+
+impl SharedMemberState {
+    pub fn get(&self) -> MemberState {
+        self.0.lock().clone()
+    }
+
+    pub fn update(&self, change: impl FnOnce(&mut MemberState)) {
+        change(&mut self.0.lock());
+    }
+}

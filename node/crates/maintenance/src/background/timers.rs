@@ -409,7 +409,7 @@ mod tests {
             committed: Index::new(9),
             is_leader: true,
             is_settled,
-            is_only_member: false,
+            ..DriverStatus::default()
         };
         let (id, leases) = (LeaseId(7), Leases::with_checkpoints(2, 60_000));
         leases.grant(id, 25).unwrap();

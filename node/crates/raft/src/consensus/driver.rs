@@ -180,6 +180,9 @@ pub struct DriverStatus {
     pub leader: Option<MemberId>,
     pub term: Term,
     pub committed: Index,
+    /// The term and the index of the last entry in the log.
+    pub last_term: Term,
+    pub last_index: Index,
     pub is_leader: bool,
     /// This member leads, and has applied everything that earlier leaders committed.
     pub is_settled: bool,
@@ -385,6 +388,8 @@ impl RaftDriver {
             leader: self.leader(),
             term: self.term(),
             committed: Index::new(raft.raft_log.committed),
+            last_term: Term::new(raft.raft_log.last_term()),
+            last_index: Index::new(raft.raft_log.last_index()),
             is_leader,
             is_settled,
             is_only_member: is_settled

@@ -25,6 +25,8 @@ pub struct SharedStatus {
     term: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
+    last_term: AtomicU64,
+    last_index: AtomicU64,
     is_leader: AtomicBool,
     is_settled: AtomicBool,
     is_only_member: AtomicBool,
@@ -52,6 +54,8 @@ impl SharedStatus {
         let old_leader = self.leader.swap(leader, Ordering::AcqRel);
         let old_term = self.term.swap(status.term.get(), Ordering::AcqRel);
         self.committed.store(status.committed.get(), Ordering::Release);
+        self.last_index.store(status.last_index.get(), Ordering::Release);
+        self.last_term.store(status.last_term.get(), Ordering::Release);
         self.is_leader.store(status.is_leader, Ordering::Release);
         self.is_settled.store(status.is_settled, Ordering::Release);
         self.is_only_member.store(status.is_only_member, Ordering::Release);
@@ -110,6 +114,9 @@ pub struct RaftStatus {
     pub term: Term,
     pub committed: Index,
     pub applied: Index,
+    /// The term and the index of the last entry in the log. Both are 0 until the raft thread has run.
+    pub last_term: Term,
+    pub last_index: Index,
     pub is_leader: bool,
     /// This member leads, and has applied everything that earlier leaders committed.
     pub is_settled: bool,
@@ -257,6 +264,8 @@ impl RaftHandle {
             // The raft thread publishes the commit index at the end of its round. The apply thread may be ahead by then.
             committed: Index::new(self.shared.committed.load(Ordering::Acquire)).max(applied),
             applied,
+            last_term: Term::new(self.shared.last_term.load(Ordering::Acquire)),
+            last_index: Index::new(self.shared.last_index.load(Ordering::Acquire)),
             is_leader: self.shared.is_leader.load(Ordering::Acquire),
             is_settled: self.shared.is_settled.load(Ordering::Acquire),
             leader_changes: self.shared.leader_changes.load(Ordering::Relaxed),

@@ -283,6 +283,8 @@ fn a_sole_voter_commits_persisted_entries() {
         leader: Some(MemberId(ME)),
         term: Term::new(2),
         committed: Index::new(1),
+        last_term: Term::new(2),
+        last_index: Index::new(1),
         is_leader: true,
         is_settled: true,
         is_only_member: true,

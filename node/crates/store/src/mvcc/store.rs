@@ -422,6 +422,12 @@ impl Store {
         self.0.storage.persist()
     }
 
+    /// The last applied entry and the revision after it, from one batch.
+    pub fn applied_revision(&self) -> Result<(Index, Revision), StorageError> {
+        let state = StoreState::or_empty(self.sys_get(STATE_RECORD)?);
+        Ok((state.applied.index, state.revision))
+    }
+
     /// The last entry that a crash would not take from the store.
     pub fn durable_index(&self) -> Result<Index, StorageError> {
         Ok(StoreState::or_empty(self.0.storage.get_durable(STATE_RECORD)?).applied.index)

@@ -59,6 +59,7 @@ use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
+use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
 use tokio::runtime::{Builder, Runtime};
@@ -91,6 +92,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let plugins = plugins::PluginSettings::read(&config.plugins)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls).map_err(anyhow::Error::msg)?;
+    let member_state = SharedMemberState::new(config);
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
@@ -113,7 +115,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let (listeners, (location, data)) = match listeners {
         Some(listeners) => {
             let opened = if options.auto_join {
-                auto_join::open(config, mvcc_limits, &listeners)
+                auto_join::open(config, mvcc_limits, &listeners, &member_state)
             } else {
                 corruption::open(config, mvcc_limits)
             }?;
@@ -126,7 +128,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &location.config;
     let data_dir_id = data.id;
     start_metrics(config, &data);
-    let handles = SharedHandles::new(config, &data, (security, logins), started);
+    let handles = SharedHandles::new(config, &data, (security, logins), member_state, started);
     let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;

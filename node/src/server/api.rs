@@ -70,6 +70,7 @@ pub(super) fn node(
         backup_recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
         activity: service::activity::Activity::default(),
         monitor,
+        member_state: handles.member_state.clone(),
         repair: handles.repair.clone(),
         forced_out: known_peers::forced_out(&handles.member_dir, &handles.state.members),
         departure: service::cluster::auto_join::Departure::default(),

@@ -20,6 +20,7 @@ use kuorum_api::rpc::BoundListeners;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
 use kuorum_config::Config;
+use kuorum_lifecycle::member_state::{Phase, SharedMemberState};
 use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
@@ -43,14 +44,21 @@ const LOG_PAUSE: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens the data directory. If that has no usable data, this first waits for a place in a cluster.
-pub(super) fn open(config: &Config, limits: MvccLimits, listeners: &BoundListeners) -> Result<(DataLocation, DataDir)> {
+pub(super) fn open(
+    config: &Config,
+    limits: MvccLimits,
+    listeners: &BoundListeners,
+    state: &SharedMemberState,
+) -> Result<(DataLocation, DataDir)> {
     if config.cluster.force_new {
         return corruption::open(config, limits);
     }
     rebuild::finish(config)?;
     // Opening the directory reports what can't be read.
     if !has_data(config).unwrap_or(true) {
-        bootstrap(config, listeners)?;
+        state.update(|state| state.phase = Phase::NoData);
+        bootstrap(config, listeners, state)?;
+        state.update(|state| state.phase = Phase::Starting);
     }
     let removed = |old: MemberIdentity| (format!("member {} was removed", old.member_id), Some(old.cluster_id));
     let opened = corruption::open_once(config, limits);
@@ -66,16 +74,19 @@ pub(super) fn open(config: &Config, limits: MvccLimits, listeners: &BoundListene
             None => return opened,
         },
     };
+    let phase = if opened.as_ref().is_err_and(corruption::needs_rebuild) { Phase::Corrupt } else { Phase::Excluded };
+    state.update(|state| state.phase = phase);
     drop(opened);
     warn!(
         "auto-join: the data is of no more use; it is deleted once a quorum has added this member anew",
         reason = reason
     );
     listeners
-        .while_unavailable((&|| "its data is corrupt, or it was removed".to_owned(), &drop), || {
+        .while_unavailable(state, (&|| "its data is corrupt, or it was removed".to_owned(), &drop), || {
             rejoin(config, cluster)
         })?
         .context(reason)?;
+    state.update(|state| state.phase = Phase::Starting);
     corruption::open_once(config, limits)
 }
 
@@ -89,7 +100,7 @@ fn has_data(config: &Config) -> Result<bool> {
 }
 
 /// Returns when this member has joined, or may found the cluster.
-fn bootstrap(config: &Config, listeners: &BoundListeners) -> Result<()> {
+fn bootstrap(config: &Config, listeners: &BoundListeners, state: &SharedMemberState) -> Result<()> {
     data_dir::check_can_bootstrap(config)?;
     let member_dir = config.member.data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
@@ -102,7 +113,7 @@ fn bootstrap(config: &Config, listeners: &BoundListeners) -> Result<()> {
             );
         }
         let answer = || "it has no data either, and --initial-cluster-state=existing forbids a new cluster".to_owned();
-        return listeners.while_unavailable((&answer, &drop), || rejoin(config, None))?;
+        return listeners.while_unavailable(state, (&answer, &drop), || rejoin(config, None))?;
     }
     let (nonce, has_agreed) = (rand::random(), AtomicBool::new(member_dir.join(AGREEMENT).exists()));
     let answer = || WaitingFounder::answer(config, nonce, has_agreed.load(Ordering::Acquire));
@@ -115,7 +126,7 @@ fn bootstrap(config: &Config, listeners: &BoundListeners) -> Result<()> {
             format!("a member of a cluster calls from {}: name it in --initial-cluster, or stop it. ", from.ip()),
         )
     };
-    listeners.while_unavailable((&answer, &on_raft), || {
+    listeners.while_unavailable(state, (&answer, &on_raft), || {
         let (mut bootstrap, mut log) = (Bootstrap::new(has_agreed.load(Ordering::Acquire)), WaitLog::default());
         loop {
             let poll = Poll::run(config)?;

@@ -10,6 +10,7 @@ use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::memory::memory_bytes;
 use kuorum_config::{Config, LimitConfig};
+use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_state::admission::{Admitter, RequestLimits, space};
@@ -56,6 +57,7 @@ pub(super) struct SharedHandles {
     /// The memory budget for buffered responses.
     pub(super) budget: Budget,
     pub(super) repair: Repair,
+    pub(super) member_state: SharedMemberState,
 }
 
 pub(super) struct ReplicatedState {
@@ -87,6 +89,7 @@ impl SharedHandles {
         config: &Config,
         data: &DataDir,
         (tls, logins): (MemberTls, TokenProvider),
+        member_state: SharedMemberState,
         started: Instant,
     ) -> anyhow::Result<Self> {
         let state = ReplicatedState::new(config, data, logins);
@@ -117,6 +120,7 @@ impl SharedHandles {
             backups: backup::BackupHandle::new(started),
             budget: Budget::new(client_buffer_bytes_max(&config.limits)),
             repair: Repair::default(),
+            member_state,
         })
     }
 }

@@ -57,6 +57,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
+use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
@@ -113,6 +114,8 @@ pub struct Node {
     pub backup_recipients: String,
     pub activity: activity::Activity,
     pub monitor: monitor::Monitor,
+    /// The state that the start has published. Its phase and figures may be out of date.
+    pub member_state: SharedMemberState,
     pub repair: repair::Repair,
     /// The members that --force-new-cluster has dropped on this one.
     pub forced_out: Vec<kuorum_state::cluster::MemberId>,

@@ -1,7 +1,9 @@
 //! The state that a member tells its peers and `kuorum status`, also while it can't serve.
 
+use std::path::{self, Path};
 use std::sync::Arc;
 
+use kuorum_config::Config;
 use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -20,12 +22,21 @@ pub struct MemberState {
     /// Why the member waits, or is in conflict with a peer.
     pub obstacle: Option<Obstacle>,
     pub set_aside: Vec<SetAsideCopy>,
+    /// The absolute path of the data directory, and that of `--wal-dir` if it lies outside.
+    #[serde(default)]
+    pub paths: Vec<String>,
+}
+
+impl MemberState {
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("numbers and texts are always JSON")
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It opens or restores its data.
+    /// It opens or restores its data, or catches up before it serves.
     #[default]
     Starting,
     /// It waits without data.
@@ -36,6 +47,7 @@ pub enum Phase {
     Excluded,
     /// It takes part in Raft, and knows no leader.
     NoLeader,
+    /// A leader has just confirmed its quorum.
     Running,
 }
 
@@ -53,6 +65,7 @@ pub struct DataSummary {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Obstacle {
+    /// It may quote keys only in the phase [`Phase::Corrupt`].
     pub reason: String,
     pub remedy: String,
 }
@@ -89,6 +102,14 @@ pub enum Coverage {
 pub struct SharedMemberState(Arc<Mutex<MemberState>>);
 
 impl SharedMemberState {
+    pub fn new(config: &Config) -> Self {
+        let (data_dir, wal_dir) = (config.member.data_dir.as_path(), config.member.wal_dir());
+        let text = |dir: &Path| path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
+        let outside = Some(wal_dir.as_path()).filter(|dir| !dir.starts_with(data_dir));
+        let paths = std::iter::once(data_dir).chain(outside).map(text).collect();
+        Self(Arc::new(Mutex::new(MemberState { name: config.member.name.clone(), paths, ..MemberState::default() })))
+    }
+
     pub fn get(&self) -> MemberState {
         self.0.lock().clone()
     }

@@ -94,6 +94,7 @@ async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse)
         member: String::new(),
         text: format!("{url} has the same cluster ID, but other members and another leader: both sides take writes"),
         advice: "save a snapshot of each side, then stop the side that was started with --force-new-cluster".to_owned(),
+        steps: Vec::new(),
     })
 }
 
@@ -117,7 +118,7 @@ fn without_login(text: String) -> ClusterStatusResponse {
     let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, and check the \
         network and the disks; the metric kuorum_problem names the cause, and root's client certificate needs no login";
     let (severity, code) = (Severity::Critical.into(), "no-quorum".to_owned());
-    let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned() };
+    let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned(), steps: Vec::new() };
     ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }
 }
 

@@ -1,4 +1,4 @@
-//! Endpoints on peer URLs that members call on each other: KV hashes, as in etcd, and member replacement.
+//! Endpoints on peer URLs that members call on each other: KV hashes, as in etcd, the member's state, and member replacement.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use axum::middleware;
 use axum::routing::{any, post};
+use kuorum_lifecycle::member_state;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::BadRevision;
@@ -43,9 +44,13 @@ pub struct ReplaceRequest {
 }
 
 pub(super) fn routes() -> Router<Arc<Node>> {
-    let reads =
-        Router::new().route(HASH_KV, any(hash_kv)).route(REMOVED, any(removed)).layer(middleware::from_fn(only_get));
-    reads.route(REPLACE, post(replace))
+    let reads = Router::new().route(HASH_KV, any(hash_kv)).route(REMOVED, any(removed));
+    reads.route(member_state::ROUTE, any(state)).layer(middleware::from_fn(only_get)).route(REPLACE, post(replace))
+}
+
+/// Answers a caller of any cluster, since it may ask to tell histories apart.
+async fn state(State(node): State<Arc<Node>>) -> Response<Body> {
+    typed(JSON, service::monitor::own_state::confirmed(&node).await.to_json())
 }
 
 #[derive(Deserialize)]

@@ -1,4 +1,4 @@
-//! Answers on the peer URLs of a member that has no data yet.
+//! Answers on the peer URLs of a member that waits.
 
 use std::convert::Infallible;
 use std::io;
@@ -6,11 +6,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Response, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_base::budget::Budget;
+use kuorum_lifecycle::member_state::{self, MemberState, SharedMemberState};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -27,11 +30,17 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 type Handlers<'a> = (&'a (dyn Fn() -> String + Sync), &'a (dyn Fn(SocketAddr) + Sync));
 
 impl BoundListeners {
-    /// Runs `work`. Meanwhile each HTTP request to a peer URL gets the status 503, and Raft connections are closed.
+    /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets the
+    /// status 503, and Raft connections are closed.
     ///
     /// # Errors
     /// If the OS can't start a thread.
-    pub fn while_unavailable<T>(&self, handlers: Handlers<'_>, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub fn while_unavailable<T>(
+        &self,
+        state: &SharedMemberState,
+        handlers: Handlers<'_>,
+        work: impl FnOnce() -> T,
+    ) -> io::Result<T> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serve = move || {
             let peers = self.listeners.iter().filter(|(_, endpoint)| endpoint.role == ListenerRole::Peer);
@@ -41,7 +50,7 @@ impl BoundListeners {
                     move |accepted| async move {
                         match accepted {
                             Ok(accepted) => {
-                                drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, handlers)).await)
+                                drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, state, handlers)).await)
                             }
                             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                         }
@@ -60,6 +69,7 @@ impl BoundListeners {
 async fn answer(
     (socket, address): (std::net::TcpStream, SocketAddr),
     endpoint: &ListenEndpoint,
+    state: &SharedMemberState,
     (body, on_raft): Handlers<'_>,
 ) -> Option<()> {
     let client = ClientState::new(address, endpoint.role, Budget::new(1));
@@ -67,10 +77,24 @@ async fn answer(
         on_raft(address);
         return None;
     };
-    let respond = service_fn(|_| {
-        let mut response = Response::new(body());
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    let respond = service_fn(|request: Request<Incoming>| {
+        let response = match request.uri().path() {
+            member_state::ROUTE => state_response(&state.get()),
+            _ => unavailable_response(body()),
+        };
         std::future::ready(Ok::<_, Infallible>(response))
     });
     http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), respond).await.ok()
+}
+
+fn state_response(state: &MemberState) -> Response<String> {
+    let mut response = Response::new(state.to_json());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+fn unavailable_response(body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
 }

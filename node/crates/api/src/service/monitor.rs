@@ -5,6 +5,7 @@
 
 pub mod events;
 mod health;
+pub(crate) mod own_state;
 mod problems;
 mod remedies;
 
@@ -15,12 +16,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{files, metrics};
+use kuorum_lifecycle::member_state::Phase;
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
-    CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse, IdentityRequest, IdentityResponse,
-    MemberBuild, MemberReport, MemberStatus, PluginMode, PluginRevision, PolicyStatus, QuotaAlarm, ReadableRange,
-    RefusalsRequest, RefusalsResponse, RefusedWrite, ReportRequest, ReportResponse, Severity, TopRequest, TopResponse,
+    AppliedRevision, CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse, IdentityRequest,
+    IdentityResponse, MemberBuild, MemberReport, MemberStatus, PluginMode, PluginRevision, PolicyStatus, QuotaAlarm,
+    ReadableRange, RefusalsRequest, RefusalsResponse, RefusedWrite, ReportRequest, ReportResponse, Severity,
+    TopRequest, TopResponse,
 };
 use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
@@ -130,6 +133,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
     let MemberBuild { version, commit, level, level_max, has_reports, .. } = build.unwrap_or_default();
+    let mut report = report.and_then(|report| report.status);
     MemberStatus {
         id: member.id.0,
         name: label(&member),
@@ -142,7 +146,8 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
         level,
         level_max,
         has_reports,
-        report: report.and_then(|report| report.status),
+        state_json: report.as_mut().map(|report| std::mem::take(&mut report.state_json)).unwrap_or_default(),
+        report,
         ..MemberStatus::default()
     }
 }
@@ -317,6 +322,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
     let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
     let (connected, unconnected) =
         others.map(|other| other.id.0).partition(|id| node.peers.connected_for(MemberId(*id)).is_some());
+    let phase = if serves_reads { Phase::Running } else { Phase::NoLeader };
     Ok(MemberReport {
         connected,
         unconnected,
@@ -352,6 +358,10 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         slowest_watcher: node.watch.lagging().into_iter().next(),
         is_stopping: node.departure.is_stopping(),
         is_leaving: node.departure.is_leaving(),
+        state_json: own_state::in_phase(node, phase).to_json(),
+        // A record that can't be read is reported as corruption.
+        applied_revision: (store.applied_revision().ok())
+            .map(|(index, revision)| AppliedRevision { index: index.get(), revision: revision.0 }),
         rebuild_flags: node.monitor.rebuild_flags.clone(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })

@@ -88,7 +88,7 @@ pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str) -> Vec<Proble
 fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
     debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
     let (code, member) = (code.to_owned(), String::new());
-    Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into() }
+    Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }
 }
 
 fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {

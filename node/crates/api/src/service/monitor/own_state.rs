@@ -1,0 +1,30 @@
+//! The [`MemberState`] of a member that takes part in Raft: what its start has published, with the present figures.
+
+use kuorum_lifecycle::history::History;
+use kuorum_lifecycle::member_state::{DataSummary, MemberState, Phase};
+
+use super::{Node, serves_reads};
+
+/// The state, after a read index has shown whether a leader has a quorum. A member may still name a leader that has lost it.
+/// Takes up to a second. Poll it on an I/O worker.
+pub(crate) async fn confirmed(node: &Node) -> MemberState {
+    let phase = if serves_reads(node).await { Phase::Running } else { Phase::NoLeader };
+    in_phase(node, phase)
+}
+
+pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
+    let (published, raft) = (node.member_state.get(), node.consensus.status());
+    let (last_term, last_index) = match &published.data {
+        Some(at_start) if raft.last_index.get() == 0 => (at_start.last_term, at_start.last_index),
+        Some(_) | None => (raft.last_term.get(), raft.last_index.get()),
+    };
+    let mut history = published.data.map_or_else(|| History::new(node.header_fields.cluster_id), |data| data.history);
+    history.observe(&node.members);
+    let (member, members, revision) =
+        (node.header_fields.member_id, node.members.list(), node.store.get().revision().0);
+    MemberState {
+        phase,
+        data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
+        ..published
+    }
+}

@@ -75,6 +75,7 @@ impl StorageError {
     /// Whether the disk failed to read. The error may be transient.
     pub fn is_unreadable(&self) -> bool {
         match self {
+            Self::DamagedValue(damaged) => damaged.is_unreadable,
             Self::Io { source, .. } => files::is_unreadable(source),
             Self::Open { source, .. } | Self::Engine { source, .. } => {
                 io_cause(source).is_some_and(files::is_unreadable)

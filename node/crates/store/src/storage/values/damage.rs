@@ -34,6 +34,8 @@ pub struct DamagedValue {
     pub sub: u32,
     /// The file, and what is wrong with it.
     pub cause: String,
+    /// Whether the disk has failed the read. The value may be intact.
+    pub is_unreadable: bool,
     pub(crate) pointer: Pointer,
     /// The damaged bytes in the file, if they can be read. Only the error of a read has them.
     pub(super) stored: Option<Bytes>,
@@ -53,7 +55,8 @@ pub(crate) struct KnownDamage {
 impl DamagedValue {
     pub(crate) fn new(name: VersionName<'_>, pointer: Pointer, cause: &StorageError) -> Self {
         let VersionName { key, revision, sub } = name;
-        Self { key: Bytes::copy_from_slice(key), revision, sub, cause: cause.to_string(), pointer, stored: None }
+        let (is_unreadable, cause) = (cause.is_unreadable(), cause.to_string());
+        Self { key: Bytes::copy_from_slice(key), revision, sub, cause, is_unreadable, pointer, stored: None }
     }
 
     /// Whether these bytes are the lost value. `None` if that can't be known.

@@ -1,0 +1,252 @@
+//! Decides whether a running member may leave: for a stop with `--auto-join`, or to be rebuilt. It does no I/O.
+//!
+//! 1. The member takes a [`Census`] of the other voters, and asks [`begin`].
+//! 2. It announces that it leaves, and gets the turn if it needs one.
+//! 3. It takes another census, and asks [`conclude`]. If it has to stay, it takes the announcement back.
+//!
+//! Of two members that leave at once, at least one sees the other's announcement, and does not count on it.
+//!
+//! A corrupt voter still holds the Raft log, so the quorum may rely on it. But it wants to leave too, and older builds do so
+//! unannounced. So only the holder of the *turn* counts on corrupt voters. The turn is a lease with a fixed id: the Raft log orders
+//! its grants, every release applies them, and it expires by itself. An alarm may forbid leases. Then only healthy voters count.
+//!
+//! A corrupt member's apply may be blocked, and its member list stale. So a healthy voter counts and takes the turn for it, by
+//! [`grant`].
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use kuorum_proto::kuorum::v1::{MemberBuild, MemberReport};
+use kuorum_state::cluster::MemberId;
+use kuorum_wal::Index;
+
+use crate::replacement::quorum;
+
+/// The id of the lease that is the turn, and its TTL. Its holder must have exited within that time.
+pub const TURN_LEASE: i64 = i64::from_be_bytes(*b"kuorum/t");
+pub const TURN_TTL_SECONDS: i64 = 10;
+/// The longest fsync of a voter that keeps up.
+const WAL_WAIT_MS_MAX: u64 = 2_000;
+/// How long a member that the quorum has needed outlasts a cluster that seems to be down. Another one may only be slow.
+const DOWN_MS_MIN: u64 = 15_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// The member was told to stop.
+    Stop,
+    /// Its data has a lasting fault.
+    Rebuild,
+}
+
+/// A member's answer to a request for its report.
+#[derive(Clone, Debug, Default)]
+pub struct Answer {
+    pub is_reachable: bool,
+    /// `None` for a build that does not tell.
+    pub build: Option<MemberBuild>,
+    pub report: Option<MemberReport>,
+    /// Whether the alarm CORRUPT names the member.
+    pub is_alarmed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Health {
+    /// Writes can count on it, and it can give a rebuilt member its data.
+    Healthy,
+    /// It holds the committed Raft log, and stays while another member has the turn.
+    Corrupt,
+    /// It may exit at any moment.
+    Leaving,
+    /// It is behind, or its disk is full or hangs.
+    Impaired,
+    Unreachable,
+}
+
+/// The voters, seen for one member that wants to leave.
+#[derive(Clone, Debug)]
+pub struct Census {
+    /// Whether that member votes.
+    pub is_voter: bool,
+    pub others: Vec<Voter>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Voter {
+    pub id: MemberId,
+    pub name: String,
+    pub health: Health,
+    /// Whether it was told to stop.
+    pub is_stopping: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Turn {
+    Held,
+    NotHeld,
+}
+
+/// How a member gets the turn, after it has announced that it leaves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TurnSource {
+    Unneeded,
+    /// It proposes the lease itself.
+    Own,
+    /// It asks this voter, whose consent counts as the turn.
+    Voter(MemberId),
+}
+
+/// Why a member stays.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    NoHealthyVoter,
+    /// The quorum needs the member. These voters are not healthy.
+    Quorum(Vec<String>),
+    TurnTaken,
+    /// The cluster has no quorum anyway, or all its members stop.
+    ClusterDown,
+    /// The text of the voter that was asked for the turn.
+    Refused(String),
+    Unanswered,
+    Unconnected,
+    /// A rebuild would wait for disk space, as the text says.
+    NoRoom(String),
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoHealthyVoter => f.write_str("no other voter serves intact data"),
+            Self::Quorum(missing) if missing.is_empty() => f.write_str("the cluster has only two voters"),
+            Self::Quorum(missing) => {
+                write!(
+                    f,
+                    "the other members are no quorum without it; down, behind or stopping: {}",
+                    missing.join(", ")
+                )
+            }
+            Self::TurnTaken => f.write_str("another corrupt member has the turn, or an alarm is raised"),
+            Self::ClusterDown => f.write_str("the cluster has no quorum"),
+            Self::Refused(text) | Self::NoRoom(text) => f.write_str(text),
+            Self::Unanswered => f.write_str("the other members do not answer in time"),
+            Self::Unconnected => f.write_str("it is not connected to the other members"),
+        }
+    }
+}
+
+impl Answer {
+    /// The test of a voter. `committed` is the asking member's commit index from before it asked.
+    pub fn health(&self, committed: Index) -> Health {
+        let build = self.build.clone().unwrap_or_default();
+        let report = match &self.report {
+            _ if !self.is_reachable => return Health::Unreachable,
+            Some(report) => report,
+            // A build without reports only has to answer.
+            None if build.has_reports || self.is_alarmed => return Health::Impaired,
+            None => return Health::Healthy,
+        };
+        let is_corrupt = self.is_alarmed || !report.corruption.is_empty();
+        // A corrupt member announces each request for the turn. If that counted, two of them could block each other forever.
+        if report.is_leaving && (report.is_stopping || !is_corrupt) {
+            return Health::Leaving;
+        }
+        let is_writing = !report.is_wal_blocked && report.wal_wait_ms < WAL_WAIT_MS_MAX;
+        let has_log = report.serves_reads || report.committed >= committed.get();
+        match is_corrupt {
+            // A build without repair exits without a turn.
+            true if is_writing && has_log && build.has_repair => Health::Corrupt,
+            false if is_writing && report.serves_reads => Health::Healthy,
+            true | false => Health::Impaired,
+        }
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.report.as_ref().is_some_and(|report| report.is_stopping)
+    }
+}
+
+impl Census {
+    /// The voter that takes over leadership, at each attempt. A corrupt leader could not send a Raft snapshot to a member that is
+    /// rebuilt, and only a leader that stays removes surplus members.
+    pub fn successor(&self) -> Option<MemberId> {
+        self.others.iter().find(|voter| voter.health == Health::Healthy && !voter.is_stopping).map(|voter| voter.id)
+    }
+
+    fn count(&self, health: Health) -> usize {
+        self.others.iter().filter(|voter| voter.health == health).count()
+    }
+
+    fn quorum(&self) -> usize {
+        quorum(self.others.len() + usize::from(self.is_voter))
+    }
+
+    /// Checks that the voters that stay are a quorum.
+    fn check(&self, turn: Turn) -> Result<(), Obstacle> {
+        let healthy = self.count(Health::Healthy);
+        if healthy + self.count(Health::Corrupt) < self.quorum() {
+            let missing = self.others.iter().filter(|voter| voter.health != Health::Healthy);
+            return Err(Obstacle::Quorum(missing.map(|voter| voter.name.clone()).collect()));
+        }
+        if healthy < self.quorum() && turn == Turn::NotHeld { Err(Obstacle::TurnTaken) } else { Ok(()) }
+    }
+
+    /// Like [`Census::check`], for a stop.
+    fn check_stop(&self, turn: Turn) -> Result<(), Obstacle> {
+        let reachable = || self.others.iter().filter(|voter| voter.health != Health::Unreachable);
+        let is_down = reachable().all(|voter| voter.is_stopping) || reachable().count() + 1 < self.quorum();
+        match self.check(turn) {
+            Err(_) if !self.is_voter => Ok(()),
+            Err(_) if is_down => Err(Obstacle::ClusterDown),
+            checked => checked,
+        }
+    }
+}
+
+/// Decides whether to announce the exit.
+pub fn begin(purpose: Purpose, census: &Census) -> Result<TurnSource, Obstacle> {
+    match purpose {
+        Purpose::Stop if census.check_stop(Turn::NotHeld).is_ok() => Ok(TurnSource::Unneeded),
+        Purpose::Stop => census.check_stop(Turn::Held).map(|()| TurnSource::Own),
+        Purpose::Rebuild => {
+            let healthy = census.others.iter().filter(|voter| voter.health == Health::Healthy);
+            let voter = healthy.min_by_key(|voter| voter.is_stopping).ok_or(Obstacle::NoHealthyVoter)?;
+            Ok(TurnSource::Voter(voter.id))
+        }
+    }
+}
+
+/// Decides whether to exit, by a census from after the announcement and the request for the turn.
+pub fn conclude(purpose: Purpose, census: &Census, turn: Turn) -> Result<(), Obstacle> {
+    match purpose {
+        Purpose::Stop => census.check_stop(turn),
+        Purpose::Rebuild if turn == Turn::NotHeld => Err(Obstacle::TurnTaken),
+        // A voter of an older build overlooks announcements when it consents.
+        Purpose::Rebuild if census.count(Health::Leaving) > 0 => grant(census, turn),
+        Purpose::Rebuild => Ok(()),
+    }
+}
+
+/// Decides for another member whether it may exit for a rebuild. The voter proposes the lease only if the turn would suffice, and
+/// then decides by a new census, since the previous holder may have left just now.
+pub fn grant(census: &Census, turn: Turn) -> Result<(), Obstacle> {
+    census.check(turn)?;
+    if census.count(Health::Healthy) == 0 { Err(Obstacle::NoHealthyVoter) } else { Ok(()) }
+}
+
+/// The attempts of a member that was told to stop.
+#[derive(Default)]
+pub struct StopWait {
+    needed_at_ms: Option<u64>,
+}
+
+impl StopWait {
+    /// Takes the reason why an attempt has failed. Returns whether the member exits all the same.
+    pub fn gives_way(&mut self, obstacle: &Obstacle, now_ms: u64) -> bool {
+        if matches!(obstacle, Obstacle::ClusterDown | Obstacle::Unconnected) {
+            return self.needed_at_ms.is_none_or(|needed| now_ms.saturating_sub(needed) >= DOWN_MS_MIN);
+        }
+        self.needed_at_ms = Some(now_ms);
+        false
+    }
+}

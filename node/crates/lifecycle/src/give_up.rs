@@ -1,0 +1,209 @@
+//! Decides about a committed entry that needs data which neither this member nor any peer gives just now. It does no I/O.
+//!
+//! Every member must reach the same outcome, so apply waits, and asks the others how far they have come:
+//!
+//! | the others | this member |
+//! |---|---|
+//! | one is down or behind | repeats the entry, since that one may have the data |
+//! | one has applied the entry | repeats it for a while, and then exits for a rebuild |
+//! | all wait at the entry too | gives up: it promises in `member/given-up` not to apply the entry unless another member has |
+//! | all have given up, or one has refused the entry | refuses it |
+//!
+//! A member gives up, and asks for a rebuild, only for a [lasting fault](Fault::is_lasting).
+//!
+//! A disk may read again what it could not read before. The promise keeps a member from applying then what the others refuse. For
+//! the same reason a refusal is durable before the next entry is applied, and no member gets the entry from the Raft log any more.
+
+#[cfg(test)]
+mod tests;
+
+use kuorum_proto::kuorum::v1::EntryState;
+use kuorum_wal::Index;
+
+use crate::fault::Fault;
+
+/// Failed attempts in a row, while all members wait and answer, before this one gives up. Each fetches from all of them.
+const ATTEMPTS_TO_GIVE_UP: u32 = 3;
+/// Failed attempts in a row, after another member has applied the entry, before this one asks for a rebuild.
+const ATTEMPTS_TO_REBUILD: u32 = 30;
+
+/// The entry at which this member's apply waits.
+#[derive(Debug)]
+pub struct BlockedEntry {
+    promise: Promise,
+    /// The last failure of the entry.
+    fault: Fault,
+    blocked_at_ms: u64,
+    /// The last verdict, and the attempts since it changed.
+    streak: (Verdict, u32),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Promise {
+    None,
+    /// It may or may not be on disk. The member keeps it, and does not tell it.
+    Uncertain,
+    Durable,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// Apply has tried the entry in vain, or has stopped before it for the promise.
+    Failed(Fault),
+    Answered(Peers),
+    /// The outcome of [`Action::Promise`].
+    Promised(Result<(), WriteFailure>),
+    /// The outcome of [`Action::Withdraw`].
+    Withdrawn(Result<(), WriteFailure>),
+    /// The exit protocol has kept the member, after [`Action::Rebuild`].
+    Stayed,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Peers {
+    /// The cluster has no other member.
+    None,
+    /// This member does not serve its peers yet.
+    Unconnected,
+    /// The answers of all other members, learners too.
+    Asked(Vec<PeerProgress>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerProgress {
+    Unreachable,
+    /// It runs a build without repair, which would have exited if it could not apply the entry.
+    OldBuild,
+    At(EntryState),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteFailure {
+    NoSpace,
+    Other,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Pause, and then ask the others how far they have come.
+    Ask,
+    /// Apply the entry again.
+    Repeat,
+    /// Flush the store, so that a replay begins at this entry. Then write the promise durably.
+    Promise,
+    /// Remove the promise durably.
+    Withdraw,
+    Refuse,
+    /// Ask the exit protocol.
+    Rebuild,
+    /// End the process. The engine takes no write after a failed flush, and the next start replays the WAL.
+    Abort,
+}
+
+/// The conclusion from the other members' progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verdict {
+    Unknown,
+    Applied,
+    AllWait,
+    AllGaveUp,
+    Refused,
+}
+
+impl BlockedEntry {
+    pub fn new(now_ms: u64) -> Self {
+        Self { promise: Promise::None, fault: Fault::ReadError, blocked_at_ms: now_ms, streak: (Verdict::Unknown, 0) }
+    }
+
+    /// An entry that an earlier process has given up.
+    pub fn given_up(now_ms: u64) -> Self {
+        Self { promise: Promise::Durable, ..Self::new(now_ms) }
+    }
+
+    /// The answer to other members.
+    pub fn state(&self) -> EntryState {
+        match self.promise {
+            Promise::None | Promise::Uncertain => EntryState::Waiting,
+            Promise::Durable => EntryState::GivenUp,
+        }
+    }
+
+    pub fn handle(&mut self, event: Event, now_ms: u64) -> Action {
+        match event {
+            Event::Failed(fault) => {
+                self.fault = fault;
+                Action::Ask
+            }
+            Event::Answered(peers) => self.decide(&peers, now_ms),
+            Event::Promised(Ok(())) => {
+                assert!(self.promise == Promise::Uncertain, "a promise was written unasked");
+                self.promise = Promise::Durable;
+                Action::Ask
+            }
+            Event::Withdrawn(Ok(())) => {
+                self.promise = Promise::None;
+                Action::Repeat
+            }
+            Event::Promised(Err(failure)) | Event::Withdrawn(Err(failure)) => match failure {
+                WriteFailure::NoSpace => Action::Ask,
+                WriteFailure::Other => Action::Abort,
+            },
+            Event::Stayed => self.wait(),
+        }
+    }
+
+    fn decide(&mut self, peers: &Peers, now_ms: u64) -> Action {
+        let verdict = match peers {
+            Peers::None => Verdict::AllGaveUp,
+            Peers::Unconnected => Verdict::Unknown,
+            Peers::Asked(peers) => verdict(peers, self.state()),
+        };
+        let attempts = if self.streak.0 == verdict { self.streak.1.saturating_add(1) } else { 0 };
+        self.streak = (verdict, attempts);
+        let is_lasting = self.fault.is_lasting(now_ms.saturating_sub(self.blocked_at_ms));
+        match (verdict, self.promise) {
+            (Verdict::Refused, _) | (Verdict::AllGaveUp, Promise::Durable) => Action::Refuse,
+            (Verdict::AllWait | Verdict::AllGaveUp, Promise::None | Promise::Uncertain)
+                if is_lasting && attempts >= ATTEMPTS_TO_GIVE_UP =>
+            {
+                if *peers == Peers::None {
+                    return Action::Refuse;
+                }
+                self.promise = Promise::Uncertain;
+                Action::Promise
+            }
+            (Verdict::Applied, Promise::Uncertain | Promise::Durable) => {
+                self.promise = Promise::Uncertain;
+                Action::Withdraw
+            }
+            (Verdict::Applied, Promise::None) if is_lasting && attempts >= ATTEMPTS_TO_REBUILD => Action::Rebuild,
+            (Verdict::Unknown | Verdict::Applied | Verdict::AllWait | Verdict::AllGaveUp, _) => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Action {
+        if self.promise == Promise::None { Action::Repeat } else { Action::Ask }
+    }
+}
+
+/// The answer of a member that has passed an entry. No later entry is refused before the asking member has passed this one too.
+pub fn state_of_passed(index: Index, last_refused: Option<Index>) -> EntryState {
+    if last_refused == Some(index) { EntryState::Refused } else { EntryState::Applied }
+}
+
+fn verdict(peers: &[PeerProgress], own: EntryState) -> Verdict {
+    let count = |state| peers.iter().filter(|peer| **peer == PeerProgress::At(state)).count();
+    // A member gives up only among builds with repair. One that was rolled back since may have refused the entry.
+    let is_old_applied = own == EntryState::Waiting && peers.contains(&PeerProgress::OldBuild);
+    if count(EntryState::Refused) > 0 {
+        Verdict::Refused
+    } else if count(EntryState::Applied) > 0 || is_old_applied {
+        Verdict::Applied
+    } else if count(EntryState::GivenUp) == peers.len() {
+        Verdict::AllGaveUp
+    } else if count(EntryState::GivenUp) + count(EntryState::Waiting) == peers.len() {
+        Verdict::AllWait
+    } else {
+        Verdict::Unknown
+    }
+}

@@ -1,0 +1,256 @@
+//! Plans the next membership change that replaces a member. It does no I/O.
+//!
+//! | procedure | asked by | steps |
+//! |---|---|---|
+//! | rebuild | `member rebuild`, `--rebuild-if-damaged` | remove the old member, add the new one in the same role |
+//! | join | `--auto-join` | remove the old member, if any, and add a learner, which promotes itself |
+//! | handover | `member replace` | add a learner, promote it, remove the old member |
+//!
+//! In a handover, an old member that is down goes first if it has the new peer URL, or if the voters that are up are too few for
+//! a larger cluster. Each step follows from the current members alone, so an interrupted replacement goes on from any point.
+//!
+//! A removal can't be undone. So it is planned only if the addition that follows it will be accepted.
+
+pub mod resume;
+#[cfg(test)]
+mod tests;
+
+use kuorum_state::cluster::{Member, MemberChange, MemberId};
+
+/// The learner limit in the entry of a replacement. It fits the `usize` of every platform.
+const NO_LEARNER_LIMIT: usize = u32::MAX as usize;
+
+/// The members, as the planning side sees them.
+#[derive(Clone, Debug, Default)]
+pub struct Roster {
+    pub seats: Vec<Seat>,
+    /// Whether any member was ever removed.
+    pub has_removals: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Seat {
+    pub member: Member,
+    pub presence: Presence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Presence {
+    Down,
+    /// It has connected only just now. It must not be removed, and no removal relies on it.
+    Connecting,
+    Up,
+}
+
+/// The request of a member that needs a new id.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// Empty if the sender does not tell it.
+    pub name: &'a str,
+    pub peer_urls: &'a [String],
+    pub kind: RequestKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RequestKind {
+    Rebuild,
+    /// An earlier request of this rebuild may have removed the member, or added it too.
+    RebuildAgain,
+    Join,
+}
+
+/// A replacement whose members are identified.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Replacement {
+    procedure: Procedure,
+    /// The members to remove. Each peer URL of a request may be that of another one.
+    old: Vec<MemberId>,
+    new: Option<MemberId>,
+    address: Address,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Procedure {
+    Rebuild(Role),
+    Join(Role),
+    Handover,
+}
+
+/// Whether the new member takes a peer URL of the old one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Address {
+    Same,
+    Other,
+}
+
+/// How the new member is added.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    Voter,
+    /// A learner that counts against `--max-learners`.
+    Learner,
+    /// A learner that takes the place of a removed member. No limit applies.
+    ReturningLearner,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    Remove(MemberId),
+    Add(Role),
+    /// Wait until this learner has caught up, and then ask [`Replacement::when_ready`].
+    Await(MemberId),
+    Promote(MemberId),
+    /// The new member has this id, and nothing is left to do.
+    Done(MemberId),
+}
+
+/// Why there is no next step now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    /// No member has the peer URLs of a first request for a rebuild.
+    NotFound,
+    /// This member has a peer URL of the request, and another name. Members that have swapped addresses keep their names.
+    OtherName(MemberId),
+    /// This member has the new member's address, and still answers.
+    StillRuns(MemberId),
+    /// The voters that are up are no quorum, or would be none after the addition.
+    TooFewVoters,
+    /// The voters that are up would be no quorum without this one.
+    QuorumNeeds(MemberId),
+    /// The new voter is down, so the old one stays.
+    NewVoterDown(MemberId),
+    /// This member has to go first, and the learner limit may then refuse the new one. The client API does not tell that limit.
+    OtherLearners(MemberId),
+}
+
+impl Role {
+    /// The addition of a member in this role. `learners_max` is the proposing member's flag.
+    pub fn change(self, id: MemberId, peer_urls: Vec<String>, learners_max: usize) -> MemberChange {
+        let learners_max = if self == Self::ReturningLearner { NO_LEARNER_LIMIT } else { learners_max };
+        MemberChange::Add { id, peer_urls, is_learner: self != Self::Voter, learners_max }
+    }
+}
+
+impl Replacement {
+    /// Finds the members whose place a request takes.
+    pub fn requested(request: &Request<'_>, roster: &Roster) -> Result<Self, Obstacle> {
+        let is_at_urls = |member: &&Member| member.peer_urls.iter().any(|url| request.peer_urls.contains(url));
+        let old = Vec::from_iter(roster.members().filter(is_at_urls));
+        let is_other = |member: &&&Member| member.has_started() && ![member.name.as_str(), ""].contains(&request.name);
+        if let Some(other) = old.iter().find(is_other) {
+            return Err(Obstacle::OtherName(other.id));
+        }
+        let procedure = match (request.kind, old.first()) {
+            (RequestKind::Rebuild, None) => return Err(Obstacle::NotFound),
+            // Only on a retry: a member that has just started may have voted before it is listed as started.
+            (RequestKind::RebuildAgain, Some(added)) if !added.has_started() => {
+                let procedure = Procedure::Rebuild(Role::Voter);
+                return Ok(Self { procedure, old: Vec::new(), new: Some(added.id), address: Address::Same });
+            }
+            (RequestKind::Rebuild | RequestKind::RebuildAgain, Some(old)) if old.is_learner => {
+                Procedure::Rebuild(Role::ReturningLearner)
+            }
+            // With an odd number of voters, one that comes back as a voter does not raise the quorum.
+            (RequestKind::Rebuild | RequestKind::RebuildAgain, _) => Procedure::Rebuild(Role::Voter),
+            (RequestKind::Join, None) if !roster.has_removals => Procedure::Join(Role::Learner),
+            // The cluster keeps only the ids of removed members. Any of them may have been the sender.
+            (RequestKind::Join, _) => Procedure::Join(Role::ReturningLearner),
+        };
+        Ok(Self { procedure, old: old.iter().map(|member| member.id).collect(), new: None, address: Address::Same })
+    }
+
+    /// A handover between these members. `old` is `None` once it is removed, and `new` until it is added.
+    pub fn handover(old: Option<MemberId>, new: Option<MemberId>, address: Address) -> Self {
+        Self { procedure: Procedure::Handover, old: Vec::from_iter(old), new, address }
+    }
+
+    pub fn next(&self, roster: &Roster) -> Result<Step, Obstacle> {
+        let Some(new) = self.new.and_then(|id| roster.seat(id)) else {
+            let role = match self.procedure {
+                Procedure::Rebuild(role) | Procedure::Join(role) => role,
+                Procedure::Handover => Role::Learner,
+            };
+            return Ok(self.make_room(roster)?.unwrap_or(Step::Add(role)));
+        };
+        if new.member.is_learner && self.procedure == Procedure::Handover {
+            return Ok(Step::Await(new.member.id));
+        }
+        let Some(old) = self.old_seats(roster).next() else { return Ok(Step::Done(new.member.id)) };
+        if new.presence != Presence::Up {
+            return Err(Obstacle::NewVoterDown(new.member.id));
+        }
+        roster.removal(old.member.id)
+    }
+
+    /// The step after [`Step::Await`].
+    pub fn when_ready(&self, learner: MemberId, roster: &Roster) -> Result<Step, Obstacle> {
+        Ok(self.make_room(roster)?.unwrap_or(Step::Promote(learner)))
+    }
+
+    fn old_seats<'a>(&'a self, roster: &'a Roster) -> impl Iterator<Item = &'a Seat> {
+        self.old.iter().filter_map(|id| roster.seat(*id))
+    }
+
+    /// Checks that the cluster can take the new member. Returns the removal of an old one if that has to come first.
+    fn make_room(&self, roster: &Roster) -> Result<Option<Step>, Obstacle> {
+        let old = self.old_seats(roster).next();
+        let is_address_taken = old.is_some() && self.address == Address::Same;
+        if !is_address_taken && self.has_room(roster) {
+            return Ok(None);
+        }
+        if let Some(running) = self.old_seats(roster).find(|old| old.presence != Presence::Down) {
+            return Err(if is_address_taken { Obstacle::StillRuns(running.member.id) } else { Obstacle::TooFewVoters });
+        }
+        let old = old.ok_or(Obstacle::TooFewVoters)?.member.id;
+        if self.procedure == Procedure::Handover && self.new.is_none() && roster.members().any(|it| it.is_learner) {
+            return Err(Obstacle::OtherLearners(old));
+        }
+        // These voters are also a quorum of the cluster that has the new member in the old one's place.
+        if roster.voters_up() < quorum(roster.voters().count()) {
+            return Err(Obstacle::QuorumNeeds(old));
+        }
+        roster.removal(old).map(Some)
+    }
+
+    fn has_room(&self, roster: &Roster) -> bool {
+        let voters = roster.voters().count();
+        match self.procedure {
+            // The new voter counts as down. A sole voter has no other way to grow.
+            Procedure::Handover | Procedure::Rebuild(Role::Voter) => {
+                voters == 1 || roster.voters_up() >= quorum(voters + 1)
+            }
+            Procedure::Rebuild(Role::Learner | Role::ReturningLearner) | Procedure::Join(_) => {
+                roster.voters().filter(|voter| voter.presence != Presence::Down).count() >= quorum(voters)
+            }
+        }
+    }
+}
+
+impl Roster {
+    /// The removal of a member, if the voters that stay and are up are a quorum.
+    pub fn removal(&self, id: MemberId) -> Result<Step, Obstacle> {
+        let staying = || self.voters().filter(|voter| voter.member.id != id);
+        let up = staying().filter(|voter| voter.presence == Presence::Up).count();
+        if up >= quorum(staying().count()) { Ok(Step::Remove(id)) } else { Err(Obstacle::QuorumNeeds(id)) }
+    }
+
+    pub fn seat(&self, id: MemberId) -> Option<&Seat> {
+        self.seats.iter().find(|seat| seat.member.id == id)
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Member> {
+        self.seats.iter().map(|seat| &seat.member)
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Seat> {
+        self.seats.iter().filter(|seat| !seat.member.is_learner)
+    }
+
+    fn voters_up(&self) -> usize {
+        self.voters().filter(|voter| voter.presence == Presence::Up).count()
+    }
+}
+
+pub fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}

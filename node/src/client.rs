@@ -4,7 +4,6 @@
 
 pub(crate) mod code_cache;
 pub(crate) mod connection;
-pub(crate) mod http1;
 pub(crate) mod login;
 pub(crate) mod output;
 pub(crate) mod race;

@@ -1,13 +1,9 @@
 //! Assembles a member: opens its data directory, starts its threads, and stops them in reverse order.
 //!
-//! - `corruption`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
-//! - `unreadable` decides about a Raft entry that needs corrupt data.
-//! - `discovery`, `join` and `hashes` query other members before this one serves.
-//! - `auto_join` joins, founds and leaves a cluster without an operator. `known_peers` remembers where the others are.
-//! - `second_cluster` stops a member that has founded a new cluster because its data is lost.
-//! - `restore`, `takeover` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
-//! - `fence` and `founding` keep the feature levels of the data directory, and raise that of a new cluster.
-//! - `initial_policies` gives a new cluster its plugins before it serves clients.
+//! `kuorum_lifecycle` decides how the member gets its data, and opens it.
+//!
+//! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd had.
+//! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
 //! - `salvage` saves what is intact in a damaged data directory.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
@@ -19,33 +15,22 @@ mod auto_join;
 mod background;
 mod backups;
 mod corruption;
-mod current;
-mod data_dir;
-mod discovery;
-mod fence;
+mod follow;
 mod founding;
 mod handles;
-mod hashes;
+mod inherited_quota;
 mod initial_policies;
-mod join;
-mod known_peers;
 mod logins;
 mod monitoring;
 mod plugins;
 mod raft;
-mod rebuild;
-mod restore;
 pub(crate) mod salvage;
-mod second_cluster;
 mod signals;
 mod store;
-mod takeover;
 mod trusted_keys;
 mod unreadable;
 
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -59,18 +44,20 @@ use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
+use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::flags::{level_max, ttl_seconds_min, url_texts};
 use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_lifecycle::open::DataDir;
+use kuorum_lifecycle::peers::http::new_runtime;
+use kuorum_lifecycle::plan::Backups;
+use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
-use tokio::runtime::{Builder, Runtime};
+use kuorum_store::mvcc::MvccLimits;
 use tokio::sync::Notify;
 
-use data_dir::DataDir;
 use handles::SharedHandles;
 pub(crate) use kuorum_lifecycle::recovery;
-pub(crate) use rebuild::rebuild;
-pub(crate) use restore::{RestoreInput, check_is_new, into_new_dir, open_snapshot, store_alone};
-use takeover::follow;
 
 /// Like [`run_with_options`], with the default options.
 pub fn run(config: Config) -> Result<()> {
@@ -108,31 +95,29 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
         read => read?,
     };
     progress::show(Some(LineOutput::Log));
-    [config.member.data_dir.join("member"), config.member.wal_dir()]
-        .iter()
-        .for_each(|dir| ballast::release_for_start(dir));
+    let dir = MemberDir::of(config);
+    [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
     let (mvcc_limits, watch_limits) = store::limits(options);
-    let (listeners, (location, data)) = match listeners {
+    let open = |listeners: &rpc::BoundListeners| open(config, options, mvcc_limits, listeners, &member_state);
+    let (listeners, Opened { location, data }) = match listeners {
         Some(listeners) => {
-            let opened = if options.auto_join {
-                auto_join::open(config, mvcc_limits, &listeners, &member_state)
-            } else {
-                corruption::open(config, mvcc_limits)
-            }?;
+            let opened = open(&listeners)?;
             security.clone().start_reloading().map_err(anyhow::Error::msg)?;
             (listeners, opened)
         }
-        None => follow::run(config, mvcc_limits, &security, &mut signals)?,
+        None => follow::run(config, mvcc_limits, &security, &mut signals, &open)?,
     };
+    member_state.update(|state| state.data = Some(data.summary()));
     progress::show(None);
     let config = &location.config;
     let data_dir_id = data.id;
     start_metrics(config, &data);
     let handles = SharedHandles::new(config, &data, (security, logins), member_state, started);
-    let handles = handles.map_err(|error| corruption::mark_if_corrupt(config, error))?;
+    let handles = handles.map_err(|error| start::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
+    handles.links.standing.clone().start(config, options, handles.links.peers.clone())?;
     corruption::start_scrub(config, &member.node)?;
     if options.auto_join {
         auto_join::start(config, options, &member.node)?;
@@ -156,6 +141,26 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     std::process::exit(0)
 }
 
+/// Opens the data directory, after any wait for other members.
+fn open(
+    config: &Config,
+    options: &Options,
+    limits: MvccLimits,
+    listeners: &rpc::BoundListeners,
+    state: &SharedMemberState,
+) -> Result<Opened> {
+    start::run(&StartParts {
+        config,
+        options,
+        limits,
+        state,
+        survey_backups: &|| Backups::None,
+        while_unavailable: &|signpost, work| {
+            listeners.while_unavailable(state, (&|| signpost.answer(), &|from| signpost.record_call(from.ip())), work)
+        },
+    })
+}
+
 /// Logs etcd's startup line, with the effective configuration.
 fn log_startup(config: &Config) {
     let joined = |urls: &[Url]| url_texts(urls).join(",");
@@ -166,7 +171,7 @@ fn log_startup(config: &Config) {
         "etcd-version" = config::ETCD_VERSION,
         "kuorum-version" = crate::VERSION,
         "git-sha" = crate::COMMIT,
-        "max-feature-level" = u64::from(fence::level_max(config).0),
+        "max-feature-level" = u64::from(level_max(config).0),
         name = config.member.name,
         "data-dir" = config.member.data_dir.display().to_string(),
         "wal-dir" = config.member.wal_dir().display().to_string(),
@@ -194,7 +199,7 @@ fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let what = panic.payload_as_str().unwrap_or("no message");
-        corruption::exit_if_opening(what);
+        start::exit_if_opening(what);
         error!("the server panicked; the process aborts", what = what, place = location);
         kuorum_base::logging::flush();
         std::process::abort();
@@ -232,7 +237,7 @@ impl RunningMember {
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
-        let (members_changed, removed) = raft::members_changed(handles);
+        let (members_changed, removed) = raft::members_changed(config, handles);
         let plugin_changes = plugins::PluginChanges::new();
         let parts = store::StoreStartParts {
             watch_limits,
@@ -298,48 +303,6 @@ fn join(thread: JoinHandle<()>) {
     thread.join().expect("a thread of the node ends the process rather than panic");
 }
 
-fn new_runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build()
-}
-
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// The shortest TTL that a lease is granted.
-fn ttl_seconds_min(config: &Config) -> i64 {
-    kuorum_state::lease::ttl_seconds_min(config.raft.election_ticks as u64, millis(config.raft.heartbeat_interval))
-}
-
-fn url_texts(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(|url| url.text().to_owned()).collect()
-}
-
-fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
-    ballast::retry_if_full(files::is_no_space, || {
-        let mut file = File::create(path)?;
-        file.write_all(content)?;
-        file.sync_all()
-    })
-}
-
-/// Replaces a file in `dir` atomically and durably, by renaming `temporary`.
-fn replace_file(dir: &Path, name: &str, temporary: &str, content: &[u8]) -> io::Result<()> {
-    ballast::retry_if_full(files::is_no_space, || {
-        files::replace(&dir.join(name), &dir.join(temporary), content, true)
-    })?;
-    File::open(dir)?.sync_all()
-}
-
-#[cfg(test)]
-mod tests {
-    use kuorum_config::{Command, Config};
-
-    /// Parses these command-line arguments.
-    pub(super) fn config(arguments: &[&str]) -> Config {
-        match kuorum_config::parse(arguments.iter().map(Into::into), std::iter::empty()) {
-            Ok(Command::Serve(config, _)) => *config,
-            other => panic!("{arguments:?} gave {other:?}"),
-        }
-    }
 }

@@ -22,7 +22,7 @@ async fn write(cluster: &Cluster) {
 }
 
 /// Waits until the first `count` members are the voters, and serve the key.
-async fn settles(cluster: &Cluster, count: usize) {
+pub(crate) async fn settles(cluster: &Cluster, count: usize) {
     let deadline = Deadline::after(DONE_WITHIN);
     for member in &cluster.members[..count] {
         let serves = async || {
@@ -85,7 +85,8 @@ async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
     first.start_ready().await;
     second.start();
     second.wait_for_log("has been permanently removed");
-    assert!(!second.log().contains("the data is of no more use"));
+    second.wait_for_log("by --force-new-cluster");
+    assert!(!second.log().contains("set the former data aside"));
 
     second.kill();
     wipe(first);
@@ -98,7 +99,7 @@ async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
     first.start_ready().await;
     fs::write(second.data_dir().join("member/damaged"), "rot").unwrap();
     second.start();
-    second.wait_for_log("delete the data of the wrong one");
+    second.wait_for_log("is of another history");
 }
 
 #[tokio::test]

@@ -81,9 +81,10 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
 async fn status_sees_a_split_brain_from_the_forced_side() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    cluster.members[follower].kill();
+    cluster.kill();
     cluster.members[follower].flags.push("--force-new-cluster".to_owned());
     cluster.members[follower].start_ready().await;
+    (0..3).filter(|number| *number != follower).for_each(|number| cluster.members[number].start());
     let endpoints = [follower, leader].map(|member| cluster.members[member].endpoint()).join(",");
     let is_seen = || {
         let printed = run_with(&[], &["status", "--endpoints", &endpoints]);

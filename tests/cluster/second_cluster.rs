@@ -163,10 +163,11 @@ async fn a_first_member_with_its_data_survives_a_crash_and_a_forced_new_cluster(
     cluster.members[0].start();
     cluster.members[0].ready().await.put("k", "later").await.unwrap();
 
-    let first = &mut cluster.members[0];
-    first.stop();
+    cluster.kill();
+    let [first, others @ ..] = &mut cluster.members[..] else { unreachable!() };
     first.flags.push("--force-new-cluster".to_owned());
-    first.start();
+    first.start_ready().await;
+    others.iter_mut().for_each(Member::start);
     first.wait_for_log("has been permanently removed from cluster");
     assert_eq!(get(&mut first.ready().await, "k", false).await.unwrap(), "later");
 }

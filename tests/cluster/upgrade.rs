@@ -148,6 +148,7 @@ async fn finalizing_waits_for_every_member_and_then_keeps_old_builds_out() {
     std::fs::write(&newer, "").unwrap();
     refuses(&mut cluster.members[2], &[], "needs feature level 99");
     std::fs::remove_file(newer).unwrap();
+    cluster.kill();
     restart(&mut cluster.members[2], &["--force-new-cluster"]);
     assert_eq!(get(&mut cluster.members[2].ready().await, "k", false).await.unwrap(), "mixed");
     reports(&cluster.members[2], &[4]);

@@ -26,10 +26,14 @@ struct Edge {
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
     Edge { name: "tonic", allowed: &["net/channel", "node/cli", "node/client", "api/rpc", "api/service/errors"] },
-    Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server", "node/cli/console"] },
+    Edge {
+        name: "axum",
+        allowed: &["api/rpc", "api/http", "lifecycle/peers", "lifecycle/hashes", "node/server", "node/cli/console"],
+    },
     Edge {
         name: "hyper",
         allowed: &[
+            "net/http1",
             "api/rpc",
             "api/http",
             "node/server",
@@ -58,6 +62,11 @@ const EDGES: [Edge; 8] = [
             "backup/snapshot",
             "backup/backup",
             "maintenance/background",
+            "lifecycle/dir",
+            "lifecycle/open",
+            "lifecycle/rebuild",
+            "lifecycle/restore",
+            "lifecycle/takeover",
             "api/audit/writer",
             "node/cli",
             "node/client",
@@ -71,6 +80,10 @@ const EDGES: [Edge; 8] = [
         allowed: &[
             "base/budget",
             "net/channel",
+            "net/http1",
+            "lifecycle/discovery",
+            "lifecycle/hashes",
+            "lifecycle/peers",
             "raft/consensus/pending",
             "maintenance/background",
             "policy/jobs",
@@ -111,6 +124,9 @@ const EDGES: [Edge; 8] = [
             "policy/jobs/backup_plan",
             "backup/backup/runner/cataloging",
             "backup/backup/runner/lineage",
+            "lifecycle/dir",
+            "lifecycle/restore",
+            "lifecycle/start",
             "api/service",
             "node/server",
             "node/cli/check",
@@ -122,7 +138,16 @@ const EDGES: [Edge; 8] = [
 ];
 
 /// Modules whose result depends on their input alone.
-const PURE: [&str; 5] = ["store/mvcc", "state/apply", "state/lease", "state/auth", "state/alarm"];
+const PURE: &[&str] = &[
+    "lifecycle/plan",
+    "lifecycle/disposal",
+    "lifecycle/history",
+    "store/mvcc",
+    "state/apply",
+    "state/lease",
+    "state/auth",
+    "state/alarm",
+];
 /// Names that would make the result depend on something else.
 const IMPURE: [&str; 6] = ["tokio", "async", ".await", "rand", "SystemTime", "Instant"];
 
@@ -218,7 +243,7 @@ fn edges_of(source: &Source) -> Vec<String> {
 }
 
 fn impurities_of(source: &Source) -> Vec<String> {
-    let is_pure = source.module().is_some_and(|module| is_under(&module, &PURE));
+    let is_pure = source.module().is_some_and(|module| is_under(&module, PURE));
     if !is_pure {
         return Vec::new();
     }

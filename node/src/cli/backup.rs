@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm};
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_lifecycle::restore::RestoreInput;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;
@@ -21,7 +22,6 @@ use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
 use crate::client::output;
 use crate::client::scratch_dir::ScratchDir;
-use crate::server::RestoreInput;
 
 /// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;

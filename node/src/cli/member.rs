@@ -11,9 +11,9 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use kuorum_config::{self as config, Command};
+use kuorum_lifecycle::rebuild;
 
 use super::{UsageError, server_flag_hint};
-use crate::server;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum MemberCommand {
@@ -55,7 +55,9 @@ fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, Stri
             Some(hint) => UsageError(format!("{error} ({hint})")),
             None => UsageError(error.to_string()),
         });
-    let Command::Serve(config, _) = parsed?.0 else { return super::print_help(["member".into(), "rebuild".into()]) };
+    let (Command::Serve(config, _), options) = parsed? else {
+        return super::print_help(["member".into(), "rebuild".into()]);
+    };
     let dir = &config.member.data_dir;
     if dir.as_os_str() == format!("{}.etcd", config.member.name).as_str() && !dir.exists() {
         anyhow::bail!(
@@ -64,9 +66,10 @@ fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, Stri
             dir.display()
         );
     }
-    let (name, id) = (&config.member.name, server::rebuild(&config)?);
+    let (name, id) = (&config.member.name, rebuild::on_command(&config, &options)?);
     let done = format!(
-        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the others.\n"
+        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the others. Any former data \
+         is set aside; `kuorum status` names it.\n"
     );
     // The rebuild has succeeded, even if this can't be printed.
     super::print(&done).ok();

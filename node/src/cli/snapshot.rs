@@ -16,13 +16,13 @@ use kuorum_backup::backup::{CopyForm, RestoreRequest};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
+use kuorum_lifecycle::restore::{self, RestoreInput};
 
 use super::UsageError;
 use super::access::ClusterFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget};
 use crate::client::scratch_dir::ScratchDir;
-use crate::server::{self, RestoreInput};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {
@@ -217,7 +217,7 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
                 bump_revision: 0,
                 without_policy: false,
             };
-            let restored = restore_and_remove(|| server::open_snapshot(&from), &verify.work_dir())?;
+            let restored = restore_and_remove(|| restore::open_snapshot(&from), &verify.work_dir())?;
             say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
@@ -241,7 +241,7 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
     } else {
         local_target::refuse_flags(&from.file, plugin)?;
-        server::into_new_dir(&config, from)?
+        restore::into_new_dir(&config, from)?
     };
     restored.report().iter().for_each(|line| super::say(line));
     Ok(restored)
@@ -254,7 +254,7 @@ fn restore_from_plugin(
     setup: &PluginSetup,
     work_dir: Option<&Path>,
 ) -> Result<RestoreSummary> {
-    server::check_is_new(config)?;
+    restore::check_is_new(config)?;
     let data_dir = std::path::absolute(&config.member.data_dir)?;
     let work_dir = std::path::absolute(work_dir.or(data_dir.parent()).unwrap_or(&data_dir))?;
     if work_dir.starts_with(&data_dir) {
@@ -264,7 +264,7 @@ fn restore_from_plugin(
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
     let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
     LocalTarget::open(&from.file, setup)?.fetch(wanted, &copies.0, CopyForm::Compressed(&keys))?;
-    server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
+    restore::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
 fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
@@ -281,5 +281,5 @@ pub(super) fn restore_and_remove<'a>(
     work_dir: &Path,
 ) -> Result<RestoreSummary> {
     let scratch = ScratchDir::within(work_dir)?;
-    server::store_alone(&parse_server_flags(Vec::new())?, open()?, &scratch.0)
+    restore::store_alone(&parse_server_flags(Vec::new())?, open()?, &scratch.0)
 }

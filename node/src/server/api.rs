@@ -10,6 +10,8 @@ use kuorum_api::service::upgrade::LocalBuild;
 use kuorum_api::service::{self, Node};
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
+use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::flags::request_timeout;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
 use kuorum_state::auth::change::InvalidatedTokens;
@@ -18,15 +20,13 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
+use super::inherited_quota::InheritedQuota;
 use super::initial_policies::PendingPolicies;
-use super::takeover::inherited_quota::InheritedQuota;
-use super::{founding, known_peers, signals, store, url_texts};
+use super::{founding, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a request waits for other members, in addition to two election timeouts (etcd: ReqTimeout).
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the state that request handlers share.
 pub(super) fn node(
@@ -72,7 +72,7 @@ pub(super) fn node(
         monitor,
         member_state: handles.member_state.clone(),
         repair: handles.repair.clone(),
-        forced_out: known_peers::forced_out(&handles.member_dir, &handles.state.members),
+        forced_out: handles.links.standing.history().forced_out,
         departure: service::cluster::auto_join::Departure::default(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
@@ -85,7 +85,7 @@ pub(super) fn node(
         large_writes: service::LargeWrites::new(),
         trusted_keys,
         plugins_changed,
-        request_timeout: timeout(config),
+        request_timeout: request_timeout(config),
         started: handles.started,
     })
 }
@@ -100,10 +100,10 @@ pub(super) fn start(
     (data_dir_id, policies): (u64, Option<PendingPolicies>),
 ) -> std::io::Result<ApiServer> {
     let options = rpc::RpcOptions::new(config, audit);
-    let quota = InheritedQuota::find(&handles.member_dir, node);
+    let quota = InheritedQuota::find(MemberDir::of(config), node);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
     if let Some(founder) = handles.links.lone_founder.clone() {
-        founder.watch(config, node)?;
+        founder.watch(config, &node.store)?;
     }
     publish_attributes(config, data_dir_id, node, opener, (policies, quota));
     Ok(server)
@@ -164,9 +164,4 @@ fn publish_attributes(
     if let Err(error) = thread {
         fatal!("a thread can't be started", error = error.to_string());
     }
-}
-
-/// The timeout of a request that waits for other members.
-pub(super) fn timeout(config: &Config) -> Duration {
-    REQUEST_TIMEOUT + 2 * config.raft.election_timeout
 }

@@ -1,209 +1,115 @@
-//! `--auto-join`: a member without usable data joins the cluster that runs, or founds one together with all other founders.
-//!
-//! ```text
-//! member/founding    this member has seen all founders without data, and has not started since
-//! ```
-//!
-//! [`kuorum_state::cluster::auto_join`] has the rules. `peers` has the requests, and `reconcile` the part of a running member.
-//! The waits here have no timeout: a restart would only wait again.
+//! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be spared.
 
-mod peers;
-mod reconcile;
-
-use std::fs::{self, File};
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use kuorum_api::rpc::BoundListeners;
+use anyhow::{Context as _, Result, anyhow, ensure};
+use kuorum_api::service::Node;
+use kuorum_api::service::cluster::auto_join::{self, ExitEffect};
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::files::named;
 use kuorum_base::{info, warn};
-use kuorum_config::Config;
-use kuorum_lifecycle::member_state::{Phase, SharedMemberState};
-use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState};
-use kuorum_state::cluster::{ClusterId, MemberIdentity};
-use kuorum_store::mvcc::MvccLimits;
-use kuorum_store::storage;
-use parking_lot::Mutex;
+use kuorum_config::{Config, Options, Url};
+use kuorum_lifecycle::wait_log::WaitLog;
+use kuorum_proto::etcdserverpb::AlarmType;
+use kuorum_state::cluster::{Member, MemberIdentity};
 
-use self::peers::{Poll, WaitingFounder};
-pub(super) use self::reconcile::{read_desired, start, wait_until_spare};
-use super::data_dir::{self, DataDir, RemovedError};
-use super::takeover::{self, DataLocation};
-use super::{corruption, current, known_peers, rebuild, restore, write_synced};
+use crate::server::corruption::RebuildExit;
+use crate::server::signals::Signals;
 
-pub(super) const AGREEMENT: &str = "founding";
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long no member must have called before a founder agrees. One that runs dials twice a second.
-const QUIET_MIN: Duration = Duration::from_secs(2);
-/// How long a founder still answers. The others would otherwise wait for the end of its restore.
-const FOUNDING_LINGER: Duration = Duration::from_millis(750);
-/// The least time between two lines about a wait, and the time after which the same line is repeated.
-const LOG_PAUSE: Duration = Duration::from_secs(2);
-const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+const TICK: Duration = Duration::from_secs(1);
+/// How long a member that the quorum has needed outlasts a cluster that seems to be down. Another one may only be slow.
+const DOWN_TIME_MIN: Duration = Duration::from_secs(15);
+/// The pause between two attempts to stop. It is random, so that one of several members gets to go first.
+const EXIT_PAUSE_MS: std::ops::Range<u64> = 200..2_000;
 
-/// Opens the data directory. If that has no usable data, this first waits for a place in a cluster.
-pub(super) fn open(
-    config: &Config,
-    limits: MvccLimits,
-    listeners: &BoundListeners,
-    state: &SharedMemberState,
-) -> Result<(DataLocation, DataDir)> {
-    if config.cluster.force_new {
-        return corruption::open(config, limits);
-    }
-    rebuild::finish(config)?;
-    // Opening the directory reports what can't be read.
-    if !has_data(config).unwrap_or(true) {
-        state.update(|state| state.phase = Phase::NoData);
-        bootstrap(config, listeners, state)?;
-        state.update(|state| state.phase = Phase::Starting);
-    }
-    let removed = |old: MemberIdentity| (format!("member {} was removed", old.member_id), Some(old.cluster_id));
-    let opened = corruption::open_once(config, limits);
-    if opened.is_ok() {
-        remove_agreement(config)?;
-    }
-    let (reason, cluster) = match &opened {
-        Ok((_, data)) if peers::was_removed(config, data.identity) => removed(data.identity),
-        Ok(_) => return opened,
-        Err(error) => match error.downcast_ref() {
-            Some(RemovedError(_, identity)) => removed(*identity),
-            None if corruption::needs_rebuild(error) => (format!("{error:#}"), known_peers::cluster(config)),
-            None => return opened,
-        },
-    };
-    let phase = if opened.as_ref().is_err_and(corruption::needs_rebuild) { Phase::Corrupt } else { Phase::Excluded };
-    state.update(|state| state.phase = phase);
-    drop(opened);
-    warn!(
-        "auto-join: the data is of no more use; it is deleted once a quorum has added this member anew",
-        reason = reason
-    );
-    listeners
-        .while_unavailable(state, (&|| "its data is corrupt, or it was removed".to_owned(), &drop), || {
-            rejoin(config, cluster)
-        })?
-        .context(reason)?;
-    state.update(|state| state.phase = Phase::Starting);
-    corruption::open_once(config, limits)
-}
-
-/// Whether the directory has anything of a member of Kuorum or etcd. A restore that was cut short does not count.
-fn has_data(config: &Config) -> Result<bool> {
-    let member_dir = config.member.data_dir.join("member");
-    let has_store = storage::has_entries(&member_dir.join(current::read(&member_dir)?.store))?;
-    Ok(data_dir::has_wal(&config.member.wal_dir())?
-        || (has_store && !member_dir.join(restore::MARKER).exists())
-        || takeover::find(config)?.config.predecessor.is_some())
-}
-
-/// Returns when this member has joined, or may found the cluster.
-fn bootstrap(config: &Config, listeners: &BoundListeners, state: &SharedMemberState) -> Result<()> {
-    data_dir::check_can_bootstrap(config)?;
-    let member_dir = config.member.data_dir.join("member");
-    data_dir::make_dir(&member_dir)?;
-    info!("auto-join: this member has no data, and asks the others");
-    if config.cluster.joins_existing {
-        if !corruption::has_others(config) {
-            bail!(
-                "this member has no data, and --initial-cluster-state is \"existing\"; {}",
-                corruption::RESTORE_ADVICE
-            );
-        }
-        let answer = || "it has no data either, and --initial-cluster-state=existing forbids a new cluster".to_owned();
-        return listeners.while_unavailable(state, (&answer, &drop), || rejoin(config, None))?;
-    }
-    let (nonce, has_agreed) = (rand::random(), AtomicBool::new(member_dir.join(AGREEMENT).exists()));
-    let answer = || WaitingFounder::answer(config, nonce, has_agreed.load(Ordering::Acquire));
-    // A member that was added later may be missing in --initial-cluster. It keeps dialling.
-    // A lock, since the thread that accepts sees the calls.
-    let last_call = Mutex::new((Stopwatch::start(), String::new()));
-    let on_raft = |from: SocketAddr| {
-        *last_call.lock() = (
-            Stopwatch::start(),
-            format!("a member of a cluster calls from {}: name it in --initial-cluster, or stop it. ", from.ip()),
-        )
-    };
-    listeners.while_unavailable(state, (&answer, &on_raft), || {
-        let (mut bootstrap, mut log) = (Bootstrap::new(has_agreed.load(Ordering::Acquire)), WaitLog::default());
-        loop {
-            let poll = Poll::run(config)?;
-            let call = Some(last_call.lock().clone())
-                .filter(|(at, _)| at.elapsed() < QUIET_MIN && !has_agreed.load(Ordering::Acquire));
-            let states = [poll.states(config), call.iter().map(|_| PeerState::Unknown).collect()].concat();
-            match bootstrap.step(&states) {
-                BootstrapStep::Wait => log.say(
-                    "auto-join: waiting for a running member, or for all founders",
-                    call.map(|(_, text)| text).unwrap_or_default() + &poll.failures(),
-                ),
-                BootstrapStep::Agree => {
-                    let written = write_synced(&member_dir.join(AGREEMENT), b"")
-                        .and_then(|()| File::open(&member_dir)?.sync_all());
-                    written.with_context(|| member_dir.display().to_string())?;
-                    has_agreed.store(true, Ordering::Release);
-                    info!("auto-join: no founder has data; waiting until all have seen that");
-                }
-                BootstrapStep::Found => {
-                    warn!(
-                        "auto-join: founding a new cluster, since no founder had data",
-                        restores = config.restore.is_some()
-                    );
-                    std::thread::sleep(FOUNDING_LINGER);
-                    return Ok(());
-                }
-                BootstrapStep::Join => match rebuild::rebuild_by(config, |config, _| poll.join(config, None)) {
-                    Err(error) if error.is::<peers::NotAdded>() => log.say(WAITING_TO_JOIN, error.to_string()),
-                    joined => return joined.map(drop),
-                },
+/// Starts the thread, which runs until the process ends.
+pub(super) fn start(config: &Config, options: &Options, node: &Arc<Node>) -> std::io::Result<()> {
+    let (desired, node) = (options.desired_members.clone(), Arc::clone(node));
+    let own = MemberIdentity { cluster_id: node.header_fields.cluster_id, member_id: node.header_fields.member_id };
+    let (mut log, mut exit) = (WaitLog::default(), RebuildExit::new(config, &node.repair));
+    let run = move || {
+        while !node.members.was_removed(own.member_id) {
+            // With several alarms, an operator must decide who is right.
+            if matches!(&node.alarms.list(AlarmType::Corrupt.into())[..], [only] if only.member_id == own.member_id.0) {
+                exit.attempt("the alarm CORRUPT names this member");
             }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    })?
-}
-
-const WAITING_TO_JOIN: &str = "auto-join: waiting for a leader with a quorum to add this member";
-
-/// Waits until this member is added as a learner, and then deletes its data. It joins no other cluster than the given one.
-fn rejoin(config: &Config, cluster: Option<ClusterId>) -> Result<()> {
-    let mut log = WaitLog::default();
-    let joined = rebuild::rebuild_by(config, |config, _| {
-        loop {
-            match Poll::run(config)?.join(config, cluster) {
-                Ok(identity) => return Ok(identity),
-                Err(error) => log.say(WAITING_TO_JOIN, error.to_string()),
+            let raft = node.consensus.status();
+            if raft.leader.is_some()
+                && node.members.get(own.member_id).is_some_and(|it| it.is_learner && it.has_started())
+            {
+                match auto_join::promote_self(&node) {
+                    Ok(()) => info!("auto-join: this member has caught up, and is a voter now"),
+                    Err(refusal) => log.say("auto-join: this member is not promoted yet", refusal.to_string()),
+                }
+            } else if let Some(path) = desired.as_ref().filter(|_| raft.is_leader) {
+                if let Err(error) = remove_surplus(&node, path) {
+                    log.say("auto-join: the members are not the desired ones", format!("{error:#}"));
+                }
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(TICK);
         }
-    });
-    joined.map(drop)
+    };
+    std::thread::Builder::new().name("auto-join".into()).spawn(run).map(drop)
 }
 
-/// The agreement must be gone before the member votes. It would let the member take its id again after a loss of its WAL.
-fn remove_agreement(config: &Config) -> Result<()> {
-    let member_dir = config.member.data_dir.join("member");
-    let path = member_dir.join(AGREEMENT);
-    if !path.exists() {
+/// Reads the file of `--desired-members`.
+pub(super) fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>> {
+    let read = || {
+        let members = kuorum_config::member_list(&named::read_text(path)?).map_err(anyhow::Error::msg)?;
+        ensure!(!members.is_empty(), "it lists no member: write NAME=PEER_URL for each");
+        Ok(members)
+    };
+    read().with_context(|| format!("--desired-members {}", path.display()))
+}
+
+fn remove_surplus(node: &Node, path: &Path) -> Result<()> {
+    let desired = read_desired(path)?;
+    let is_desired = |member: &Member| {
+        let is_at = |url: &Url| member.peer_urls.iter().any(|own| own == url.text());
+        desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_at))
+    };
+    let surplus = Vec::from_iter(node.members.list().into_iter().filter(|member| !is_desired(member)));
+    if surplus.is_empty() {
         return Ok(());
     }
-    fs::remove_file(&path)
-        .and_then(|()| File::open(&member_dir)?.sync_all())
-        .with_context(|| path.display().to_string())
+    let urls = Vec::from_iter(surplus.iter().flat_map(|member| member.peer_urls.clone())).join(", ");
+    let advice = format!("{} does not list {urls}: list them, or stop them", path.display());
+    // The file may be that of another cluster.
+    ensure!(surplus.iter().all(|member| member.id != node.header_fields.member_id), advice);
+    let removed = auto_join::remove_surplus(node, surplus).map_err(|refusal| anyhow!("{refusal}"))?.context(advice)?;
+    info!(
+        "auto-join: removed a member that is no longer desired",
+        name = removed.name,
+        "remote-peer-id" = removed.id.to_string()
+    );
+    Ok(())
 }
 
-/// Logs the reason for a wait when it changes, and now and then.
-#[derive(Default)]
-struct WaitLog(Option<(String, Stopwatch)>);
-
-impl WaitLog {
-    fn say(&mut self, message: &str, reason: String) {
-        let is_due = |(said, at): &(String, Stopwatch)| {
-            at.elapsed() >= if *said == reason { REMINDER_INTERVAL } else { LOG_PAUSE }
-        };
-        if !reason.is_empty() && self.0.as_ref().is_none_or(is_due) {
-            warn!(message, reason = reason);
-            self.0 = Some((reason, Stopwatch::start()));
+/// Goes on serving for as long as this member's exit would cost the quorum, or until a second signal.
+pub(super) fn wait_until_spare(node: &Node, signals: &mut Signals) {
+    let (mut log, mut needed) = (WaitLog::default(), None::<Stopwatch>);
+    while signals.take().is_none() {
+        match auto_join::ask_to_exit(node) {
+            ExitEffect::AlreadyDown if needed.is_some_and(|last| last.elapsed() < DOWN_TIME_MIN) => {}
+            ExitEffect::None | ExitEffect::AlreadyDown => return,
+            ExitEffect::QuorumLoss(missing) => {
+                let reason = match missing.is_empty() {
+                    true => "the cluster has only two voters".to_owned(),
+                    false => format!("down, behind or stopping: {}", missing.join(", ")),
+                };
+                if needed.replace(Stopwatch::start()).is_none() {
+                    let name = node.members.get(node.header_fields.member_id).map(|own| own.name).unwrap_or_default();
+                    node.monitor.events.record("member", format!("{name} puts off its stop for the quorum; {reason}"));
+                }
+                log.say(
+                    "auto-join: the stop waits, since the quorum needs this member; a second signal forces it",
+                    reason,
+                );
+            }
         }
+        std::thread::sleep(Duration::from_millis(rand::random_range(EXIT_PAUSE_MS)));
     }
+    warn!("auto-join: received a second signal; the cluster may lose its quorum");
 }

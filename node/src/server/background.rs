@@ -9,6 +9,7 @@ use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
+use kuorum_lifecycle::hashes::PeerHashClient;
 use kuorum_maintenance::background::corruption::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};
@@ -16,7 +17,6 @@ use kuorum_policy::jobs::{JobContext, compaction_plan, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
-use super::hashes::PeerHashClient;
 use super::{join, millis};
 
 /// How long a stop waits for one commit of the store on a low disk.

@@ -10,9 +10,6 @@ use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use super::handles::SharedHandles;
 use super::millis;
 
-/// The directory for backups in progress, below `member`.
-pub(super) const DIR: &str = "backup";
-
 pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()>) -> std::io::Result<BackupThreads> {
     let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
     let parts = BackupParts {
@@ -35,5 +32,10 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
         stop: stop.clone(),
     };
     let sources = (handles.tap.clone(), handles.wal.clone());
-    backup::start(parts, handles.member_dir.join(DIR), sources, handles.space.admitter.clone())
+    backup::start(
+        parts,
+        handles.member_dir.join(kuorum_lifecycle::dir::BACKUP),
+        sources,
+        handles.space.admitter.clone(),
+    )
 }

@@ -8,46 +8,17 @@
 //! any of them takes the two steps of `kuorum upgrade finalize`. A member that joins, is rebuilt or takes over from etcd has no
 //! such file. An older build removes it, so an upgrade from that build is never finalized unasked.
 
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
 use kuorum_api::service::{Node, upgrade};
 use kuorum_base::{fatal, info};
-use kuorum_config::Config;
-use kuorum_state::cluster::Level;
 use tokio::runtime::Runtime;
 
-use super::current::FOUNDER;
-use super::{fence, new_runtime, write_synced};
+use super::new_runtime;
 
 /// The pause between two attempts, while a founder is missing.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Records that this member founds a cluster. Call it before the cluster's first entries are written.
-pub(super) fn record(config: &Config, member_dir: &Path) -> io::Result<()> {
-    write_synced(&member_dir.join(FOUNDER), &fence::level_max(config).to_record())?;
-    fs::File::open(member_dir)?.sync_all()
-}
-
-/// The level at which this member meant to found its cluster. 0 if it is no founder.
-pub(super) fn read(config: &Config, member_dir: &Path) -> Result<Level> {
-    let path = member_dir.join(FOUNDER);
-    let level = match fs::read(&path) {
-        // Without a readable level, the operator finalizes.
-        Ok(record) => Level::from_record(&record).unwrap_or_default(),
-        Err(error) if error.kind() == ErrorKind::NotFound => Level(0),
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
-    };
-    if level > fence::level_max(config) {
-        // Otherwise a later start without --max-feature-level would finalize unasked.
-        record(config, member_dir).with_context(|| path.display().to_string())?;
-    }
-    Ok(level.min(fence::level_max(config)))
-}
 
 /// Raises the level if all founders are there. Otherwise a thread goes on trying for as long as one is missing.
 pub(super) fn raise_level(node: &Arc<Node>) {

@@ -10,7 +10,9 @@ use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::memory::memory_bytes;
 use kuorum_config::{Config, LimitConfig};
+use kuorum_lifecycle::dir;
 use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_lifecycle::open::DataDir;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_state::admission::{Admitter, RequestLimits, space};
@@ -25,8 +27,6 @@ use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_wal::{Reader, RefusedOptions};
 
-use super::backups;
-use super::data_dir::DataDir;
 use super::raft::RaftLinks;
 
 /// How often the remaining TTL of long leases is checkpointed if the gate LeaseCheckpoint is on (etcd's interval).
@@ -99,17 +99,17 @@ impl SharedHandles {
         let space = SpaceLimits::new(config, data, &state.plugins);
         apply::recover(&data.store, &state.leases, &state.alarms, &state.plugins)?;
         apply::auth::recover(&data.store, &state.auth)?;
-        let member_dir = data.path.join("member");
+        let member_dir = data.dir.path().to_owned();
         let opening = RefusedOptions { applied: data.applied.index, syncs: config.member.fsync };
         let wal = data.log.reader();
-        let tap = backup::tap(&member_dir.join(backups::DIR), &wal, opening, data.store.revision());
+        let tap = backup::tap(&member_dir.join(dir::BACKUP), &wal, opening, data.store.revision());
         Ok(Self {
             started,
             member_dir,
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             fence: data.fence.clone(),
             founder_level: data.founder_level,
-            links: RaftLinks::new(config, data, tls.peers.clone())?,
+            links: RaftLinks::new(config, data, tls.peers.clone(), member_state.clone())?,
             tls,
             state,
             space,

@@ -9,8 +9,6 @@
 //! have changed the policies since. Until there is one, the leader applies the file, and the others wait. Applying is
 //! idempotent, so a crash or a new leader only repeats it.
 
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,14 +19,15 @@ use kuorum_backup::snapshot::DATABASE_FILE;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
 use kuorum_config::{Config, MetricsDetail};
+use kuorum_lifecycle::dir::{Marker, MemberDir};
+use kuorum_lifecycle::takeover_layout::LEGACY_DIR;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 
 use super::plugins::PluginSettings;
-use super::{current, data_dir, founding, new_runtime, rebuild, takeover, write_synced};
+use super::{founding, new_runtime};
 use crate::policy_file::initial::InitialPolicies;
 
-pub(super) const MARKER: &str = "initial-policies";
 /// Failed attempts of a leader that reaches all founders. After that many, the member exits.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -40,15 +39,14 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<InitialPolicies>> {
     let Some(path) = &config.plugins.initial_policies else { return Ok(None) };
     let (data_dir, flag) = (&config.member.data_dir, path.display().to_string());
-    let member_dir = data_dir.join("member");
-    let is_rebuilt = |entry: fs::DirEntry| entry.file_name().to_str().is_some_and(rebuild::is_known);
+    let member_dir = MemberDir::of(config);
     // Opening the data directory reports what can't be read.
-    let has_data = current::has_stores(&member_dir).unwrap_or(true)
-        || data_dir::has_wal(&config.member.wal_dir()).unwrap_or(true)
-        || data_dir.join(takeover::LEGACY_DIR).exists()
-        || fs::read_dir(&member_dir).is_ok_and(|entries| entries.flatten().any(is_rebuilt));
-    let is_restored = member_dir.join(current::NEVER_STARTED).exists() || (config.restore.is_some() && !has_data);
-    if is_restored || member_dir.join("snap").join(DATABASE_FILE).exists() {
+    let has_data = member_dir.has_stores().unwrap_or(true)
+        || member_dir.has_wal().unwrap_or(true)
+        || data_dir.join(LEGACY_DIR).exists()
+        || [Marker::Rebuilding, Marker::Damaged, Marker::GivenUp].into_iter().any(|marker| member_dir.has(marker));
+    let is_restored = member_dir.has(Marker::NeverStarted) || (config.restore.is_some() && !has_data);
+    if is_restored || member_dir.path().join("snap").join(DATABASE_FILE).exists() {
         warn!(
             "--initial-policies is ignored after a restore or a takeover; use `kuorum plugin apply`",
             "initial-policies" = flag
@@ -57,7 +55,7 @@ pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<
         // The plugin host counts, and the first count would register the default set.
         metrics::register(config.http.metrics == MetricsDetail::Extensive);
         return read_file(path, settings).map(Some);
-    } else if !member_dir.join(MARKER).exists() {
+    } else if !member_dir.has(Marker::InitialPolicies) {
         info!("the cluster exists already; --initial-policies is ignored", "initial-policies" = flag);
     }
     Ok(None)
@@ -67,18 +65,9 @@ fn read_file(path: &Path, settings: &PluginSettings) -> Result<InitialPolicies> 
     InitialPolicies::read(path, &settings.trusted_keys, &settings.external).context("--initial-policies")
 }
 
-/// Records that the policies are due, if there are any. Call it before a founder's WAL is created.
-pub(super) fn record(config: &Config, member_dir: &Path) -> io::Result<()> {
-    if config.plugins.initial_policies.is_none() {
-        return Ok(());
-    }
-    write_synced(&member_dir.join(MARKER), b"")?;
-    File::open(member_dir)?.sync_all()
-}
-
 /// The policies of a cluster that may not have them yet.
 pub(super) struct PendingPolicies {
-    member_dir: PathBuf,
+    member_dir: MemberDir,
     path: PathBuf,
     settings: PluginSettings,
     /// `None` after a restart. The file is then read only if it is still needed.
@@ -92,8 +81,8 @@ impl PendingPolicies {
         settings: &PluginSettings,
         policies: Option<InitialPolicies>,
     ) -> Result<Option<Self>> {
-        let member_dir = config.member.data_dir.join("member");
-        if !member_dir.join(MARKER).exists() {
+        let member_dir = MemberDir::of(config);
+        if !member_dir.has(Marker::InitialPolicies) {
             return Ok(None);
         }
         match config.plugins.initial_policies.clone().filter(|_| config.restore.is_none()) {
@@ -102,7 +91,7 @@ impl PendingPolicies {
                 warn!(
                     "an earlier start has not completed --initial-policies, and this one does not; check `kuorum plugin list`"
                 );
-                remove_marker(&member_dir).map(|()| None)
+                Ok(member_dir.remove(Marker::InitialPolicies).map(|()| None)?)
             }
         }
     }
@@ -136,7 +125,7 @@ impl PendingPolicies {
             }
             std::thread::sleep(POLL);
         }
-        remove_marker(&self.member_dir).map(|()| true)
+        Ok(self.member_dir.remove(Marker::InitialPolicies).map(|()| true)?)
     }
 
     /// Makes one attempt. The inner error is one that another attempt may not have.
@@ -206,10 +195,4 @@ fn progress(node: &Node) -> Progress {
         (true, false) => Progress::Waiting("the leader to apply them".to_owned()),
         (true, true) => Progress::Due,
     }
-}
-
-fn remove_marker(member_dir: &Path) -> Result<()> {
-    let path = member_dir.join(MARKER);
-    let removed = fs::remove_file(&path).and_then(|()| File::open(member_dir)?.sync_all());
-    removed.with_context(|| path.display().to_string())
 }

@@ -14,28 +14,23 @@ use kuorum_api::service::monitor::Monitor;
 use kuorum_api::service::monitor::events::EventLog;
 use kuorum_base::warn;
 use kuorum_config::{AutoCompaction, Config, Url};
+use kuorum_lifecycle::peers::http::send_request;
 use kuorum_proto::kuorum::v1::{ClusterEvent, ClusterEvents};
 use kuorum_state::cluster::Member;
 use prost::Message as _;
 
-use super::{join, url_texts};
+use super::url_texts;
 use crate::client::units::time_text;
 
-const EVENTS_FILE: &str = "events";
 /// The least time between two saves, and between two attempts on a disk that fails.
 const SAVE_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const STOPPED: &str = "was stopped";
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Whether a directory entry belongs to the list of events.
-pub(super) fn is_known(name: &str) -> bool {
-    name.strip_suffix(".tmp").unwrap_or(name) == EVENTS_FILE
-}
-
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
 pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
-    let (path, name) = (member_dir.join(EVENTS_FILE), config.member.name.clone());
+    let (path, name) = (member_dir.join(kuorum_lifecycle::dir::EVENTS), config.member.name.clone());
     let saved = load(&path).unwrap_or_else(|error| {
         warn!("the list of events can't be read, and is begun anew", path = path.clone(), error = error.to_string());
         Vec::new()
@@ -130,6 +125,6 @@ pub(super) async fn find_etcd(node: &Node) {
 async fn answers_as_etcd(node: &Node, member: &Member) -> Option<()> {
     let (url, request) =
         (Url::parse(member.peer_urls.first()?).ok()?, Request::get("/raft/probing").body(Bytes::new()).ok()?);
-    let response = tokio::time::timeout(PROBE_INTERVAL, join::send_request(&url, &node.tls.peers, request)).await;
+    let response = tokio::time::timeout(PROBE_INTERVAL, send_request(&url, &node.tls.peers, request)).await;
     response.ok()?.ok()?.body().starts_with(br#"{"OK":"#).then_some(())
 }

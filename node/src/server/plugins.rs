@@ -11,7 +11,7 @@ use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
-use super::{data_dir, trusted_keys};
+use super::trusted_keys;
 
 /// The content of the files that the plugin flags name, read at startup.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ pub(super) fn start(
         registry: handles.state.plugins.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         trusted_keys: settings.trusted_keys,
-        cache_dir: handles.member_dir.join(data_dir::PLUGINS),
+        cache_dir: handles.member_dir.join(kuorum_lifecycle::dir::PLUGINS),
         reader: Arc::new(StoreKvReader(handles.state.store.clone())),
         external: settings.external,
         on_update: Box::new(move || requests.send_replace(())),

@@ -12,6 +12,11 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, warn};
 use kuorum_config::Config;
+use kuorum_lifecycle::dir::{MemberDir, known_peers};
+use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_lifecycle::open::DataDir;
+use kuorum_lifecycle::second_cluster::LoneFounder;
+use kuorum_lifecycle::standing::StandingWatch;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::driver::{self, RaftDriver};
@@ -22,14 +27,13 @@ use kuorum_raft::consensus::pending::{Mailboxes, ResultBatch};
 use kuorum_raft::consensus::{RaftHandle, runner};
 use kuorum_raft::snapshot_transfer::{ReceiverOptions, SnapshotReceiver, SnapshotSender};
 use kuorum_raft::transport::{LocalMember, Peers};
+use kuorum_state::cluster::MemberIdentity;
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;
 
-use super::data_dir::DataDir;
 use super::handles::SharedHandles;
-use super::second_cluster::LoneFounder;
-use super::{known_peers, recovery, url_texts};
+use super::{recovery, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,14 +54,20 @@ pub(super) struct RaftLinks {
     pub(super) peer_rpcs: PeerRpcs,
     pub(super) snapshot_receiver: SnapshotReceiver,
     pub(super) lone_founder: Option<LoneFounder>,
+    pub(super) standing: StandingWatch,
 }
 
 impl RaftLinks {
-    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> Result<Self> {
+    pub(super) fn new(
+        config: &Config,
+        data: &DataDir,
+        credentials: TlsCredentials,
+        state: SharedMemberState,
+    ) -> Result<Self> {
         let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
         let receiving = ReceiverOptions {
-            dir: data.path.join("member"),
+            dir: data.dir.path().to_owned(),
             identity: data.identity,
             compaction_records_max: config.compaction.batch_revisions_max,
             limits: data.store.mvcc_limits(),
@@ -65,23 +75,25 @@ impl RaftLinks {
         };
         let snapshot_receiver = SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::clone(&inbox));
         let peer_rpcs = PeerRpcs::new();
-        let (members, member_id) = (data.members.clone(), data.identity.member_id);
-        let is_removed = Box::new(move || members.was_removed(member_id));
+        let handle = RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared));
+        let standing = StandingWatch::new(data, handle.clone(), state);
+        let told = standing.clone();
         let lone_founder = LoneFounder::of(data);
         let peer_handler = RaftPeerHandler::new(
             Arc::clone(&inbox),
             Arc::new(peer_rpcs.clone()),
             snapshot_receiver.clone(),
-            is_removed,
+            Box::new(move |by, reason, detail| told.refused(by, reason, detail)),
         )
         .with_fence(data.fence.clone())
         .with_lone_calls(lone_founder.as_ref().map(|founder| founder.caller.clone()));
         let urls = url_texts(&config.cluster.advertise_peer_urls);
-        let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone() };
+        let forced_out = standing.history().forced_out;
+        let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone(), forced_out };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
         peers.sync_members()?;
         Ok(Self {
-            handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
+            handle,
             reply_router: Mailboxes::new(rpc::workers()),
             inbox,
             shared,
@@ -89,6 +101,7 @@ impl RaftLinks {
             peer_rpcs,
             snapshot_receiver,
             lone_founder,
+            standing,
         })
     }
 }
@@ -167,18 +180,20 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
 
 /// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
 /// this member is removed.
-pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
+pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
     let (members, member_id) = (handles.state.members.clone(), handles.header_fields.member_id);
     let peers = handles.links.peers.clone();
     let removed = Arc::new(Notify::new());
     let notify_removed = Arc::clone(&removed);
-    let (member_dir, cluster_id) = (handles.member_dir.clone(), handles.header_fields.cluster_id);
-    known_peers::record(&member_dir, &members, (cluster_id, member_id));
+    let (dir, standing) = (MemberDir::of(config), handles.links.standing.clone());
+    let own = MemberIdentity { cluster_id: handles.header_fields.cluster_id, member_id };
+    known_peers::record(&dir, &members, own);
     let changed = move || {
         if let Err(error) = peers.sync_members() {
             fatal!("a thread can't be started", error = error.to_string());
         }
-        known_peers::record(&member_dir, &members, (cluster_id, member_id));
+        known_peers::record(&dir, &members, own);
+        standing.history();
         if members.was_removed(member_id) {
             warn!(
                 "the member has been permanently removed from the cluster",

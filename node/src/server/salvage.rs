@@ -13,6 +13,8 @@ use bytes::Bytes;
 use kuorum_backup::snapshot::PreparedSnapshot;
 use kuorum_base::files::{self, disk_reserve};
 use kuorum_config::Config;
+use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::dir::current::{self, StoreInUse};
 use kuorum_proto::etcdserverpb::compare::TargetUnion;
 use kuorum_proto::etcdserverpb::{AlarmType, Compare, TxnRequest, request_op};
 use kuorum_raft::snapshot_transfer::checkpoint_name;
@@ -27,7 +29,6 @@ use kuorum_store::mvcc::{LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{DamagedValue, StorageError};
 use kuorum_wal::{FileDisk, Index, Log, LogEntry, LogError, Recovered};
 
-use super::current::{self, StoreInUse};
 use super::{recovery, ttl_seconds_min};
 
 /// The unit in which an unreadable file is copied.
@@ -76,7 +77,7 @@ pub(crate) struct Doubt {
 /// Reads the directories that `config` names, and changes nothing in them. `work_dir` must be empty, and outlive the result.
 pub(crate) fn salvage(config: &Config, work_dir: &Path) -> Result<Salvage> {
     let member_dir = config.member.data_dir.join("member");
-    if !current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
+    if !MemberDir::of(config).has_stores()? {
         bail!("{}: no store of Kuorum is here: name the member's --data-dir", config.member.data_dir.display());
     }
     // A restored directory has no lock yet.
@@ -101,7 +102,7 @@ pub(crate) fn salvage(config: &Config, work_dir: &Path) -> Result<Salvage> {
 
 fn salvage_locked(config: &Config, member_dir: &Path, work_dir: &Path) -> Result<Salvage> {
     let StoreInUse { store: name, mark } =
-        current::read(member_dir).or_else(|error| current::only(member_dir).ok_or(error))?;
+        current::read(&MemberDir::of(config)).or_else(|error| current::only(&MemberDir::of(config)).ok_or(error))?;
     let (source, copy) = (member_dir.join(&name), work_dir.join("copy"));
     let (needed_mib, free_mib) =
         ((2 * files::tree_bytes(&source)).div_ceil(1 << 20), disk_reserve::free_bytes(work_dir) >> 20);

@@ -1,6 +1,5 @@
 //! Starts the threads that own the store: apply writes it, watch publishes the changes, disk compacts and defragments it.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -9,6 +8,8 @@ use crossbeam_channel::Receiver;
 use kuorum_api::rpc;
 use kuorum_base::{fatal, info};
 use kuorum_config::{Config, Options};
+use kuorum_lifecycle::dir::{Marker, MemberDir, current};
+use kuorum_lifecycle::disposal;
 use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::pending::ResultBatch;
@@ -21,7 +22,7 @@ use kuorum_wal::Index;
 
 use super::handles::SharedHandles;
 use super::unreadable::UnreadableEntries;
-use super::{current, join, millis};
+use super::{join, millis};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
@@ -95,7 +96,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         raft: links.inbox.clone(),
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
-        install: install(handles.member_dir.clone(), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
+        install: install(MemberDir::of(config), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
         corruption: Some(Box::new(UnreadableEntries::new(config, handles, parts.stop.clone())?)),
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,
@@ -151,7 +152,7 @@ fn watch_options(config: &Config, handles: &SharedHandles, limits: WatchLimits) 
 
 /// Returns the callback that replaces the store with a received Raft snapshot. The old store is removed once it has no readers.
 fn install(
-    member_dir: PathBuf,
+    member_dir: MemberDir,
     mut name: String,
     current: CurrentStore,
     snapshots: snapshot_transfer::SnapshotReceiver,
@@ -161,7 +162,9 @@ fn install(
             fatal!("the received Raft snapshot is missing; a restart requests it again");
         };
         let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = received;
-        if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
+        let is_diverged = disposal::is_contradicted(&current.get(), &store);
+        let marked = if is_diverged { member_dir.write(Marker::Diverged, &name) } else { Ok(()) };
+        if let Err(error) = marked.and_then(|()| current::switch(&member_dir, &new_name, &mark)) {
             fatal!(
                 "member/current can't be written; a restart requests the Raft snapshot again",
                 error = error.to_string()
@@ -175,7 +178,7 @@ fn install(
 }
 
 /// Removes a replaced store, after a grace period for its readers.
-fn remove_later(member_dir: PathBuf, name: String, store: Store) {
+fn remove_later(member_dir: MemberDir, name: String, store: Store) {
     let remove = move || {
         for _ in 0..OLD_STORE_POLLS_MAX {
             std::thread::sleep(OLD_STORE_POLL);
@@ -185,9 +188,8 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
         }
         drop(store);
         // Anything that can't be removed here is removed at the next start.
-        let checkpoint = member_dir.join(snapshot_transfer::checkpoint_name(&name));
-        if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(checkpoint)).is_err() {
-            info!("the rest of the replaced store is removed at the next start", store = name);
+        if let Err(error) = member_dir.retire_store(&name) {
+            info!("the rest of the replaced store is removed at the next start", error = error.to_string());
         }
     };
     // If no thread can be started, the store stays until the next start.

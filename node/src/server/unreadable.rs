@@ -12,9 +12,7 @@
 //! A disk may read again what it could not read before. The promise keeps a member from applying then what the others refuse. For
 //! the same reason a refusal is durable before the next entry is applied, and no member gets the entry from the Raft log any more.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +23,7 @@ use kuorum_api::service::repair::entries::{BlockedEntry, PeerProgress};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
+use kuorum_lifecycle::dir::{Marker, MemberDir};
 use kuorum_proto::kuorum::v1::EntryState;
 use kuorum_raft::apply_thread::{CorruptionHandler, Resolution};
 use kuorum_raft::consensus::event::RaftEvent;
@@ -37,8 +36,6 @@ use kuorum_wal::Index;
 
 use super::corruption::RebuildExit;
 use super::handles::SharedHandles;
-use super::rebuild::{GIVEN_UP, GIVEN_UP_TEMPORARY};
-use super::replace_file;
 
 /// The pause between two attempts.
 const POLL: Duration = Duration::from_millis(100);
@@ -48,7 +45,7 @@ const ATTEMPTS_TO_GIVE_UP: u32 = 3;
 const ATTEMPTS_TO_REBUILD: u32 = 30;
 
 pub(super) struct UnreadableEntries {
-    member_dir: PathBuf,
+    dir: MemberDir,
     member_id: MemberId,
     members: Members,
     store: CurrentStore,
@@ -58,7 +55,7 @@ pub(super) struct UnreadableEntries {
     exit: RebuildExit,
     /// Closed when the node stops.
     stop: Receiver<()>,
-    /// The entry in the file [`GIVEN_UP`].
+    /// The entry in [`Marker::GivenUp`].
     given_up: Option<Index>,
     /// The last verdict on the blocked entry, and the attempts since it changed.
     streak: Option<(Verdict, u32)>,
@@ -76,19 +73,16 @@ enum Verdict {
 
 impl UnreadableEntries {
     pub(super) fn new(config: &Config, handles: &SharedHandles, stop: Receiver<()>) -> Result<Self> {
-        let path = handles.member_dir.join(GIVEN_UP);
-        let given_up = match fs::read_to_string(&path) {
-            Ok(text) => text.trim().parse().map(|index| Some(Index::new(index))).map_err(io::Error::other),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        };
+        let dir = MemberDir::of(config);
+        let path = dir.marker_path(Marker::GivenUp);
+        let given_up = dir.read(Marker::GivenUp)?.map(|text| text.trim().parse().map(Index::new)).transpose();
         let given_up = given_up.with_context(|| format!("{}: unreadable; rebuild this member", path.display()))?;
         let raft = Arc::clone(&handles.links.inbox);
         if let Some(index) = apply::last_unreadable(&handles.state.store.get())? {
             raft.push(RaftEvent::Withhold { index });
         }
         Ok(Self {
-            member_dir: handles.member_dir.clone(),
+            dir,
             member_id: handles.header_fields.member_id,
             members: handles.state.members.clone(),
             store: handles.state.store.clone(),
@@ -119,7 +113,7 @@ impl UnreadableEntries {
                 }
                 // A replay then begins at this entry.
                 self.persist().map_err(io::Error::other)?;
-                replace_file(&self.member_dir, GIVEN_UP, GIVEN_UP_TEMPORARY, index.to_string().as_bytes())?;
+                self.dir.write(Marker::GivenUp, index.to_string())?;
                 self.given_up = Some(index);
             }
             (Verdict::Applied, _) if attempts >= ATTEMPTS_TO_REBUILD => self.exit.attempt(cause),
@@ -135,10 +129,7 @@ impl UnreadableEntries {
 
     /// Takes back the promise, once the entry's outcome is known.
     fn withdraw(&mut self) -> io::Result<()> {
-        match fs::remove_file(self.member_dir.join(GIVEN_UP)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => File::open(&self.member_dir)?.sync_all()?,
-        }
+        self.dir.remove(Marker::GivenUp)?;
         self.given_up = None;
         Ok(())
     }

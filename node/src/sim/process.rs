@@ -137,7 +137,7 @@ fn peer_handler(id: u64, inbox: &Arc<Inbox<RaftEvent>>, shared: &Arc<SharedStatu
         fence: Fence::in_memory(Level::MAX),
     };
     let receiver = snapshot_transfer::SnapshotReceiver::new(receiving, Arc::clone(shared), Arc::clone(inbox));
-    RaftPeerHandler::new(Arc::clone(inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false))
+    RaftPeerHandler::new(Arc::clone(inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|_, _, _| {}))
 }
 
 impl Process {

@@ -22,7 +22,7 @@ use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
     LOCATION, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use axum::middleware::{self, Next};
 use axum::routing::any;
 use kuorum_config::{ETCD_VERSION, HttpConfig, Url};
@@ -32,12 +32,12 @@ use serde::Serialize;
 use self::origin::Origins;
 use crate::service::Node;
 
+pub use kuorum_lifecycle::peers::CLUSTER_ID;
+
 pub use self::origin::ForeignOrigin;
-pub use self::peer::{HASH_KV, REMOVED, REPLACE, ReplaceRequest};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 
 /// The wildcard in `--cors` and `--host-whitelist`.

@@ -39,7 +39,14 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
     if auto_join && config.member.follow_etcd.is_some() {
         return Err(refused("--auto-join does not work with --follow-etcd: set it in its place after the takeover"));
     }
-    Ok(Options { auto_join, desired_members, test_small_limits: settings.bool("test-small-limits") })
+    // With --restore-from, the restore raises the revision.
+    let force_bump_revision = if config.restore.is_none() { settings.unsigned("bump-revision") } else { 0 };
+    Ok(Options {
+        auto_join,
+        desired_members,
+        force_bump_revision,
+        test_small_limits: settings.bool("test-small-limits"),
+    })
 }
 
 /// Parses a file in the syntax of `--initial-cluster`. A line break counts as a comma, and `#` begins a comment.

@@ -252,7 +252,7 @@ const FEATURES: &[Flag] = &[
 
 #[rustfmt::skip]
 const UNSAFE: &[Flag] = &[
-    works("force-new-cluster", Bool, "false", "Remove all other members and continue as a single-member cluster."),
+    works("force-new-cluster", Bool, "false", "Remove all other members and continue as a single-member cluster. Refused while the others have a quorum."),
     works("unsafe-no-fsync", Bool, "false", "Never fsync; a crash of the machine loses data."),
 ];
 
@@ -314,8 +314,8 @@ const RESTORE: &[Flag] = &[
     works("restore-identity", Text, "", "Identity file with the secret age key, for encrypted backups."),
     works("restore-without-policy", Bool, "false", "Restore the data alone, without the plugins and the quota."),
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database file."),
-    works("bump-revision", Unsigned, "0", "Amount to raise the revision by after the restore; needs --mark-compacted."),
-    works("mark-compacted", Bool, "false", "Mark all restored revisions as compacted, so that clients notice the restore; needs --bump-revision."),
+    works("bump-revision", Unsigned, "0", "Amount to raise the revision by, with --restore-from or --force-new-cluster; needs --mark-compacted."),
+    works("mark-compacted", Bool, "false", "Mark all earlier revisions as compacted, so that clients notice the restore or the forced cluster; needs --bump-revision."),
 ];
 
 /// The audit log, which records who did what.

@@ -119,6 +119,8 @@ pub struct Options {
     pub auto_join: bool,
     /// A file that lists the members which the cluster should keep. It needs `auto_join`.
     pub desired_members: Option<PathBuf>,
+    /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
+    pub force_bump_revision: u64,
     /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_small_limits: bool,
@@ -370,6 +372,9 @@ pub fn parse(
         (command, options) if options == Options::default() => Ok(command),
         (_, options) if options.test_small_limits => {
             Err(error::refused("--test-small-limits is not supported here: leave it out"))
+        }
+        (_, options) if options.force_bump_revision > 0 => {
+            Err(error::refused("--bump-revision with --force-new-cluster is not supported here: leave it out"))
         }
         _ => Err(error::refused("--auto-join is not supported here: leave it out")),
     }

@@ -423,13 +423,12 @@ fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
 }
 
 /// The flags that need `--restore-from`.
-const RESTORE_OPTIONS: [&str; 7] = [
+const RESTORE_OPTIONS: [&str; 6] = [
     "restore-without-policy",
     "restore-revision",
     "restore-time",
     "restore-cluster",
     "restore-identity",
-    "bump-revision",
     "skip-hash-check",
 ];
 
@@ -440,6 +439,9 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     }
     let file = settings.text("restore-from");
     if file.is_empty() {
+        if settings.is_set("bump-revision") && !settings.bool("force-new-cluster") {
+            return Err(refused("--bump-revision goes with --restore-from or --force-new-cluster"));
+        }
         let dependent = RESTORE_OPTIONS.into_iter().find(|name| settings.is_set(name));
         return dependent.map_or(Ok(None), |name| Err(refused(format!("--{name} goes with --restore-from"))));
     }

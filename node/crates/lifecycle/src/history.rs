@@ -49,21 +49,25 @@ impl History {
         self.removed = members.removed();
     }
 
-    /// Adds what another member knows of the same history, from before this member's time.
-    pub fn inherit(&mut self, other: &Self) {
-        if self.relation(other) != Relation::Same {
-            return;
-        }
-        for directory in &other.directories {
-            if self.removed.contains(&directory.member) && self.directories.len() < DIRECTORIES_MAX / 2 {
-                self.remember(*directory);
+    /// All that these members know. `None` if there is none, or if they are of different histories.
+    pub fn agreed<'a>(told: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
+        let mut told = told.into_iter();
+        let mut agreed = told.next()?.clone();
+        for other in told {
+            if agreed.relation(other) == Relation::Other {
+                return None;
             }
+            other.directories.iter().for_each(|directory| agreed.remember(*directory));
+            agreed.forced_out.extend(&other.forced_out);
         }
-        for id in &other.forced_out {
-            if self.removed.contains(id) && !self.forced_out.contains(id) {
-                self.forced_out.push(*id);
-            }
-        }
+        agreed.forced_out.sort();
+        agreed.forced_out.dedup();
+        Some(agreed)
+    }
+
+    /// Whether `--force-new-cluster` has dropped a member here that the other has not removed.
+    pub fn has_forced_out_more(&self, other: &Self) -> bool {
+        self.forced_out.iter().any(|id| !other.removed.contains(id))
     }
 
     pub fn relation(&self, other: &Self) -> Relation {

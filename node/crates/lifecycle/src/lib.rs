@@ -2,13 +2,38 @@
 //!
 //! Each decision is a pure function, which the server and the simulation share. When in doubt, a member keeps its data, waits,
 //! and says why. This crate knows nothing of clients and their requests.
+//!
+//! - [`dir`] owns the data directory, its markers, and every deletion in it. [`history`] tells foundings apart.
+//! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`] and
+//!   [`takeover`]. [`peers`] has its requests to other members.
+//! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
+//! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
 
+pub mod dir;
+mod discovery;
+pub mod disposal;
 pub mod divergence;
+pub mod error;
 pub mod exit;
 pub mod fault;
+pub mod flags;
+pub mod force;
 pub mod give_up;
+pub mod hashes;
 pub mod history;
 pub mod member_state;
+pub mod open;
+pub mod peers;
+pub mod plan;
+pub mod rebuild;
 pub mod recovery;
 pub mod repair;
 pub mod replacement;
+pub mod restore;
+pub mod review;
+pub mod second_cluster;
+pub mod standing;
+pub mod start;
+pub mod takeover;
+pub mod takeover_layout;
+pub mod wait_log;

@@ -96,6 +96,8 @@ pub struct LocalMember {
     /// The credentials for connections to https:// URLs.
     pub credentials: TlsCredentials,
     pub fence: Fence,
+    /// The removed members that `--force-new-cluster` has dropped.
+    pub forced_out: Vec<MemberId>,
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -103,7 +105,7 @@ impl LocalMember {
     /// Makes the settings of a member without certificates.
     pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Self {
         let credentials = TlsCredentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
-        Self { data_dir, urls, credentials, fence: Fence::in_memory(Level::MAX) }
+        Self { data_dir, urls, credentials, fence: Fence::in_memory(Level::MAX), forced_out: Vec::new() }
     }
 }
 
@@ -224,7 +226,10 @@ impl Peers {
     /// member may have just joined.
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
         self.report_if_alone(hello);
-        check(self.0.identity, &self.0.members, hello)?;
+        check(self.0.identity, &self.0.members, hello).map_err(|refusal| match refusal {
+            (RefusalReason::Removed, _) if self.0.local.forced_out.contains(&hello.from) => forced_out(hello),
+            refusal => refusal,
+        })?;
         let links = self.0.links.read();
         if links.contains_key(&hello.from) {
             return Ok(());
@@ -391,6 +396,15 @@ impl PeerLinks {
     }
 }
 
+fn forced_out(hello: &Handshake) -> (RefusalReason, String) {
+    let detail = format!(
+        "member {} has been permanently removed from cluster {} by --force-new-cluster, and may have writes that this cluster \
+         lacks: keep its data, and see `kuorum status`",
+        hello.from, hello.cluster
+    );
+    (RefusalReason::ForcedOut, detail)
+}
+
 /// Checks the identities in a handshake.
 fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
     let MemberIdentity { cluster_id, member_id } = identity;
@@ -415,9 +429,8 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     }
     if members.was_removed(from) {
         let detail = format!(
-            "member {from} has been permanently removed from cluster {cluster_id}: its data directory is of no more use; \
-             to run it again, add it anew (member add) and start it with an empty one. If `kuorum member rebuild` was cut \
-             short there, run that again instead"
+            "member {from} has been permanently removed from cluster {cluster_id}: to run it again, add it anew (member add), and \
+             run `kuorum member rebuild` there, which sets its data aside. If a rebuild was cut short there, only run that again"
         );
         return Err((RefusalReason::Removed, detail));
     }
@@ -427,8 +440,9 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
         let detail = format!(
-            "member {from} has another data directory than the one it joined with, so what it acknowledged is gone: \
-             remove the member from the cluster and add it anew (member remove {from}, member add)"
+            "member {from} has another data directory than the one it joined with. If that is lost, so is what it acknowledged: \
+             remove the member from the cluster and add it anew, with `kuorum member rebuild`, which sets its data aside. If it has \
+             older data, this cluster was founded beside it: see `kuorum status`"
         );
         return Err((RefusalReason::Wiped, detail));
     }

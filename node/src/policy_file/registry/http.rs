@@ -9,12 +9,11 @@ use http_body_util::Full;
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use kuorum_config::SecurityConfig;
+use kuorum_net::http1;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
-
-use crate::client::http1;
 
 /// The timeout of one request and its response. It suffices for the largest component over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);

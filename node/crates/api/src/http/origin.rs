@@ -12,7 +12,9 @@ use std::fmt;
 use axum::http::header::ORIGIN;
 use axum::http::{HeaderMap, HeaderValue};
 
-use super::{ALL, REPLACE};
+use kuorum_lifecycle::peers::REPLACE;
+
+use super::ALL;
 
 /// The path prefix of Kuorum's own gRPC services.
 const OWN_SERVICES: &str = "/kuorum.";

@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use axum::middleware;
 use axum::routing::{any, post};
 use kuorum_lifecycle::member_state;
+use kuorum_lifecycle::peers::{HASH_KV, REMOVED, REPLACE, ReplaceRequest};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::BadRevision;
@@ -17,31 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
 use crate::service::{self, Node, ReplaceError, errors};
 
-/// Returns the hash of a member's KV data.
-pub const HASH_KV: &str = "/members/hashkv";
-/// A member with unusable data calls this to be removed and added under a new id.
-pub const REPLACE: &str = "/members/replace";
-/// Returns two lists of ids: the removed members, and those of them that --force-new-cluster has dropped on this one.
-pub const REMOVED: &str = "/members/removed";
-
 /// The size limit of a request body, which holds peer URLs or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-
-/// The request to [`REPLACE`]. The response is the new id as a number.
-#[derive(Serialize, Deserialize)]
-pub struct ReplaceRequest {
-    /// The member's name. A request may omit it.
-    #[serde(default)]
-    pub name: String,
-    #[serde(rename = "peerURLs")]
-    pub peer_urls: Vec<String>,
-    /// Whether this may be a retry.
-    #[serde(rename = "again")]
-    pub is_again: bool,
-    /// Whether the member promotes itself, and may be new to the cluster. Older builds ignore this, and add a voter.
-    #[serde(default, rename = "learner")]
-    pub as_learner: bool,
-}
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     let reads = Router::new().route(HASH_KV, any(hash_kv)).route(REMOVED, any(removed));

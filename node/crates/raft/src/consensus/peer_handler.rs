@@ -1,11 +1,10 @@
 //! The peer message handler. It decodes frames from peers, and routes them to the raft thread and other receivers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use crossbeam_channel::Sender;
 use kuorum_base::inbox::Inbox;
-use kuorum_base::{fatal, warn};
+use kuorum_base::warn;
 use kuorum_state::cluster::{Fence, Level, MemberId};
 use kuorum_state::command::{DecodeError, envelope};
 use kuorum_wal::EntryKind;
@@ -17,8 +16,8 @@ use crate::snapshot_transfer;
 use crate::transport::handshake::{Handshake, RefusalReason};
 use crate::transport::{self, FrameKind, TransferConnection};
 
-/// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
-const REMOVAL_REPORTS_MAX: u32 = 40;
+/// Takes the member that has refused a connection of this one, its reason, and its sentence. It may end the process.
+pub type RefusalHandler = Box<dyn Fn(MemberId, RefusalReason, &str) + Send + Sync>;
 
 /// The receiver of peer RPCs: requests between members that do not go through the Raft log.
 pub trait PeerRpcHandler: Send + Sync {
@@ -37,10 +36,7 @@ pub struct RaftPeerHandler {
     inbox: Arc<Inbox<RaftEvent>>,
     peer_rpcs: Arc<dyn PeerRpcHandler>,
     snapshots: snapshot_transfer::SnapshotReceiver,
-    /// Whether this member's own log says that it was removed.
-    is_removed: Box<dyn Fn() -> bool + Send + Sync>,
-    /// How often peers have reported that this member was removed.
-    removal_reports: AtomicU32,
+    on_refusal: RefusalHandler,
     fence: Fence,
     lone_calls: Option<Sender<Handshake>>,
 }
@@ -50,10 +46,10 @@ impl RaftPeerHandler {
         inbox: Arc<Inbox<RaftEvent>>,
         peer_rpcs: Arc<dyn PeerRpcHandler>,
         snapshots: snapshot_transfer::SnapshotReceiver,
-        is_removed: Box<dyn Fn() -> bool + Send + Sync>,
+        on_refusal: RefusalHandler,
     ) -> Self {
         let fence = Fence::in_memory(Level::MAX);
-        Self { inbox, peer_rpcs, snapshots, is_removed, removal_reports: AtomicU32::new(0), fence, lone_calls: None }
+        Self { inbox, peer_rpcs, snapshots, on_refusal, fence, lone_calls: None }
     }
 
     /// Accepts forwarded proposals of the levels that this fence is raised to. Without it, only those of level 0 pass.
@@ -161,21 +157,6 @@ impl transport::PeerHandler for RaftPeerHandler {
     }
 
     fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str) {
-        let is_permanent = match reason {
-            RefusalReason::Wiped => true,
-            // This member's own log may have the removal, or get it soon. It then transfers leadership and stops cleanly,
-            // which may take two election timeouts.
-            RefusalReason::Removed => {
-                !(self.is_removed)() && self.removal_reports.fetch_add(1, Ordering::Relaxed) >= REMOVAL_REPORTS_MAX
-            }
-            RefusalReason::UnknownMember | RefusalReason::Protocol => false,
-        };
-        if is_permanent && reason == RefusalReason::Removed {
-            // Start scripts wait for this text of etcd's.
-            fatal!("the member has been permanently removed from the cluster", by = by.to_string(), reason = detail);
-        }
-        if is_permanent {
-            fatal!("another member permanently refuses this one", by = by.to_string(), reason = detail);
-        }
+        (self.on_refusal)(by, reason, detail);
     }
 }

@@ -63,10 +63,17 @@ pub enum RefusalReason {
     Wiped,
     /// The sender speaks another protocol, or does not know the cluster's feature level.
     Protocol,
+    /// `--force-new-cluster` has dropped the sender, which may be one of a healthy majority. Older builds read this as `Protocol`.
+    ForcedOut,
 }
 
-const REASONS: [RefusalReason; 4] =
-    [RefusalReason::UnknownMember, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
+const REASONS: [RefusalReason; 5] = [
+    RefusalReason::UnknownMember,
+    RefusalReason::Removed,
+    RefusalReason::Wiped,
+    RefusalReason::Protocol,
+    RefusalReason::ForcedOut,
+];
 
 impl Handshake {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {

@@ -152,8 +152,9 @@ impl RaftDriver {
             return self.warn_dropped(what);
         }
         self.effects.fatal = Some(format!(
-            "{}. The data directory was lost or restored from a copy. If a restart does not fix it, remove this member from \
-             the cluster and add it anew",
+            "{}. The data directory was lost or restored from a copy, or those of the others were. This one may then have the only \
+             copy of acknowledged writes: save it with `kuorum snapshot salvage`. If a restart does not fix it, run `kuorum member \
+             rebuild`, which sets the data aside",
             what()
         ));
     }

@@ -100,7 +100,7 @@ impl TestNode {
         };
         let snapshots = snapshot_transfer::SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::clone(&inbox));
         let handler =
-            Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|| false)));
+            Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|_, _, _| {})));
         let peers = Peers::new(identity, crate::transport::LocalMember::for_tests(0, Vec::new()), members, handler);
         let metadata = Metadata { node_id: 1, cluster_id: 5, data_dir: 1 };
         let free_space = FreeSpace::default();

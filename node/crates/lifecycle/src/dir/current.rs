@@ -1,0 +1,190 @@
+//! Tracks which store in the data directory is in use.
+//!
+//! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current` then names
+//! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
+//! does so. A start removes the other stores, once it has found that the named one fits the WAL. The file may be stale.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::{Index, SnapshotMark, Term};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::{Marker, MemberDir};
+use crate::error::{CorruptionError, FileError};
+
+/// The name of a member's first store.
+pub const FIRST: &str = "store";
+
+#[derive(Serialize, Deserialize)]
+struct CurrentFile {
+    store: String,
+    index: u64,
+    term: u64,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+    /// The checksum of the other fields. Optional on reading.
+    #[serde(default)]
+    crc32c: Option<u32>,
+    /// The fields that a newer build has added.
+    #[serde(flatten, skip_serializing)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+impl CurrentFile {
+    fn checksum(&self) -> u32 {
+        let Self { store, index, term, voters, learners, .. } = self;
+        crc32c::crc32c(format!("{store} {index} {term} {voters:?} {learners:?}").as_bytes())
+    }
+
+    fn is_intact(&self) -> bool {
+        self.unknown.is_empty() && self.crc32c.is_none_or(|checksum| checksum == self.checksum())
+    }
+
+    /// A field of a newer build. The checksum's name with one wrong byte is corruption instead.
+    fn newer_field(&self) -> Option<&String> {
+        let differences = |name: &str| name.bytes().zip("crc32c".bytes()).filter(|(one, other)| one != other).count();
+        let is_garbled = |name: &str| self.crc32c.is_none() && name.len() == "crc32c".len() && differences(name) == 1;
+        self.unknown.keys().find(|name| !is_garbled(name))
+    }
+}
+
+pub struct StoreInUse {
+    /// The name of its directory.
+    pub store: String,
+    /// The Raft snapshot that the store was made from, if any.
+    pub mark: Option<SnapshotMark>,
+}
+
+/// Makes a received Raft snapshot the store in use. Durable when this returns.
+pub fn switch(dir: &MemberDir, store: &str, mark: &SnapshotMark) -> Result<(), FileError> {
+    let (index, term) = (mark.index.get(), mark.term.get());
+    let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
+    let mut content =
+        CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None, unknown: BTreeMap::new() };
+    content.crc32c = Some(content.checksum());
+    dir.write(Marker::Current, serde_json::to_vec(&content).expect("numbers and a name are always JSON"))
+}
+
+/// Finds the store in use, and changes nothing.
+pub fn read(dir: &MemberDir) -> Result<StoreInUse> {
+    let path = dir.marker_path(Marker::Current);
+    let corrupt = |problem: &str| anyhow::Error::new(CorruptionError(format!("{}: {problem}", path.display())));
+    let current = match dir.read(Marker::Current)? {
+        Some(json) => {
+            let read = serde_json::from_str::<CurrentFile>(&json).ok();
+            if let Some(field) = read.as_ref().and_then(CurrentFile::newer_field) {
+                return Err(StorageError::TooNew { what: format!("{} has the field {field:?}", path.display()) }.into());
+            }
+            let Some(content) = read.filter(|content| is_store(&content.store) && content.is_intact()) else {
+                return Err(corrupt("does not name the store in use"));
+            };
+            let CurrentFile { store, index, term, voters, learners, .. } = content;
+            if !dir.path().join(&store).exists() && dir.has_stores()? {
+                return Err(corrupt(&format!("names {store}, which is not there; another store is")));
+            }
+            let (index, term) = (Index::new(index), Term::new(term));
+            StoreInUse { store, mark: Some(SnapshotMark { index, term, voters, learners }) }
+        }
+        None => {
+            let is_intact = dir.path().join(FIRST).exists() || !dir.has_stores()?;
+            if !is_intact {
+                return Err(corrupt("lost, and with it which store is in use"));
+            }
+            StoreInUse { store: FIRST.to_owned(), mark: None }
+        }
+    };
+    Ok(current)
+}
+
+/// The directory's store, if it has only one. That needs no file `current`.
+pub fn only(dir: &MemberDir) -> Option<StoreInUse> {
+    let [store] = dir.stores().ok()?.try_into().ok()?;
+    Some(StoreInUse { store, mark: None })
+}
+
+/// Whether a name is that of a store's directory.
+pub fn is_store(name: &str) -> bool {
+    name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
+}
+
+/// Whether a directory entry belongs to a store.
+pub(crate) fn is_known(name: &str) -> bool {
+    name.strip_suffix(".tmp").unwrap_or(name) == Marker::Current.name()
+        || is_store(name)
+        || store_of_checkpoint(name).is_some()
+}
+
+/// The store to which an index checkpoint belongs.
+pub(super) fn store_of_checkpoint(name: &str) -> Option<String> {
+    let checkpoint = name.strip_suffix(".tmp").unwrap_or(name);
+    checkpoint.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_store_named_last_is_in_use_and_the_others_are_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = MemberDir::within(home.path());
+        dir.make().unwrap();
+        for store in ["store", "store-a", "store-1f", "storeroom"] {
+            fs::create_dir(dir.path().join(store)).unwrap();
+        }
+        for file in ["index", "index-a", "lock"] {
+            fs::write(dir.path().join(file), "").unwrap();
+        }
+        let mark = SnapshotMark { index: Index::new(31), term: Term::new(2), voters: vec![1], learners: vec![2] };
+        switch(&dir, "store-1f", &mark).unwrap();
+        let found = read(&dir).unwrap();
+        assert_eq!((found.store.as_str(), found.mark), ("store-1f", Some(mark.clone())));
+        dir.retire_other_stores(&found.store).unwrap();
+        let mut left: Vec<String> =
+            fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        left.sort();
+        assert_eq!(left, ["current", "lock", "store-1f", "storeroom"]);
+
+        switch(&dir, "store-a", &mark).unwrap();
+        assert!(read(&dir).is_err(), "the file is stale");
+        fs::write(dir.path().join("current"), "{").unwrap();
+        assert!(read(&dir).is_err());
+        fs::remove_file(dir.path().join("current")).unwrap();
+        assert!(read(&dir).is_err(), "the only store may be the one in use");
+        assert_eq!(only(&dir).unwrap().store, "store-1f");
+        fs::create_dir(dir.path().join("store")).unwrap();
+        let found = read(&dir).unwrap();
+        assert_eq!((found.store.as_str(), found.mark), ("store", None));
+    }
+
+    #[test]
+    fn a_field_of_a_newer_build_is_no_corruption() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = MemberDir::within(home.path());
+        dir.make().unwrap();
+        switch(&dir, "store-1f", &SnapshotMark::default()).unwrap();
+        let written = fs::read_to_string(dir.path().join("current")).unwrap();
+        let refusal = |from, to| {
+            fs::write(dir.path().join("current"), written.replace(from, to)).unwrap();
+            read(&dir).err().unwrap()
+        };
+        let newer = refusal("{", r#"{"engine":{"format":2},"#);
+        assert!(!newer.is::<CorruptionError>() && newer.to_string().contains(r#"has the field "engine", which"#));
+        assert!(refusal("crc32c", "crc32b").is::<CorruptionError>() && refusal("term", "terl").is::<CorruptionError>());
+    }
+
+    #[test]
+    fn only_names_of_stores_and_their_checkpoints_are_known() {
+        for name in ["store", "store-1f", "index", "index-1f", "current"] {
+            assert!(is_known(name), "{name}");
+        }
+        for name in ["storeroom", "store-x", "index-", "wal"] {
+            assert!(!is_known(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Decides whether data that a member no longer serves may be deleted. The server and the simulation share these functions.
+
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::history::{HistoryLimit, Wanted};
+
+use crate::history::{History, Relation};
+use crate::member_state::Coverage;
+
+/// The proof that a quorum of the same history has all that a copy holds. Only [`decide`] makes one.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Covered(());
+
+/// What is known once a copy has been compared with this member's store.
+pub struct Evidence<'a> {
+    /// `None` if the copy's history can't be read.
+    pub copy: Option<&'a History>,
+    pub cluster: &'a History,
+    /// The comparison began after a read barrier, so a quorum has committed all that it saw in the store.
+    pub coverage: Coverage,
+    /// Whether the alarm CORRUPT was raised before or after the comparison. This store may then differ from the quorum's.
+    pub is_alarm_raised: bool,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub enum Disposal {
+    Delete(Covered),
+    /// The copy stays until the operator deletes it, for this reason.
+    Keep(Coverage),
+    CompareAgain,
+}
+
+pub fn decide(Evidence { copy, cluster, coverage, is_alarm_raised }: Evidence<'_>) -> Disposal {
+    let is_of_other_history = copy.is_some_and(|copy| copy.relation(cluster) == Relation::Other);
+    match coverage {
+        _ if is_alarm_raised => Disposal::CompareAgain,
+        Coverage::Pending => Disposal::CompareAgain,
+        Coverage::Complete if is_of_other_history => {
+            Disposal::Keep(Coverage::Unproved("it comes from another founding or restore than the cluster".to_owned()))
+        }
+        Coverage::Complete => Disposal::Delete(Covered(())),
+        kept @ (Coverage::Lacking(_) | Coverage::Unproved(_)) => Disposal::Keep(kept),
+    }
+}
+
+/// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members. The store's
+/// newest revision is compared. If that is compacted or unreadable, the snapshot's higher index is the only evidence.
+pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
+    let newest = store.revision();
+    let changes = |store: &Store| {
+        let limit = HistoryLimit { revisions_max: 1, bytes_max: usize::MAX, records_max: usize::MAX };
+        let view = store.history_from(newest).ok().filter(|_| store.compacted() < newest)?;
+        let changes = view.changes(newest, limit, &mut |_| Wanted::Change).ok()?.changes;
+        Some(Vec::from_iter(changes.into_iter().map(|change| change.kv)))
+    };
+    snapshot.revision() < newest || changes(store).zip(changes(snapshot)).is_some_and(|(own, theirs)| own != theirs)
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_state::cluster::{ClusterId, MemberId};
+
+    use super::*;
+    use crate::history::DirectoryId;
+
+    #[test]
+    fn a_copy_is_deleted_only_if_an_undisputed_cluster_of_its_history_has_all_of_it() {
+        let history = |random| History {
+            directories: vec![DirectoryId { member: MemberId(1), random }],
+            ..History::new(ClusterId(7))
+        };
+        let (cluster, other) = (history(1), history(2));
+        let is_deleted = |copy, coverage, is_alarm_raised| {
+            matches!(decide(Evidence { copy, cluster: &cluster, coverage, is_alarm_raised }), Disposal::Delete(_))
+        };
+        assert!(is_deleted(Some(&cluster), Coverage::Complete, false));
+        assert!(!is_deleted(Some(&cluster), Coverage::Complete, true));
+        assert!(!is_deleted(Some(&other), Coverage::Complete, false));
+        for coverage in [Coverage::Pending, Coverage::Lacking(String::new()), Coverage::Unproved(String::new())] {
+            assert!(!is_deleted(Some(&cluster), coverage, false));
+        }
+    }
+}

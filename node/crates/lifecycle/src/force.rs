@@ -1,0 +1,141 @@
+//! `--force-new-cluster`: makes a member the only one of its cluster.
+//!
+//! Its whole Raft log counts as committed from now on: any entry may have been committed, and no other member is left to ask.
+//! Each step can be repeated, so a start with the same flags resumes after a crash.
+
+use std::thread;
+
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use kuorum_base::warn;
+use kuorum_config::Config;
+use kuorum_state::apply::EntryOrigin;
+use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::command::TXN_STACK_BYTES;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{LastApplied, StoreWriter};
+use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
+
+use crate::dir::{Marker, known_peers};
+use crate::flags::ttl_seconds_min;
+use crate::open::DataDir;
+use crate::{recovery, second_cluster};
+
+/// Drops the other members. A bump above 0 raises the revision by that much, and marks all earlier ones as compacted.
+pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDir> {
+    let member_id = data.identity.member_id;
+    // Before anything changes. The WAL adds at most one revision for each entry.
+    bumped(
+        Revision(data.store.revision().0.saturating_add_unsigned(data.recovered.entries.len() as u64)),
+        bump_revision,
+    )?;
+    check_is_member(member_id, &data.members)?;
+    known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
+    keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
+    data.store.persist()?;
+    blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
+    if bump_revision > 0 {
+        data = thread::scope(|scope| {
+            let builder = thread::Builder::new().name("force".into()).stack_size(TXN_STACK_BYTES);
+            builder.spawn_scoped(scope, || bump(config, data, bump_revision))?.join().expect("a panic ends the process")
+        })?;
+    }
+    let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
+    drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
+    second_cluster::forget(&data.dir, data.identity)?;
+    // The other members may never return, so later starts must not depend on them.
+    data.dir.remove(Marker::Damaged)?;
+    data.dir.remove(Marker::Rebuilding)?;
+    Ok(data)
+}
+
+fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
+    if members.get(member_id).is_none() {
+        bail!(
+            "--force-new-cluster: the store does not know member {member_id} as one of its cluster; give it a member's directory"
+        );
+    }
+    Ok(())
+}
+
+/// Removes all other members from the store. The caller makes it durable.
+pub fn keep_only(member_id: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> Result<()> {
+    if members.keep_only(member_id) {
+        for (name, record) in members.to_records() {
+            writer.sys_put(name, record);
+        }
+        writer.commit(applied)?;
+        warn!(
+            "forgot all other members; this one is a cluster of its own now",
+            "local-member-id" = member_id.to_string()
+        );
+    }
+    Ok(())
+}
+
+/// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because no
+/// other member shares this Raft log any more.
+pub fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> Result<()> {
+    let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
+    let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
+    for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
+        (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
+    }
+    // The commit index comes first, so that each entry replaces only the old one and a power failure loses no later entry.
+    recovered.hard_state.commit = recovered.entries.last().map_or(applied.index, |entry| entry.index);
+    log.append(&[], Some(&recovered.hard_state), true)?;
+    let written = log.append(&recovered.entries[first..], None, true)?;
+    recovered.positions.truncate(first);
+    recovered.positions.extend(written.positions);
+    Ok(())
+}
+
+/// Begins the Raft log after the store's applied index. The earlier entries add members that no entry removes, so a member that
+/// joins must get a Raft snapshot in their place.
+pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: SnapshotMark) -> Result<()> {
+    log.mark_snapshot(&mark)?;
+    let count = recovered.entries.partition_point(|entry| entry.index <= mark.index);
+    recovered.entries.drain(..count);
+    // The founding entries of a first start have none.
+    recovered.positions.drain(..count.min(recovered.positions.len()));
+    recovered.snapshot = mark;
+    Ok(())
+}
+
+/// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come first.
+fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDir> {
+    let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
+    data.recovered.hard_state.commit = last.max(data.applied.index);
+    data.log.append(&[], Some(&data.recovered.hard_state), true)?;
+    let (mut applier, members) = recovery::applier(&data.store, data.writer, ttl_seconds_min(config))?;
+    let first = data.applied.index.next();
+    for entry in data.recovered.entries.iter().filter(|entry| entry.index >= first) {
+        data.applied = LastApplied { index: entry.index, term: entry.term };
+        let context =
+            || format!("--bump-revision: entry {} can't be applied; use `kuorum snapshot salvage`", entry.index);
+        // A refusal is the outcome of the entry.
+        drop(applier.apply(entry.clone(), EntryOrigin::Remote).with_context(context)?);
+        if applier.is_batch_full() {
+            applier.commit(data.applied)?;
+        }
+    }
+    applier.commit(data.applied)?;
+    (data.writer, data.members) = (applier.into_writer(), members);
+    let (from, to) = (data.writer.revision(), bumped(data.writer.revision(), bump_revision)?);
+    data.writer.bump_revision(to);
+    data.writer.commit(data.applied)?;
+    data.store.persist()?;
+    warn!(
+        "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, --bump-revision and \
+         --mark-compacted before the next start",
+        from = from.0,
+        revision = to.0
+    );
+    Ok(data)
+}
+
+fn bumped(revision: Revision, bump: u64) -> Result<Revision> {
+    let higher = revision.0.checked_add_unsigned(bump).map(Revision).filter(|higher| *higher <= Revision::RESTORED_MAX);
+    let higher = if bump == 0 { Some(revision) } else { higher };
+    higher.context("--bump-revision is too large: too few revisions would be left for writes")
+}

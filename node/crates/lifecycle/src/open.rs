@@ -1,0 +1,361 @@
+//! Opens the WAL and the store of a data directory, and checks that they belong together and to this member.
+//!
+//! The WAL is created before the store. Both record the member and cluster ids.
+//! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty, and
+//! receives those entries, or a Raft snapshot, from the others.
+//! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or they are
+//! made from etcd's data (see `takeover`).
+//! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches back to
+//! the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+
+use anyhow::{Context as _, Result, bail};
+use kuorum_base::warn;
+use kuorum_config::Config;
+use kuorum_raft::snapshot_transfer;
+use kuorum_state::cluster::{
+    self, BOOTSTRAP_TERM, ClusterId, Fence, Level, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
+};
+use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
+use kuorum_store::storage::Storage;
+use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, Metadata, Recovered, SnapshotMark};
+
+use crate::dir::current::{self, StoreInUse};
+use crate::dir::{self, Marker, MemberDir, fence, known_peers};
+use crate::error::{CorruptionError, FileError};
+use crate::flags::{identity_from_flags, level_max, log_options, members_from_flags, url_texts};
+use crate::history::History;
+use crate::member_state::DataSummary;
+use crate::peers::members::is_known_here;
+use crate::recovery;
+
+/// The content of `lock` after a restore by a build from before feature levels. Each start empties the file.
+const NEVER_STARTED_LOCK: &[u8] = b"restored\n";
+
+/// An open data directory.
+pub struct DataDir {
+    pub dir: MemberDir,
+    pub identity: MemberIdentity,
+    /// A random id of this data directory; 0 if its WAL has none.
+    pub id: u64,
+    pub log: Log,
+    pub recovered: Recovered,
+    pub store: Store,
+    /// The name of the store's directory.
+    pub store_name: String,
+    pub writer: StoreWriter,
+    pub applied: LastApplied,
+    pub members: Members,
+    pub fence: Fence,
+    /// The level at which this member meant to found its cluster. 0 if it is no founder.
+    pub founder_level: Level,
+    /// Released when the process ends.
+    pub lock: File,
+}
+
+impl DataDir {
+    /// Opens a directory that has a WAL or a store. `lock` is its lock.
+    pub(crate) fn open(config: &Config, limits: MvccLimits, fence: Fence, lock: File) -> Result<Self> {
+        let dir = MemberDir::of(config);
+        let StoreInUse { store: store_name, mark } = current::read(&dir)?;
+        let store_dir = dir.path().join(&store_name);
+        let checkpoint = CheckpointReader::start(dir.path().join(snapshot_transfer::checkpoint_name(&store_name)))?;
+        let has_store = dir.has_store(&store_name)?;
+        let (mut log, mut recovered) = open_wal(config, &dir, mark.as_ref())?;
+        if !has_store {
+            begin_if_founder(config, &dir, &mut log, &mut recovered)?;
+        }
+        let (founders, founded_at) = founders(config, &recovered);
+        let Metadata { node_id, cluster_id, data_dir: id } = recovered.metadata;
+        let identity = MemberIdentity { cluster_id: ClusterId(cluster_id), member_id: MemberId(node_id) };
+        let (store, mut writer, mut applied) = open_store(config, limits, &store_dir, checkpoint)?;
+        let members = match store.sys_get(cluster::IDENTITY_KEY)? {
+            Some(record) => {
+                let members = recovery::members(&store)?;
+                check_identity(&record, identity, &members, &store_dir)?;
+                members
+            }
+            None => {
+                applied = founded_at;
+                recovery::bootstrap_store((&store, &mut writer), identity, founders, applied)?
+            }
+        };
+        fence::cover_store(config, &fence, members.level())?;
+        if !members.was_removed(identity.member_id) {
+            check_wal_covers_store(&recovered, applied, &store_dir)?;
+        }
+        let founder_level = founder_level(config, &dir)?;
+        Ok(Self {
+            dir,
+            identity,
+            id,
+            log,
+            recovered,
+            store,
+            store_name,
+            writer,
+            applied,
+            members,
+            fence,
+            founder_level,
+            lock,
+        })
+    }
+
+    pub fn history(&self) -> History {
+        known_peers::history(&self.dir, self.identity.cluster_id, self.id, &self.members)
+    }
+
+    pub fn summary(&self) -> DataSummary {
+        let Recovered { entries, snapshot, .. } = &self.recovered;
+        DataSummary {
+            member: self.identity.member_id,
+            history: self.history(),
+            members: self.members.list(),
+            last_term: entries.last().map_or(snapshot.term, |last| last.term).get(),
+            last_index: entries.last().map_or(snapshot.index, |last| last.index).get(),
+            revision: self.store.revision().0,
+        }
+    }
+}
+
+/// Records that this member founds a cluster. Call it before the cluster's first entries are written.
+pub(crate) fn record_founder(config: &Config, dir: &MemberDir) -> Result<(), FileError> {
+    dir.write(Marker::Founder, level_max(config).to_record())
+}
+
+/// The level at which this member meant to found its cluster. 0 if it is no founder.
+fn founder_level(config: &Config, dir: &MemberDir) -> Result<Level, FileError> {
+    // Without a readable level, the operator finalizes.
+    let level = dir.read(Marker::Founder)?.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
+    if level > level_max(config) {
+        // Otherwise a later start without --max-feature-level would finalize unasked.
+        record_founder(config, dir)?;
+    }
+    Ok(level.min(level_max(config)))
+}
+
+/// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
+pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
+    let lock = member_dir.path().join(dir::LOCK);
+    let is_marked = lock.is_file() && fs::read(&lock).is_ok_and(|content| content == NEVER_STARTED_LOCK);
+    if !is_marked && !member_dir.has(Marker::NeverStarted) {
+        return Ok(());
+    }
+    let restored = [current::FIRST, Marker::NeverStarted.name(), Marker::Founder.name()];
+    let is_made_at_start = |name: &str| name == dir::BACKUP || (current::is_known(name) && !restored.contains(&name));
+    if let Some(name) = dir::names(member_dir.path())?.into_iter().find(|name| is_made_at_start(name)) {
+        bail!(
+            "{}: left from the data that a restored directory was copied over: move {} away, and put the restored one in its place",
+            member_dir.path().join(name).display(),
+            member_dir.path().display()
+        );
+    }
+    Ok(())
+}
+
+/// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries. Otherwise
+/// no member is known until the WAL is applied.
+fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
+    let founders = members_from_flags(config);
+    let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
+    let index = Index::new(founders.len() as u64);
+    if recovered.hard_state.commit >= index && begins(&founders) {
+        return (founders, LastApplied { index, term: BOOTSTRAP_TERM });
+    }
+    (Vec::new(), LastApplied::default())
+}
+
+/// Checks that the store's applied index lies within the WAL. A gap means lost data.
+fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir: &Path) -> Result<()> {
+    let first = recovered.snapshot.index;
+    let last = recovered.entries.last().map_or(first, |entry| entry.index);
+    if (first..=last).contains(&applied.index) {
+        return Ok(());
+    }
+    let found = format!(
+        "{}: the store is at applied index {}, and the WAL holds entries {} to {last}: one of them has lost data",
+        store_dir.display(),
+        applied.index,
+        first + 1
+    );
+    Err(CorruptionError(found).into())
+}
+
+fn check_identity(record: &[u8], of_wal: MemberIdentity, members: &Members, store_dir: &Path) -> Result<()> {
+    let unreadable = |_| CorruptionError(format!("{}: the store's identity can't be read", store_dir.display()));
+    let stored: MemberIdentity = serde_json::from_slice(record).map_err(unreadable)?;
+    if stored == of_wal {
+        return Ok(());
+    }
+    let found = format!(
+        "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}",
+        store_dir.display(),
+        stored.member_id,
+        stored.cluster_id,
+        of_wal.member_id,
+        of_wal.cluster_id
+    );
+    // This member was rebuilt while one of its two volumes was not mounted.
+    if stored.cluster_id == of_wal.cluster_id && members.get(of_wal.member_id).is_none() {
+        return Err(CorruptionError(found).into());
+    }
+    bail!("{found}: put the directories back that belong together, or check --data-dir and --wal-dir")
+}
+
+/// Refuses another member's directory, since two processes would then share one id.
+pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> Result<()> {
+    let advertised = url_texts(&config.cluster.advertise_peer_urls);
+    let taken = |member: &Member| {
+        member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
+    };
+    // During WAL replay the store may not list this member yet, but still the one that it replaced.
+    let Some(own) = members.get(identity.member_id) else { return Ok(()) };
+    let Some(other) = members.list().into_iter().find(taken) else { return Ok(()) };
+    // This member's URLs may have been updated while it was down.
+    if is_known_here(config, identity.member_id) {
+        return Ok(());
+    }
+    // Members that have swapped addresses keep their names.
+    if own.name != config.member.name {
+        bail!(
+            "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member with its \
+             own --data-dir, or with the peer URLs of the member that the directory belongs to",
+            config.member.data_dir.display(),
+            identity.member_id,
+            advertised.join(","),
+            other.id
+        );
+    }
+    warn!(
+        "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. Where members have \
+         swapped URLs, give one of them an unused URL first",
+        "initial-advertise-peer-urls" = advertised.join(","),
+        "local-member-id" = identity.member_id.to_string(),
+        "remote-peer-id" = other.id.to_string()
+    );
+    Ok(())
+}
+
+fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>) -> Result<(Log, Recovered)> {
+    let wal_dir = member_dir.wal_dir();
+    if !member_dir.has_wal()? {
+        let found = format!(
+            "{}: no WAL, but a store: acknowledged writes may be missing. Put the WAL back if you have it (see --wal-dir)",
+            wal_dir.display()
+        );
+        return Err(CorruptionError(found).into());
+    }
+    let context = || wal_dir.display().to_string();
+    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(wal_dir).with_context(context)?);
+    let (log, recovered) = recovery::open_wal(&disk, log_options(config), mark).with_context(context)?;
+    check_no_restored_wal(config, recovered.metadata)?;
+    if let Some(torn) = &recovered.torn_tail {
+        warn!(
+            "truncated a torn write at the end of the WAL",
+            segment = torn.file,
+            offset = torn.offset,
+            bytes = torn.bytes,
+            damage = torn.damage
+        );
+    }
+    for name in recovered.foreign.iter().filter(|name| !dir::is_known_beside_wal(name)) {
+        warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
+    }
+    Ok((log, recovered))
+}
+
+/// Writes the cluster's first entries into the empty WAL of a founder.
+fn begin_if_founder(config: &Config, dir: &MemberDir, log: &mut Log, recovered: &mut Recovered) -> Result<()> {
+    let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default();
+    let (founder, Metadata { node_id, cluster_id, .. }) = (identity_from_flags(config), recovered.metadata);
+    // A late member of a restored cluster has a founder's id, and another cluster id.
+    if !is_new || node_id != founder.member_id.0 || cluster_id != founder.cluster_id.0 || config.cluster.joins_existing
+    {
+        return Ok(());
+    }
+    record_founder(config, dir)?;
+    let begun = recovery::bootstrap_wal(log, &members_from_flags(config));
+    (recovered.entries, recovered.hard_state) = begun.with_context(|| dir.wal_dir().display().to_string())?;
+    Ok(())
+}
+
+/// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored store.
+fn check_no_restored_wal(config: &Config, used: Metadata) -> Result<()> {
+    let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
+    let unused_dir = MemberDir::within(&config.member.data_dir).wal_dir().to_owned();
+    // Usually there is none.
+    let unused = FileDisk::open_to_read(&unused_dir).ok().and_then(|disk| Log::read(&disk).ok());
+    if unused.is_some_and(|log| log.metadata != used && log.entries.is_empty() && log.snapshot.index > Index::new(0)) {
+        bail!(
+            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files there by these, or restore with \
+             --wal-dir",
+            unused_dir.display(),
+            wal_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Reads the index checkpoint in parallel with opening the WAL and the engine.
+struct CheckpointReader {
+    path: PathBuf,
+    thread: thread::JoinHandle<Option<mvcc::LoadedCheckpoint>>,
+}
+
+impl CheckpointReader {
+    fn start(path: PathBuf) -> Result<Self> {
+        let read_path = path.clone();
+        let read = move || mvcc::LoadedCheckpoint::read(&read_path);
+        let thread = thread::Builder::new().name("index-read".into()).spawn(read);
+        Ok(Self { path, thread: thread.context("starting a thread")? })
+    }
+}
+
+/// Opens a member's first store.
+pub fn open_first_store(
+    config: &Config,
+    limits: MvccLimits,
+    member_dir: &Path,
+) -> Result<(Store, StoreWriter, LastApplied)> {
+    let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(current::FIRST)))?;
+    open_store(config, limits, &member_dir.join(current::FIRST), checkpoint)
+}
+
+fn open_store(
+    config: &Config,
+    limits: MvccLimits,
+    store_dir: &Path,
+    checkpoint: CheckpointReader,
+) -> Result<(Store, StoreWriter, LastApplied)> {
+    let floor = CompactionFloor::new();
+    let storage = Storage::open(store_dir, floor.filters())?;
+    let options = MvccOptions { limits, ..MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max) };
+    let loaded_index = checkpoint.thread.join().expect("reading an index checkpoint never panics");
+    mvcc::open_with(storage, floor, options, loaded_index).with_context(|| store_dir.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::flags::tests::config;
+
+    use super::*;
+
+    #[test]
+    fn a_member_whose_address_another_had_starts_and_the_directory_of_another_does_not() {
+        let config = config(&[]);
+        let member = |id, url: &str| Member::unstarted(MemberId(id), vec![url.to_owned()], false);
+        let starts = |name: &str| {
+            let own = Member { name: name.to_owned(), ..member(1, "http://10.0.0.1:2380") };
+            let members = Members::new(vec![own, member(2, "http://localhost:2380")]);
+            let identity = MemberIdentity { cluster_id: ClusterId(7), member_id: MemberId(1) };
+            check_own_urls(&config, identity, &members).is_ok()
+        };
+        assert!(starts("default") && !starts("b"));
+    }
+}

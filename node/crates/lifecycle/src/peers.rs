@@ -1,0 +1,41 @@
+//! The HTTP requests of a member to the peer URLs of the others, and their routes. They need no Raft connection, and no data.
+
+pub mod http;
+pub(crate) mod joining;
+pub(crate) mod members;
+pub(crate) mod poll;
+
+use std::time::Duration;
+
+use axum::http::HeaderName;
+use serde::{Deserialize, Serialize};
+
+/// The header with the cluster id, in hexadecimal.
+pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+/// Returns the hash of a member's KV data.
+pub const HASH_KV: &str = "/members/hashkv";
+/// A member with unusable data calls this to be removed and added under a new id.
+pub const REPLACE: &str = "/members/replace";
+/// Returns two lists of ids: the removed members, and those of them that --force-new-cluster has dropped on this one.
+pub const REMOVED: &str = "/members/removed";
+
+/// How long one member may take to answer (etcd: 10 s for a member that joins).
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a start waits for members that may be starting too (etcd: --bootstrap-timeout, 1 s).
+pub(crate) const QUICK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The request to [`REPLACE`]. The response is the new id as a number.
+#[derive(Serialize, Deserialize)]
+pub struct ReplaceRequest {
+    /// The member's name. A request may omit it.
+    #[serde(default)]
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    /// Whether this may be a retry.
+    #[serde(rename = "again")]
+    pub is_again: bool,
+    /// Whether the member promotes itself, and may be new to the cluster. Older builds ignore this, and add a voter.
+    #[serde(default, rename = "learner")]
+    pub as_learner: bool,
+}

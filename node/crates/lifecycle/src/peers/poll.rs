@@ -1,0 +1,127 @@
+//! Asks all known peer URLs who is there, for the planner.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use axum::http::{Request, Response, StatusCode};
+use bytes::Bytes;
+use futures::future::{join, join_all};
+use kuorum_config::{Config, Url};
+use kuorum_net::tls::TlsCredentials;
+use kuorum_state::cluster::{ClusterId, MemberId};
+use serde::{Deserialize, Serialize};
+
+use super::http::{self, refusal, send_request, within};
+use super::members::RemoteCluster;
+use super::{CLUSTER_ID, REMOVED};
+use crate::dir::known_peers;
+use crate::flags::identity_from_flags;
+use crate::history::History;
+use crate::member_state::{self, MemberState, Phase};
+use crate::plan::{ClusterView, FounderSlot, Peer, PeerAnswer};
+
+/// How many URLs are asked that only the answers name.
+const LEARNED_URLS_MAX: usize = 16;
+/// A member may take a second more to find out whether it has a quorum.
+const STATE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The answer of a founder without data.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WaitingFounder {
+    name: String,
+    /// The id that its flags give the cluster.
+    cluster: ClusterId,
+    restores: bool,
+    nonce: u64,
+    pub(crate) has_agreed: bool,
+}
+
+impl WaitingFounder {
+    pub(crate) fn new(config: &Config, nonce: u64) -> Self {
+        let (name, cluster) = (config.member.name.clone(), identity_from_flags(config).cluster_id);
+        Self { name, cluster, restores: config.restore.is_some(), nonce, has_agreed: false }
+    }
+}
+
+/// Asks the known peers, and then the further members that they list: the leader may be one of those.
+pub(crate) fn poll(config: &Config, timeout: Duration) -> Result<Vec<Peer>> {
+    let known = known_peers::urls(config);
+    http::run(config, async |credentials| {
+        let asker = Asker { config, credentials, timeout };
+        let mut peers = join_all(known.iter().map(|url| asker.ask(url))).await;
+        let own = || config.cluster.initial[&config.member.name].iter().chain(&config.cluster.advertise_peer_urls);
+        let listed = peers.iter().filter_map(Peer::cluster).flat_map(|cluster| &cluster.peer_urls);
+        let mut learned: Vec<Url> = listed.filter_map(|text| Url::parse(text).ok()).collect();
+        learned.retain(|url| !known.iter().chain(own()).any(|asked| asked.is_same_endpoint(url)));
+        learned.sort();
+        learned.dedup();
+        let further = join_all(learned.iter().take(LEARNED_URLS_MAX).map(|url| asker.ask(url))).await;
+        peers.extend(further.into_iter().filter(|peer| peer.cluster().is_some()));
+        peers
+    })
+}
+
+struct Asker<'a> {
+    config: &'a Config,
+    credentials: &'a TlsCredentials,
+    timeout: Duration,
+}
+
+impl Asker<'_> {
+    async fn ask(&self, url: &Url) -> Peer {
+        let answer = self.answer(url).await.unwrap_or_else(|error| PeerAnswer::Silent(format!("{error:#}")));
+        Peer { url: url.text().to_owned(), answer }
+    }
+
+    async fn answer(&self, url: &Url) -> Result<PeerAnswer> {
+        let response = self.send(url, Request::get("/members")).await?;
+        if response.status() != StatusCode::OK {
+            return self.waiting(url, &response);
+        }
+        let listed = RemoteCluster::parse(&response)?;
+        let removals = Request::get(REMOVED).header(CLUSTER_ID, listed.cluster_id.to_string());
+        let patient = Asker { timeout: STATE_TIMEOUT, ..*self };
+        let (state, removals) =
+            join(patient.send(url, Request::get(member_state::ROUTE)), self.send(url, removals)).await;
+        // Older builds lack these routes. But a request that gets no answer must not pass for that.
+        let state: MemberState = serde_json::from_slice(state?.body()).unwrap_or_default();
+        let [removed, forced_out]: [Vec<MemberId>; 2] = serde_json::from_slice(removals?.body()).unwrap_or_default();
+        let told = state.data.filter(|data| data.history.cluster == listed.cluster_id);
+        let revision = told.as_ref().map(|data| data.revision);
+        let history = told.map_or_else(|| History::new(listed.cluster_id), |data| data.history);
+        let founder = identity_from_flags(self.config).member_id;
+        let founder = match listed.members.iter().find(|member| member.id == founder.0) {
+            None => FounderSlot::Absent,
+            Some(member) if member.client_urls.is_empty() => FounderSlot::Unstarted,
+            Some(_) => FounderSlot::Started,
+        };
+        Ok(PeerAnswer::Member(ClusterView {
+            history: History { removed, forced_out, ..history },
+            founder,
+            has_served: listed.members.iter().any(|member| !member.client_urls.is_empty()),
+            has_quorum: state.phase == Phase::Running,
+            lists_asked_url: listed.has_url(url),
+            lists_own_url: self.config.cluster.advertise_peer_urls.iter().any(|own| listed.has_url(own)),
+            revision,
+            peer_urls: listed.members.into_iter().flat_map(|member| member.peer_urls).collect(),
+        }))
+    }
+
+    /// Reads the answer of a member without data, and checks who gave it. A stale DNS record may lead to any pod.
+    fn waiting(&self, url: &Url, response: &Response<Bytes>) -> Result<PeerAnswer> {
+        let founder: WaitingFounder = serde_json::from_slice(response.body()).map_err(|_| refusal(response))?;
+        let own = WaitingFounder::new(self.config, 0);
+        ensure!(
+            founder.cluster == own.cluster && founder.restores == own.restores,
+            "it has no data, and would found another cluster: give all founders the same --initial-cluster, \
+             --initial-cluster-token and --restore-from"
+        );
+        let is_there = self.config.cluster.initial.get(&founder.name).is_some_and(|urls| urls.contains(url));
+        ensure!(is_there, "{:.100} answers there, unlike what --initial-cluster says", founder.name);
+        Ok(PeerAnswer::Waiting { nonce: founder.nonce, has_agreed: founder.has_agreed })
+    }
+
+    async fn send(&self, url: &Url, request: axum::http::request::Builder) -> Result<Response<Bytes>> {
+        within(self.timeout, send_request(url, self.credentials, request.body(Bytes::new())?)).await
+    }
+}

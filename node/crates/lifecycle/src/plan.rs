@@ -1,0 +1,309 @@
+//! Decides what a starting member does. [`plan`] is a pure function, which the server and the simulation share.
+//!
+//! | directory | plan |
+//! |---|---|
+//! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
+//! | empty | found, restore or join |
+//! | corrupt, or removed from its cluster | rebuild, if the flags allow it and a cluster of the same history answers |
+//! | unreadable | wait, and read again |
+//!
+//! No plan deletes data: a rebuild sets it aside. The caller executes a plan, looks again, and asks for the next one.
+//!
+//! A member without data can't know whether it has voted before. So with `--auto-join` it joins a running cluster under a new id.
+//! It takes a founder's id only after a moment at which no founder had data. Two equal polls in a row prove such a moment, since
+//! a process that has stopped waiting never waits again. The member records that *agreement* in its data directory, and loses it
+//! with the directory. It goes on waiting until all have agreed, because they need its answers.
+
+mod blocker;
+mod situation;
+#[cfg(test)]
+mod tests;
+
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+
+pub use self::blocker::Blocker;
+pub use self::situation::{
+    Backups, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
+};
+use crate::history::{History, Relation};
+
+/// How often in a row the data may be unreadable before it counts as corrupt. The server tries once a second.
+pub const UNREADABLE_ATTEMPTS_MAX: u32 = 15;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Plan {
+    Serve,
+    /// Drop all other members, and serve.
+    Force,
+    /// Record durably that no founder has data, and tell it to those who ask.
+    Agree,
+    /// Take a founder's id, with an empty store.
+    Found,
+    /// Take a founder's id, with the data of `--restore-from`. The result must be the cluster that is `running`, if one is.
+    Restore {
+        running: Option<ClusterId>,
+    },
+    /// Take the id of `member add`, which the others list at this member's peer URLs.
+    JoinAsAdded,
+    /// Take a founder's id in a cluster that the others have restored, and get the data from them.
+    JoinRestored(ClusterId),
+    /// Get a new id, set any data aside, and get that of the others.
+    Rebuild(Rebuild),
+    /// The others have given this id: set aside what is left of the data.
+    FinishRebuild(MemberIdentity),
+    Wait(Blocker),
+    Refuse(Blocker),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rebuild {
+    /// Why the data is of no use to this member. `None` if it has none.
+    pub reason: Option<String>,
+    pub request: RebuildRequest,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RebuildRequest {
+    /// Ask the members at these URLs, one of which may lead, for a place as a learner (`--auto-join`).
+    AsLearner { cluster: ClusterId, urls: Vec<String> },
+    /// Ask any member for the same role again (`--rebuild-if-damaged`).
+    InPlace,
+}
+
+/// What the peers say about a member that has data.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// Nobody disputes its place.
+    Member,
+    /// Its own cluster has removed it.
+    Removed,
+    /// It keeps its data, and goes on in Raft: its side may be the right one.
+    Disputed(Blocker),
+}
+
+/// Whether the plan depends on the peers' answers.
+pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
+    match directory {
+        Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
+        Directory::Intact(_) => flags.auto_join || flags.force_new,
+        Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
+        Directory::Replaced(_) | Directory::RestoreCutShort | Directory::SecondCluster { .. } => false,
+    }
+}
+
+/// Whether the plan depends on what the backup target holds.
+pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bool {
+    matches!(directory, Directory::Empty { .. })
+        && flags.joins_by_itself()
+        && !flags.restores
+        && !flags.joins_existing
+        && peers.iter().all(|peer| peer.member().is_none())
+}
+
+pub fn plan(situation: &Situation<'_>) -> Plan {
+    let flags = situation.flags;
+    match situation.directory {
+        Directory::Intact(own) => with_data(situation, own),
+        Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
+        Directory::Empty { .. } => as_the_flags_say(situation),
+        Directory::Replaced(identity) => Plan::FinishRebuild(*identity),
+        Directory::RestoreCutShort => Plan::Refuse(Blocker::RestoreCutShort),
+        Directory::SecondCluster { finding } => Plan::Refuse(Blocker::SecondCluster { finding: finding.clone() }),
+        Directory::Removed(own) if flags.joins_by_itself() => {
+            rebuild(situation, Some(&own.history), removal(own.member))
+        }
+        Directory::Removed(own) => Plan::Refuse(Blocker::Removed(own.member)),
+        Directory::Unreadable { finding, attempts, .. } if *attempts < UNREADABLE_ATTEMPTS_MAX => {
+            Plan::Wait(Blocker::Unreadable { finding: finding.clone() })
+        }
+        Directory::Corrupt { finding, history } | Directory::Unreadable { finding, history, .. } => match flags {
+            Flags { has_others: false, .. } => Plan::Refuse(Blocker::CorruptAlone { finding: finding.clone() }),
+            flags if !flags.heals() => Plan::Refuse(Blocker::Corrupt { finding: finding.clone() }),
+            _ => rebuild(situation, history.as_ref(), finding.clone()),
+        },
+    }
+}
+
+/// Only members of the same history count. And one that `--force-new-cluster` has dropped may have the only copy of writes.
+pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
+    let Sides { related, other } = sides(&own.history, peers);
+    if let Some((url, _)) = related.iter().find(|(_, cluster)| cluster.history.forced_out.contains(&own.member)) {
+        return Standing::Disputed(Blocker::ForcedOut { url: (*url).to_owned() });
+    }
+    let has_removed = |cluster: &ClusterView| cluster.history.removed.contains(&own.member);
+    let is_counted_on = related.iter().any(|(_, cluster)| cluster.has_quorum && !has_removed(cluster));
+    if related.iter().any(|(_, cluster)| has_removed(cluster)) && !is_counted_on {
+        return Standing::Removed;
+    }
+    other.map_or(Standing::Member, Standing::Disputed)
+}
+
+fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
+    if situation.flags.force_new {
+        // A copy of the directory at other peer URLs disturbs nobody.
+        let counts_on_it = |cluster: &ClusterView| {
+            cluster.has_quorum && cluster.lists_own_url && !cluster.history.removed.contains(&own.member)
+        };
+        return match sides(&own.history, situation.peers).related.iter().find(|(_, cluster)| counts_on_it(cluster)) {
+            Some((url, _)) => Plan::Refuse(Blocker::QuorumServes { url: (*url).to_owned() }),
+            None => Plan::Force,
+        };
+    }
+    match standing(own, situation.peers) {
+        Standing::Removed if situation.flags.auto_join => rebuild(situation, Some(&own.history), removal(own.member)),
+        Standing::Member | Standing::Removed | Standing::Disputed(_) => Plan::Serve,
+    }
+}
+
+fn removal(member: MemberId) -> String {
+    format!("member {member} was removed")
+}
+
+/// Replaces data, but only by that of its own history, and only if both fit on the disk.
+fn rebuild(situation: &Situation<'_>, history: Option<&History>, reason: String) -> Plan {
+    let Situation { flags, peers, .. } = *situation;
+    if !flags.has_others {
+        return Plan::Refuse(Blocker::CorruptAlone { finding: reason });
+    }
+    let related = match history.map(|history| sides(history, peers)) {
+        // Without --auto-join the request may go to any member, so none may be of another history.
+        Some(Sides { related, other: Some(other) }) if related.is_empty() || !flags.auto_join => {
+            return Plan::Wait(other);
+        }
+        Some(Sides { related, .. }) => related,
+        None => members(peers),
+    };
+    if let Some(shortage) = situation.shortage {
+        return Plan::Wait(Blocker::NoRoom { finding: reason, shortage: shortage.clone() });
+    }
+    if !flags.auto_join {
+        return Plan::Rebuild(Rebuild { reason: Some(reason), request: RebuildRequest::InPlace });
+    }
+    ask_for_place(peers, &related, Some(reason))
+}
+
+fn ask_for_place(peers: &[Peer], running: &[Running<'_>], reason: Option<String>) -> Plan {
+    let Some((_, first)) = running.first() else { return Plan::Wait(Blocker::NoLeader { answers: answers(peers) }) };
+    for (url, cluster) in running {
+        if let Some((other_url, _)) = running.iter().find(|(_, other)| cluster.is_apart_from(other)) {
+            return Plan::Wait(Blocker::TwoClusters { urls: [(*url).to_owned(), (*other_url).to_owned()] });
+        }
+    }
+    let urls = running.iter().map(|(url, _)| (*url).to_owned()).collect();
+    Plan::Rebuild(Rebuild { reason, request: RebuildRequest::AsLearner { cluster: first.history.cluster, urls } })
+}
+
+/// An empty directory with `--auto-join`.
+fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
+    let Situation { flags, peers, .. } = *situation;
+    let running = members(peers);
+    if flags.joins_existing && !flags.has_others {
+        return Plan::Refuse(Blocker::NothingToJoin);
+    }
+    if !running.is_empty() || flags.joins_existing {
+        let is_awaited = running.iter().all(|(_, cluster)| cluster.founder == FounderSlot::Unstarted);
+        let may_found = has_agreed && is_awaited && !flags.joins_existing;
+        return if may_found { found(flags, &running) } else { ask_for_place(peers, &running, None) };
+    }
+    match situation.backups {
+        Backups::Own(summary) => return Plan::Wait(Blocker::OwnBackups { summary: summary.clone() }),
+        Backups::Unreadable(reason) => return Plan::Wait(Blocker::UnreadableBackups { reason: reason.clone() }),
+        Backups::None => {}
+    }
+    let have_agreed = peers.iter().all(|peer| matches!(peer.answer, PeerAnswer::Waiting { has_agreed: true, .. }));
+    if has_agreed && have_agreed {
+        return found(flags, &[]);
+    }
+    let caller = situation.caller.filter(|_| !has_agreed);
+    let have_waited = nonces(peers).is_some() && situation.earlier_peers.and_then(nonces) == nonces(peers);
+    if !has_agreed && have_waited && caller.is_none() {
+        return Plan::Agree;
+    }
+    let silent = peers.iter().filter(|peer| !matches!(peer.answer, PeerAnswer::Waiting { .. }));
+    Plan::Wait(Blocker::Founders { answers: answers(silent), caller: caller.map(str::to_owned) })
+}
+
+/// An empty directory without `--auto-join`, as in etcd. If no member answers, the cluster does not exist, or is starting too.
+fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
+    let flags = situation.flags;
+    if flags.force_new && flags.founder_count > 1 && !flags.restores {
+        return Plan::Refuse(Blocker::NothingToForce);
+    }
+    if flags.joins_existing {
+        return Plan::JoinAsAdded;
+    }
+    let answering = situation.peers.iter().filter_map(|peer| Some((peer.url.as_str(), peer.cluster()?)));
+    let running: Vec<Running<'_>> = answering.filter(|_| flags.founder_count > 1).collect();
+    let MemberIdentity { cluster_id, member_id } = flags.founder;
+    for (_, cluster) in &running {
+        match cluster.founder {
+            // An empty start could lose writes that this member has acknowledged.
+            FounderSlot::Started => return Plan::Refuse(Blocker::AlreadyBootstrapped(member_id)),
+            FounderSlot::Absent if cluster.history.cluster == cluster_id => {
+                return Plan::Refuse(Blocker::NotListed(flags.founder));
+            }
+            FounderSlot::Absent | FounderSlot::Unstarted => {}
+        }
+    }
+    found(flags, &running)
+}
+
+/// Takes a founder's id. Members that run already must have begun with the same data.
+fn found(flags: &Flags, running: &[Running<'_>]) -> Plan {
+    let awaiting = running.iter().map(|(_, cluster)| *cluster).filter(|it| it.founder == FounderSlot::Unstarted);
+    let awaiting = awaiting.max_by_key(|cluster| cluster.has_served);
+    let local = flags.founder.cluster_id;
+    match awaiting.map(|cluster| (cluster.history.cluster, cluster.has_served)) {
+        // The others may have added their own backups since they were restored, or deleted the old ones.
+        Some((others, true)) if flags.restores_backups && others != local => Plan::JoinRestored(others),
+        running if flags.restores => Plan::Restore { running: running.map(|(cluster, _)| cluster) },
+        Some((others, _)) if others != local => Plan::Refuse(Blocker::OtherData { others, local }),
+        Some(_) | None => Plan::Found,
+    }
+}
+
+/// A peer URL, and the cluster of the member that answers there.
+type Running<'a> = (&'a str, &'a ClusterView);
+
+/// The running members, by whether they may be of one history.
+struct Sides<'a> {
+    related: Vec<Running<'a>>,
+    /// Names one that is not.
+    other: Option<Blocker>,
+}
+
+fn sides<'a>(own: &History, peers: &'a [Peer]) -> Sides<'a> {
+    let (related, other): (Vec<_>, Vec<_>) =
+        members(peers).into_iter().partition(|(_, cluster)| own.relation(&cluster.history) != Relation::Other);
+    let other = other.first().map(|(url, cluster)| Blocker::OtherHistory {
+        url: (*url).to_owned(),
+        cluster: cluster.history.cluster,
+        revision: cluster.revision,
+    });
+    Sides { related, other }
+}
+
+fn members(peers: &[Peer]) -> Vec<Running<'_>> {
+    peers.iter().filter_map(|peer| Some((peer.url.as_str(), peer.member()?))).collect()
+}
+
+/// The processes that answer, if all wait without data.
+fn nonces(peers: &[Peer]) -> Option<Vec<u64>> {
+    let nonce = |peer: &Peer| match peer.answer {
+        PeerAnswer::Waiting { nonce, .. } => Some(nonce),
+        PeerAnswer::Silent(_) | PeerAnswer::Member(_) => None,
+    };
+    peers.iter().map(nonce).collect()
+}
+
+/// Says of each peer why it is of no help.
+fn answers<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
+    let answer = |Peer { url, answer }: &Peer| match answer {
+        PeerAnswer::Silent(reason) => format!("{url}: {reason}"),
+        PeerAnswer::Waiting { .. } => format!("{url}: it has no data"),
+        PeerAnswer::Member(cluster) => {
+            format!("{url}: it is in cluster {}, and lists no member at this URL", cluster.history.cluster)
+        }
+    };
+    Vec::from_iter(peers.into_iter().map(answer)).join("; ")
+}

@@ -1,0 +1,194 @@
+//! The reasons to wait or to refuse, and their remedies. No remedy discards data.
+
+use std::path::Path;
+
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+
+use super::situation::Shortage;
+use crate::member_state::Obstacle;
+
+const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Blocker {
+    /// No cluster runs, and not all founders say that they have no data. `answers` is empty if they only need another poll.
+    Founders {
+        answers: String,
+        caller: Option<String>,
+    },
+    /// No leader has added this member.
+    NoLeader {
+        answers: String,
+    },
+    OwnBackups {
+        summary: String,
+    },
+    UnreadableBackups {
+        reason: String,
+    },
+    /// The members at these URLs are of different clusters, and this one can't tell which to join.
+    TwoClusters {
+        urls: [String; 2],
+    },
+    OtherHistory {
+        url: String,
+        cluster: ClusterId,
+        revision: Option<i64>,
+    },
+    ForcedOut {
+        url: String,
+    },
+    NoRoom {
+        finding: String,
+        shortage: Shortage,
+    },
+    Unreadable {
+        finding: String,
+    },
+    /// The flags allow no rebuild.
+    Corrupt {
+        finding: String,
+    },
+    CorruptAlone {
+        finding: String,
+    },
+    Removed(MemberId),
+    SecondCluster {
+        finding: String,
+    },
+    RestoreCutShort,
+    AlreadyBootstrapped(MemberId),
+    NotListed(MemberIdentity),
+    OtherData {
+        others: ClusterId,
+        local: ClusterId,
+    },
+    NothingToJoin,
+    NothingToForce,
+    QuorumServes {
+        url: String,
+    },
+}
+
+impl Blocker {
+    /// The message of its log line.
+    pub fn headline(&self) -> &'static str {
+        match self {
+            Self::Founders { .. } => "auto-join: waiting for a running member, or for all founders",
+            Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
+            Self::OtherHistory { .. } | Self::ForcedOut { .. } => "this member's data differs from that of its peers",
+            _ => "the member waits",
+        }
+    }
+
+    pub fn obstacle(&self, data_dir: &Path) -> Obstacle {
+        Obstacle { reason: self.reason(data_dir), remedy: self.remedy(data_dir) }
+    }
+
+    /// The reason and the remedy in one line.
+    pub fn text(&self, data_dir: &Path) -> String {
+        format!("{}; {}", self.reason(data_dir), self.remedy(data_dir))
+    }
+
+    fn reason(&self, data_dir: &Path) -> String {
+        let dir = data_dir.display();
+        match self {
+            Self::Founders { answers, caller } => {
+                let caller = caller.iter().map(|from| format!("a member of a cluster calls from {from}"));
+                let reasons = Vec::from_iter(caller.chain((!answers.is_empty()).then(|| answers.clone())));
+                if reasons.is_empty() { "no founder has data".to_owned() } else { reasons.join("; ") }
+            }
+            Self::NoLeader { answers } => format!("no leader with a quorum adds it: {answers}"),
+            Self::OwnBackups { summary } => format!("no member has data, but this cluster has backups: {summary}"),
+            Self::UnreadableBackups { reason } => format!("it can't tell whether this cluster has backups: {reason}"),
+            Self::TwoClusters { urls: [one, other] } => {
+                format!("the members at {one} and {other} are of different clusters")
+            }
+            Self::OtherHistory { url, cluster, revision } => format!(
+                "the member at {url} is of another history than the data in {dir}: its cluster {cluster}{} comes from another \
+                 founding or restore",
+                revision.map_or_else(String::new, |revision| format!(", at revision {revision},"))
+            ),
+            Self::ForcedOut { url } => format!(
+                "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} may have \
+                 writes which that cluster lacks"
+            ),
+            Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
+                "{finding}; a rebuild keeps that data, and needs {} MiB more in {dir}, where {} are free",
+                needed_bytes.div_ceil(1 << 20),
+                free_bytes >> 20
+            ),
+            Self::Unreadable { finding } | Self::Corrupt { finding } | Self::CorruptAlone { finding } => {
+                finding.clone()
+            }
+            // Start scripts match on etcd's wording.
+            Self::Removed(member) => {
+                format!("{dir}: the member has been permanently removed from the cluster, where it was member {member}")
+            }
+            Self::SecondCluster { finding } => format!("{dir}: {finding}"),
+            Self::RestoreCutShort => format!("{dir}: a restore into this directory was cut short"),
+            Self::AlreadyBootstrapped(member) => {
+                format!("member {member} has already been bootstrapped, and its data directory {dir} is gone or empty")
+            }
+            Self::NotListed(MemberIdentity { cluster_id, member_id }) => {
+                format!("the cluster {cluster_id} runs already, and member {member_id} is none of it")
+            }
+            Self::OtherData { others, local } => format!(
+                "the other members of --initial-cluster began with other data, as cluster {others}, and this one would be of \
+                 cluster {local}"
+            ),
+            Self::NothingToJoin => "this member has no data, and --initial-cluster-state is \"existing\"".to_owned(),
+            Self::NothingToForce => format!("--force-new-cluster: {dir} has no data to go on with"),
+            Self::QuorumServes { url } => format!(
+                "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that this member \
+                 lacks. Nothing was changed"
+            ),
+        }
+    }
+
+    fn remedy(&self, data_dir: &Path) -> String {
+        let dir = data_dir.display();
+        let salvage = format!("`kuorum snapshot salvage --data-dir {dir} FILE`");
+        match self {
+            Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it".into(),
+            Self::Founders { .. } => "start the other members, and check that every volume is mounted".into(),
+            Self::NoLeader { .. } => "start the members that have data; `kuorum status` guides through a lost quorum".into(),
+            Self::OwnBackups { .. } => "if the volumes are not mounted, mount them. If they are lost, start all members with \
+                 --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or move the backups away"
+                .into(),
+            Self::UnreadableBackups { .. } => "make the backups readable, or name another place for them".into(),
+            Self::TwoClusters { .. } => "run `kuorum status` with the endpoints of both, and stop the wrong one".into(),
+            Self::OtherHistory { .. } => format!(
+                "keep both, and compare them with `kuorum status` on all endpoints. Stop the members of the wrong history, and \
+                 mount their real volumes. Without those, run {REBUILD} for each, which sets its data aside"
+            ),
+            Self::ForcedOut { .. } => format!(
+                "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its data aside"
+            ),
+            Self::NoRoom { .. } => {
+                format!("enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it again")
+            }
+            Self::Unreadable { .. } => "check the disk; the member reads it again every second".into(),
+            Self::Corrupt { .. } => format!("to give this member the data of the others, run {REBUILD}, and start it again"),
+            Self::CorruptAlone { .. } | Self::NothingToJoin => format!(
+                "--initial-cluster names no other member that may have the data: name them, or restore a backup, or save what is \
+                 intact with {salvage}"
+            ),
+            Self::Removed(_) => format!("to run it again, add it anew (member add), and run {REBUILD}, which sets its data aside"),
+            Self::SecondCluster { .. } => format!(
+                "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, which sets \
+                 this data aside, and start it again. If the others have no quorum, start one of them with --force-new-cluster \
+                 first. If a new cluster is intended, stop the others, and start this member once with --force-new-cluster"
+            ),
+            Self::RestoreCutShort => "restore again".into(),
+            Self::AlreadyBootstrapped(member) => format!(
+                "put the directory back, or run {REBUILD}. By hand: remove the member from the cluster and add it anew (member \
+                 remove {member}, member add), then start it with --initial-cluster-state=existing"
+            ),
+            Self::NotListed(_) => "add it anew (member add), then start it with --initial-cluster-state=existing".into(),
+            Self::OtherData { .. } => "start all members of a new cluster with the same --restore-from, or all without it".into(),
+            Self::NothingToForce => "give the data directory of a member that has survived".into(),
+            Self::QuorumServes { .. } => "start this member without that flag. To force it anyway, stop the others first".into(),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! All that the planner knows, as plain data.
+
+use kuorum_state::cluster::{MemberId, MemberIdentity};
+
+use crate::history::{History, Relation};
+
+#[derive(Clone, Copy)]
+pub struct Situation<'a> {
+    pub directory: &'a Directory,
+    pub flags: &'a Flags,
+    /// The answers at the peer URLs of all known members. Empty unless [`super::needs_peers`].
+    pub peers: &'a [Peer],
+    /// The poll that ended before `peers` began.
+    pub earlier_peers: Option<&'a [Peer]>,
+    /// The address of a member that has dialled this one just now. It may be missing in the flags.
+    pub caller: Option<&'a str>,
+    /// [`Backups::None`] unless [`super::needs_backups`].
+    pub backups: &'a Backups,
+    /// Set if the disk can't hold the cluster's data beside this member's.
+    pub shortage: Option<&'a Shortage>,
+}
+
+/// The state of the data directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Directory {
+    /// It has neither a store nor a WAL.
+    Empty {
+        has_agreed: bool,
+    },
+    Intact(OwnData),
+    /// Its data is intact, and says that this member was removed.
+    Removed(OwnData),
+    Corrupt {
+        finding: String,
+        history: Option<History>,
+    },
+    /// The disk has returned a read error, in this many attempts in a row.
+    Unreadable {
+        finding: String,
+        history: Option<History>,
+        attempts: u32,
+    },
+    /// A rebuild has got this id, and was interrupted.
+    Replaced(MemberIdentity),
+    /// A restore was interrupted, and the flags name no source.
+    RestoreCutShort,
+    /// It was founded by a member that had lost its data.
+    SecondCluster {
+        finding: String,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OwnData {
+    pub member: MemberId,
+    pub history: History,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Flags {
+    pub auto_join: bool,
+    pub rebuild_if_damaged: bool,
+    pub force_new: bool,
+    /// `--initial-cluster-state=existing`.
+    pub joins_existing: bool,
+    /// Whether `--restore-from` is set, and whether it names a directory of backups.
+    pub restores: bool,
+    pub restores_backups: bool,
+    /// The ids that this member would have as a founder.
+    pub founder: MemberIdentity,
+    /// The members in `--initial-cluster`.
+    pub founder_count: usize,
+    /// Whether the flags or the directory name another member.
+    pub has_others: bool,
+}
+
+impl Flags {
+    /// `--force-new-cluster` means to go on with this member's own data, so it overrides `--auto-join`.
+    pub fn joins_by_itself(&self) -> bool {
+        self.auto_join && !self.force_new
+    }
+
+    pub(super) fn heals(&self) -> bool {
+        (self.auto_join || self.rebuild_if_damaged) && !self.force_new
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Peer {
+    pub url: String,
+    pub answer: PeerAnswer,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PeerAnswer {
+    /// The text says why there is no usable answer.
+    Silent(String),
+    /// It has no data, and the same flags for a new cluster. `nonce` identifies its process.
+    Waiting { nonce: u64, has_agreed: bool },
+    /// It takes part in Raft.
+    Member(ClusterView),
+}
+
+impl Peer {
+    pub fn cluster(&self) -> Option<&ClusterView> {
+        match &self.answer {
+            PeerAnswer::Member(cluster) => Some(cluster),
+            PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => None,
+        }
+    }
+
+    /// Like [`Peer::cluster`], if that cluster has a member at this URL. A stale DNS record may lead to any pod.
+    pub fn member(&self) -> Option<&ClusterView> {
+        self.cluster().filter(|cluster| cluster.lists_asked_url)
+    }
+}
+
+/// A cluster, as one of its members sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterView {
+    /// An older build tells no directories.
+    pub history: History,
+    pub founder: FounderSlot,
+    /// Whether any member has started, which takes a quorum.
+    pub has_served: bool,
+    /// Whether it knows a leader now. An older build does not tell.
+    pub has_quorum: bool,
+    pub lists_asked_url: bool,
+    /// Whether it has a member at a peer URL of the asking one.
+    pub lists_own_url: bool,
+    pub revision: Option<i64>,
+    /// Those of all its members.
+    pub peer_urls: Vec<String>,
+}
+
+impl ClusterView {
+    /// Whether the two are of different histories, or one has been forced away from the other while both have a quorum.
+    pub(super) fn is_apart_from(&self, other: &Self) -> bool {
+        let is_split = self.has_quorum && other.has_quorum && self.history.has_forced_out_more(&other.history);
+        self.history.relation(&other.history) == Relation::Other || is_split
+    }
+}
+
+/// How a cluster lists the id that the asking member would have as a founder.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FounderSlot {
+    Absent,
+    Unstarted,
+    Started,
+}
+
+/// What the backup target holds of the cluster that the flags would found.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Backups {
+    None,
+    /// The text names the place, and the newest backup.
+    Own(String),
+    /// The text names the place, and the error.
+    Unreadable(String),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shortage {
+    pub dir: String,
+    pub needed_bytes: u64,
+    pub free_bytes: u64,
+}

@@ -1,0 +1,206 @@
+//! Single situations with their plans, and the rules that hold in every combination.
+
+use super::*;
+use crate::history::DirectoryId;
+
+const OWN: MemberId = MemberId(1);
+const CLUSTER: ClusterId = ClusterId(7);
+const PLAIN: Flags = Flags {
+    auto_join: false,
+    rebuild_if_damaged: false,
+    force_new: false,
+    joins_existing: false,
+    restores: false,
+    restores_backups: false,
+    founder: MemberIdentity { cluster_id: CLUSTER, member_id: OWN },
+    founder_count: 3,
+    has_others: true,
+};
+const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
+const EMPTY: Directory = Directory::Empty { has_agreed: false };
+
+/// Foundings with the same flags differ in the ids of their directories.
+fn history(founding: u64) -> History {
+    History { directories: vec![DirectoryId { member: OWN, random: founding }], ..History::new(CLUSTER) }
+}
+
+fn own() -> OwnData {
+    OwnData { member: OWN, history: history(1) }
+}
+
+fn corrupt() -> Directory {
+    Directory::Corrupt { finding: "rot".into(), history: Some(history(1)) }
+}
+
+fn serving(history: History) -> ClusterView {
+    ClusterView {
+        history,
+        founder: FounderSlot::Started,
+        has_served: true,
+        has_quorum: true,
+        lists_asked_url: true,
+        lists_own_url: true,
+        revision: Some(1),
+        peer_urls: Vec::new(),
+    }
+}
+
+fn member(history: History) -> PeerAnswer {
+    PeerAnswer::Member(serving(history))
+}
+
+fn removing(founding: u64) -> PeerAnswer {
+    member(History { removed: vec![OWN], ..history(founding) })
+}
+
+fn forced() -> PeerAnswer {
+    member(History { removed: vec![OWN], forced_out: vec![OWN], ..history(1) })
+}
+
+fn waiting(has_agreed: bool) -> PeerAnswer {
+    PeerAnswer::Waiting { nonce: 5, has_agreed }
+}
+
+fn silent() -> PeerAnswer {
+    PeerAnswer::Silent("refused".into())
+}
+
+fn peers(answers: &[PeerAnswer]) -> Vec<Peer> {
+    let peer = |(number, answer): (usize, &PeerAnswer)| Peer { url: format!("peer-{number}"), answer: answer.clone() };
+    answers.iter().enumerate().map(peer).collect()
+}
+
+/// Plans after two equal polls.
+fn plan_with(
+    directory: &Directory,
+    flags: &Flags,
+    answers: &[PeerAnswer],
+    backups: &Backups,
+    shortage: Option<&Shortage>,
+) -> Plan {
+    let peers = &peers(answers);
+    plan(&Situation { directory, flags, peers, earlier_peers: Some(peers), caller: None, backups, shortage })
+}
+
+fn check(directory: &Directory, flags: &Flags, answers: &[PeerAnswer]) -> Plan {
+    plan_with(directory, flags, answers, &Backups::None, None)
+}
+
+#[test]
+fn only_a_removal_by_its_own_undisputed_cluster_rebuilds_intact_data() {
+    let intact = Directory::Intact(own());
+    assert!(matches!(check(&intact, &AUTO, &[removing(1), silent()]), Plan::Rebuild(_)));
+    for answers in [[removing(2), removing(2)], [removing(1), forced()], [removing(1), member(history(1))]] {
+        assert_eq!(check(&intact, &AUTO, &answers), Plan::Serve, "{answers:?}");
+    }
+    assert!(matches!(standing(&own(), &peers(&[removing(2)])), Standing::Disputed(Blocker::OtherHistory { .. })));
+    assert!(matches!(standing(&own(), &peers(&[forced()])), Standing::Disputed(Blocker::ForcedOut { .. })));
+}
+
+#[test]
+fn corrupt_data_is_replaced_only_by_its_own_history_and_with_room_for_both() {
+    let asked = |answers: &[PeerAnswer]| match check(&corrupt(), &AUTO, answers) {
+        Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { urls, .. }, .. }) => urls,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(asked(&[member(history(2)), member(history(1))]), ["peer-1"]);
+    assert!(matches!(check(&corrupt(), &AUTO, &[member(history(2))]), Plan::Wait(Blocker::OtherHistory { .. })));
+    let shortage = Shortage { dir: "d".into(), needed_bytes: 2, free_bytes: 1 };
+    let cramped = plan_with(&corrupt(), &AUTO, &[member(history(1))], &Backups::None, Some(&shortage));
+    assert!(matches!(cramped, Plan::Wait(Blocker::NoRoom { .. })));
+    assert!(matches!(check(&corrupt(), &PLAIN, &[]), Plan::Refuse(Blocker::Corrupt { .. })));
+    assert!(matches!(
+        check(&corrupt(), &Flags { has_others: false, ..AUTO }, &[]),
+        Plan::Refuse(Blocker::CorruptAlone { .. })
+    ));
+}
+
+#[test]
+fn a_read_error_counts_as_corruption_only_if_it_lasts() {
+    let after = |attempts| {
+        check(&Directory::Unreadable { finding: "EIO".into(), history: None, attempts }, &AUTO, &[member(history(1))])
+    };
+    assert!(matches!(after(UNREADABLE_ATTEMPTS_MAX - 1), Plan::Wait(Blocker::Unreadable { .. })));
+    assert!(matches!(after(UNREADABLE_ATTEMPTS_MAX), Plan::Rebuild(_)));
+}
+
+#[test]
+fn no_empty_cluster_is_founded_beside_its_backups() {
+    let (all_wait, backups) = ([waiting(true), waiting(true)], Backups::Own("revision 51".into()));
+    assert_eq!(check(&EMPTY, &AUTO, &all_wait), Plan::Agree);
+    assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Found);
+    for has_agreed in [false, true] {
+        let planned = plan_with(&Directory::Empty { has_agreed }, &AUTO, &all_wait, &backups, None);
+        assert!(matches!(planned, Plan::Wait(Blocker::OwnBackups { .. })));
+    }
+    assert!(
+        needs_backups(&EMPTY, &AUTO, &peers(&all_wait))
+            && !needs_backups(&EMPTY, &Flags { restores: true, ..AUTO }, &[])
+    );
+}
+
+#[test]
+fn an_empty_member_does_not_choose_between_two_clusters() {
+    for answers in [[member(history(1)), member(history(2))], [member(history(1)), forced()]] {
+        assert!(matches!(check(&EMPTY, &AUTO, &answers), Plan::Wait(Blocker::TwoClusters { .. })), "{answers:?}");
+    }
+}
+
+#[test]
+fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
+    let force = |view: ClusterView| {
+        check(&Directory::Intact(own()), &Flags { force_new: true, ..AUTO }, &[PeerAnswer::Member(view)])
+    };
+    assert!(matches!(force(serving(history(1))), Plan::Refuse(Blocker::QuorumServes { .. })));
+    assert_eq!(force(ClusterView { has_quorum: false, ..serving(history(1)) }), Plan::Force);
+    assert_eq!(force(ClusterView { lists_own_url: false, ..serving(history(1)) }), Plan::Force);
+    assert_eq!(force(serving(history(2))), Plan::Force);
+}
+
+#[test]
+fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_that_was_not_asked_for() {
+    let directories = [
+        EMPTY,
+        Directory::Empty { has_agreed: true },
+        Directory::Intact(own()),
+        Directory::Removed(own()),
+        corrupt(),
+        Directory::Unreadable { finding: "EIO".into(), history: Some(history(1)), attempts: UNREADABLE_ATTEMPTS_MAX },
+        Directory::RestoreCutShort,
+        Directory::SecondCluster { finding: "lost".into() },
+    ];
+    let answers = [
+        silent(),
+        waiting(false),
+        waiting(true),
+        member(history(1)),
+        member(history(2)),
+        removing(1),
+        removing(2),
+        forced(),
+    ];
+    for bits in 0..32 {
+        let [auto_join, rebuild_if_damaged, force_new, joins_existing, restores] =
+            [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
+        let flags = Flags { auto_join, rebuild_if_damaged, force_new, joins_existing, restores, ..PLAIN };
+        for directory in &directories {
+            for pair in answers.iter().flat_map(|one| answers.iter().map(|other| [one.clone(), other.clone()])) {
+                let (planned, case) = (check(directory, &flags, &pair), format!("{directory:?} {flags:?} {pair:?}"));
+                let is_empty = matches!(directory, Directory::Empty { .. });
+                let has_related = peers(&pair)
+                    .iter()
+                    .filter_map(Peer::member)
+                    .any(|it| it.history.directories == history(1).directories);
+                let has_member = peers(&pair).iter().any(|peer| peer.member().is_some());
+                match planned {
+                    Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
+                    Plan::JoinAsAdded | Plan::JoinRestored(_) => assert!(is_empty, "{case}"),
+                    Plan::Serve | Plan::Force => assert!(matches!(directory, Directory::Intact(_)), "{case}"),
+                    Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
+                    Plan::FinishRebuild(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
+                }
+                assert!(needs_peers(directory, &flags) || planned == check(directory, &flags, &[]), "{case}");
+            }
+        }
+    }
+}

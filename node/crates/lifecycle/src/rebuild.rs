@@ -1,0 +1,111 @@
+//! Rebuilds a member: sets its data aside, so that it receives that of the other members.
+//!
+//! A member that lost part of its WAL has forgotten its votes and acknowledgements, and Raft relies on both. So the others
+//! remove it and add it again under a new id, which has never voted. The removal needs a quorum without this member, and that
+//! quorum holds every committed entry. The member then starts with an empty WAL, and the leader sends it a Raft snapshot, as
+//! to any lagging member. Its former data stays until `review` has proved that the cluster has all of it.
+
+use std::fs::File;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use kuorum_config::{Config, Options, Url};
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+
+use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
+use crate::peers::{QUICK_TIMEOUT, joining, poll};
+use crate::plan::{Blocker, Peer, Rebuild, RebuildRequest};
+use crate::{discovery, flags, takeover};
+
+pub(crate) enum Outcome {
+    Rebuilt(MemberId),
+    /// No leader has agreed, and nothing has changed. The text has the answer of each member.
+    NotAdded(String),
+}
+
+/// `kuorum member rebuild`. The operator has decided, so the cluster may be of any history. Returns the new id.
+///
+/// # Errors
+/// One sentence that says what prevents it. Nothing is moved before the others have agreed.
+pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
+    let reason = "`kuorum member rebuild` was run".to_owned();
+    let refusal = |blocker: Blocker| blocker.text(&config.member.data_dir);
+    flags::check_can_bootstrap(config)?;
+    if !known_peers::has_others(config) {
+        bail!(refusal(Blocker::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
+    }
+    let locked = Locked::take(config)?;
+    if let Some(identity) = locked.dir.unfinished_rebuild()? {
+        return locked.finish(identity, &[]);
+    }
+    if let Some(shortage) = locked.dir.shortage_for_rebuild() {
+        bail!(refusal(Blocker::NoRoom { finding: "nothing was changed".to_owned(), shortage }));
+    }
+    let peers = poll::poll(&locked.config, QUICK_TIMEOUT)?;
+    let clusters = || peers.iter().filter_map(Peer::member);
+    // A member that another was forced away from is not listed there, and yet nobody has chosen to remove it.
+    let is_dropped = clusters().any(|cluster| !cluster.history.forced_out.is_empty());
+    if (is_dropped || options.auto_join) && clusters().all(|cluster| !cluster.lists_own_url) && clusters().count() > 0 {
+        locked.dir.record_rebuild(RebuildProgress::Requested)?;
+    }
+    let identity = joining::request_in_place(&locked.config, &locked.dir)?;
+    let reason = locked.dir.read(Marker::Damaged)?.unwrap_or(reason);
+    locked.dir.record_new_id(identity, Some(reason))?;
+    locked.finish(identity, &peers)
+}
+
+/// Executes the plan of a start. `peers` are the answers that it was made from.
+pub(crate) fn execute(config: &Config, Rebuild { reason, request }: Rebuild, peers: &[Peer]) -> Result<Outcome> {
+    flags::check_can_bootstrap(config)?;
+    let locked = Locked::take(config)?;
+    let identity = match request {
+        RebuildRequest::InPlace => joining::request_in_place(&locked.config, &locked.dir)?,
+        RebuildRequest::AsLearner { cluster, urls } => match ask_each(&locked.config, cluster, &urls) {
+            Ok(identity) => identity,
+            Err(answers) => return Ok(Outcome::NotAdded(answers.join("; "))),
+        },
+    };
+    locked.dir.record_new_id(identity, reason)?;
+    locked.finish(identity, peers).map(Outcome::Rebuilt)
+}
+
+/// Completes a rebuild that the others have agreed to.
+pub(crate) fn finish(config: &Config, identity: MemberIdentity) -> Result<()> {
+    Locked::take(config)?.finish(identity, &[]).map(drop)
+}
+
+fn ask_each(config: &Config, cluster: ClusterId, urls: &[String]) -> Result<MemberIdentity, Vec<String>> {
+    let mut answers = Vec::new();
+    for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
+        match joining::request_as_learner(config, &url, cluster) {
+            Ok(identity) => return Ok(identity),
+            Err(error) => answers.push(format!("{url}: {error:#}")),
+        }
+    }
+    Err(answers)
+}
+
+/// The directory that has the member's files, with its locks.
+struct Locked {
+    config: Config,
+    dir: MemberDir,
+    _location: takeover::DataLocation,
+    _lock: File,
+}
+
+impl Locked {
+    fn take(config: &Config) -> Result<Self> {
+        let location = takeover::find(config)?;
+        let dir = MemberDir::of(&location.config);
+        dir.make()?;
+        let lock = dir.lock(Duration::ZERO)?;
+        Ok(Self { config: discovery::with_members(&location.config)?, dir, _location: location, _lock: lock })
+    }
+
+    fn finish(&self, identity: MemberIdentity, peers: &[Peer]) -> Result<MemberId> {
+        self.dir.finish_rebuild(&self.config, identity)?;
+        known_peers::inherit_history(&self.dir, peers)?;
+        self.dir.chown_to_owner(&self.config);
+        Ok(identity.member_id)
+    }
+}

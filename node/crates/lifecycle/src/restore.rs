@@ -1,0 +1,366 @@
+//! Creates a data directory from a snapshot.
+//!
+//! ```text
+//! member/restoring     a marker that exists during the whole restore, and holds the new WAL's data directory id
+//! member/store.new     the store, which is renamed to member/store when it is complete
+//! member/wal           a WAL that begins after the store's applied index
+//! ```
+//!
+//! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new cluster. All
+//! its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree. The cluster id depends
+//! on the snapshot, so the others refuse a member that was restored from another one. A takeover creates its member in the same
+//! way (see `takeover`).
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use kuorum_backup::backup::{self, RestorePoint, RestoreRequest};
+use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
+use kuorum_base::clock::date;
+use kuorum_base::{info, warn};
+use kuorum_config::{Config, RestoreConfig};
+use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
+use kuorum_store::mvcc::{LastApplied, MvccOptions};
+use kuorum_store::storage;
+use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
+
+use crate::dir::{self, Marker, MemberDir, STORE_TEMPORARY, current};
+use crate::flags::{check_can_bootstrap, identity_from_flags, members_from_flags, ttl_seconds_min};
+use crate::open::record_founder;
+use crate::plan::Blocker;
+use crate::takeover_layout;
+
+const ENTRIES_PER_APPEND: usize = 64;
+
+/// The source of a new store's content.
+pub struct RestoreInput<'a> {
+    pub incoming: RestoreSource,
+    /// The file or directory, for errors.
+    pub name: &'a Path,
+    pub bump_revision: u64,
+}
+
+/// The initial Raft state and membership of a restored member.
+pub struct InitialRaftState {
+    pub identity: MemberIdentity,
+    /// Whether the cluster is new. Its id then depends on the snapshot.
+    pub is_new_cluster: bool,
+    /// The cluster id that the other members use, if they are already running.
+    pub running_cluster: Option<ClusterId>,
+    pub members: Members,
+    /// The store's applied index and term.
+    pub applied: LastApplied,
+    /// The entry that precedes the first one in the WAL.
+    pub before: LastApplied,
+    pub entries: Vec<LogEntry>,
+    pub hard_state: HardState,
+}
+
+impl InitialRaftState {
+    /// The initial state of a new cluster, whose members come from the flags.
+    fn of_new_cluster(config: &Config) -> Self {
+        let members = Members::new(members_from_flags(config));
+        // One entry for each member, as in the Raft log of a new etcd cluster.
+        let applied = LastApplied { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
+        Self {
+            identity: identity_from_flags(config),
+            is_new_cluster: true,
+            running_cluster: None,
+            members,
+            applied,
+            before: applied,
+            entries: Vec::new(),
+            hard_state: HardState { term: RESTORED_TERM, vote: 0, commit: applied.index },
+        }
+    }
+}
+
+/// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
+pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
+    check_is_new(config)?;
+    check_marker_is_current(&dir)?;
+    let source = open_snapshot(from)?;
+    let first_start = dir.make_for_first_start()?;
+    let lock = dir.lock(Duration::ZERO)?;
+    dir.discard_unfinished_restore()?;
+    // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
+    if !has_only(dir.path(), dir::LOCK) || dir.has_wal()? {
+        bail!(
+            "data-dir {:?} or wal-dir {:?} has other data: name ones that are new or empty",
+            dir.data_dir(),
+            dir.wal_dir()
+        );
+    }
+    let first_start = first_start.or(dir.make_for_first_start()?);
+    let restored = make(config, source, InitialRaftState::of_new_cluster(config));
+    match (&restored, first_start) {
+        // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
+        (Ok(_), _) => drop(dir.write(Marker::NeverStarted, "").and_then(|()| dir.remove_lock_file())),
+        // Best effort: leftovers are marked, and refused at startup.
+        (Err(_), first_start) => {
+            dir.discard_unfinished_restore().ok();
+            first_start.iter().for_each(|first| dir.discard_first_start(first));
+        }
+    }
+    // The lock is held until the cleanup is complete.
+    drop(lock);
+    restored
+}
+
+/// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
+pub fn check_is_new(config: &Config) -> Result<()> {
+    check_can_bootstrap(config)?;
+    let data_dir = &config.member.data_dir;
+    let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
+    if has_entries && is_interrupted(data_dir) {
+        return Ok(());
+    }
+    if has_entries {
+        bail!("data-dir {data_dir:?} not empty or could not be read: name one that is new or empty");
+    }
+    if let Some(wal_dir) = config.member.wal_dir.as_ref().filter(|dir| dir.exists()) {
+        bail!("wal-dir {wal_dir:?} exists: name one that is new");
+    }
+    Ok(())
+}
+
+/// Whether a data directory holds only the leftovers of an interrupted restore.
+fn is_interrupted(data_dir: &Path) -> bool {
+    let dir = MemberDir::within(data_dir);
+    if dir.has(Marker::Restoring) {
+        // etcd ignores the marker, and may have been started there since.
+        return !dir.path().join(dir::SNAP).exists() && !data_dir.join(takeover_layout::LEGACY_DIR).exists();
+    }
+    has_only(data_dir, "member") && has_only(dir.path(), dir::LOCK)
+}
+
+/// Whether a directory is readable and has no entry with another name.
+fn has_only(dir: &Path, name: &str) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == name)))
+}
+
+/// Restores a store without a WAL into `dir`, to verify its source.
+pub fn store_alone(config: &Config, source: RestoreInput<'_>, dir: &Path) -> Result<RestoreSummary> {
+    make_store(config, source, &InitialRaftState::of_new_cluster(config), dir)
+}
+
+/// Refuses to take a member that has served for a restore that was cut short. A careless copy may have left the marker.
+pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
+    let has_served = || dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
+    if dir.has(Marker::Restoring) && dir.has_stores()? && has_served() {
+        bail!(
+            "{}: this marks a restore that was cut short, but the member has run since. To keep its data, delete this file. To \
+             restore again, move the data directory away",
+            dir.marker_path(Marker::Restoring).display()
+        );
+    }
+    Ok(())
+}
+
+/// Restores the initial data of a new cluster's member into its locked, empty directory.
+pub(crate) fn at_first_start(config: &Config, from: &RestoreConfig, running_cluster: Option<ClusterId>) -> Result<()> {
+    let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
+    let restored = make(config, open_snapshot(from)?, initial);
+    // Best effort: the next start finds the marker.
+    let restored = restored.inspect_err(|_| drop(MemberDir::of(config).discard_unfinished_restore()))?;
+    let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
+    info!(
+        "restored snapshot",
+        path = from.file.display().to_string(),
+        revision = revision.0,
+        "compact-revision" = compacted.0,
+        keys = keys,
+        hash = hash,
+        time = restored.at_ms.map(date::exact).unwrap_or_default(),
+        "auth-enabled" = restored.is_auth_enabled,
+        report = restored.report().join(" | ")
+    );
+    if restored.is_partial {
+        warn!("the backups may lack changes of users, leases and alarms at the restored revision");
+    }
+    warn_of_plugins(&restored.policy);
+    Ok(())
+}
+
+/// Logs each plugin that a restore has switched off.
+pub fn warn_of_plugins(policy: &PolicyReport) {
+    for revision in &policy.revisions {
+        if let (Some(reason), Some(command)) = (revision.off_reason, revision.command()) {
+            warn!("a restored plugin is off", plugin = revision.name.as_str(), reason = reason, "turn-on" = command);
+        }
+    }
+}
+
+/// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
+pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
+    let source = |incoming: RestoreSource| RestoreInput {
+        incoming: if from.without_policy { incoming.without_policy() } else { incoming },
+        name: &from.file,
+        bump_revision: from.bump_revision,
+    };
+    let context = || from.file.display().to_string();
+    if from.file.to_string_lossy().starts_with("builtin:") {
+        bail!(
+            "{0} is a plugin, which needs its configuration and grants: run `kuorum snapshot restore --from {0}` with them \
+             and this member's flags, and then start the member. `kuorum backup verify {0}` checks its backups",
+            context()
+        );
+    }
+    takeover_layout::check_source(&from.file)?;
+    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
+    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    if is_backups(&from.file) {
+        return backup::open(&from.file, wanted, keys).with_context(context).map(source);
+    }
+    if wanted.point != RestorePoint::Newest {
+        bail!("{}: a point in time can be chosen only from a directory of backups", context());
+    }
+    RestoreSource::open(&from.file, from.skip_hash_check, &keys).with_context(context).map(source)
+}
+
+pub(crate) fn is_backups(source: &Path) -> bool {
+    source.is_dir() && !source.join("member").exists()
+}
+
+/// Creates the store and the WAL of a member that has neither.
+pub(crate) fn make(config: &Config, source: RestoreInput<'_>, initial: InitialRaftState) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
+    assert!(!dir.has_wal()?, "a restore into {} would replace its WAL", dir.path().display());
+    // Leftovers of a store that was removed by hand would be attributed to the new one.
+    dir.clear_stores()?;
+    dir.remove(Marker::ForcedOut)?;
+    let data_dir_id = rand::random::<u64>().max(1);
+    dir.write(Marker::Restoring, data_dir_id.to_string())?;
+    if initial.is_new_cluster {
+        record_founder(config, &dir)?;
+    }
+    let restored = make_store(config, source, &initial, dir.path())?;
+    if let Some(others) = initial.running_cluster.filter(|others| *others != restored.cluster_id) {
+        bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(dir.data_dir()));
+    }
+    if let Some(bytes) = restored.etcd_bytes {
+        dir.write(Marker::FromEtcd, bytes.to_string())?;
+    }
+    let renamed = fs::rename(dir.path().join(STORE_TEMPORARY), dir.path().join(current::FIRST));
+    renamed.with_context(|| dir.path().display().to_string())?;
+    let metadata =
+        Metadata { node_id: initial.identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
+    make_wal(dir.wal_dir(), metadata, LogOptions::default(), &initial)?;
+    dir.sync()?;
+    dir.remove(Marker::Restoring)?;
+    Ok(restored)
+}
+
+/// Builds a store under its temporary name.
+pub fn make_store(
+    config: &Config,
+    source: RestoreInput<'_>,
+    initial: &InitialRaftState,
+    member_dir: &Path,
+) -> Result<RestoreSummary> {
+    let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
+    let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
+    let temporary = member_dir.join(STORE_TEMPORARY);
+    let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
+    let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
+    restored.with_context(|| source.name.display().to_string())
+}
+
+/// Creates a WAL with the initial state. Durable on return.
+pub fn make_wal(wal_dir: &Path, metadata: Metadata, options: LogOptions, initial: &InitialRaftState) -> Result<Log> {
+    let mut log = make_empty_wal(wal_dir, metadata, options)?;
+    init_wal(&mut log, initial).with_context(|| wal_dir.display().to_string())?;
+    Ok(log)
+}
+
+pub(crate) fn make_empty_wal(wal_dir: &Path, metadata: Metadata, options: LogOptions) -> Result<Log> {
+    let context = || wal_dir.display().to_string();
+    dir::make_dir(wal_dir)?;
+    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(wal_dir).with_context(context)?);
+    Log::create(disk, metadata, options).with_context(context)
+}
+
+fn init_wal(log: &mut Log, initial: &InitialRaftState) -> Result<(), LogError> {
+    let InitialRaftState { members, before, entries, hard_state, .. } = initial;
+    if before.index > Index::new(0) {
+        log.restart_at(&members.snapshot_mark(before.index, before.term), Some(hard_state))?;
+    }
+    for entries in entries.chunks(ENTRIES_PER_APPEND) {
+        log.append(entries, None, false)?;
+    }
+    log.append(&[], Some(hard_state), true).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_restore_removes_no_foreign_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (member_dir, wal_dir) = (dir.path().join("member"), dir.path().join("disk"));
+        for made in [&member_dir.join(current::FIRST), &wal_dir] {
+            fs::create_dir_all(made).unwrap();
+        }
+        let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 7 };
+        drop(Log::create(Arc::new(FileDisk::open(&wal_dir).unwrap()), metadata, LogOptions::default()).unwrap());
+        for file in ["0.tmp", "of-others.tmp"] {
+            fs::write(wal_dir.join(file), "").unwrap();
+        }
+        let clear_after = |data_dir_id: u64| {
+            let flags = [format!("--data-dir={}", dir.path().display()), format!("--wal-dir={}", wal_dir.display())];
+            let dir = MemberDir::of(&crate::flags::tests::config(&[&flags[0], &flags[1]]));
+            dir.write(Marker::Restoring, format!("{data_dir_id}")).unwrap();
+            dir.discard_unfinished_restore().unwrap();
+        };
+        let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
+        clear_after(8);
+        assert_eq!(left(&wal_dir).len(), 3, "the WAL is another member's");
+        clear_after(7);
+        assert_eq!((left(&wal_dir), left(&member_dir).len()), (vec!["of-others.tmp".into()], 0));
+        fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();
+        clear_after(7);
+        assert!(!wal_dir.exists());
+    }
+
+    #[test]
+    fn a_stale_marker_clears_no_member_that_has_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            crate::flags::tests::config(&["--data-dir", dir.path().to_str().unwrap(), "--restore-from", "gone.db"]);
+        let member_dir = dir.path().join("member");
+        fs::create_dir_all(member_dir.join(current::FIRST)).unwrap();
+        let (metadata, initial) =
+            (Metadata { node_id: 1, cluster_id: 1, data_dir: 7 }, InitialRaftState::of_new_cluster(&config));
+        let mut log = make_wal(&config.member.wal_dir(), metadata, LogOptions::default(), &initial).unwrap();
+        log.append(&[], Some(&HardState { term: kuorum_wal::Term::new(9), ..initial.hard_state }), true).unwrap();
+        drop(log);
+        MemberDir::of(&config).write(Marker::Restoring, "7").unwrap();
+        let refusal = check_marker_is_current(&MemberDir::of(&config)).unwrap_err().to_string();
+        assert!(refusal.contains("the member has run since") && member_dir.join(current::FIRST).exists(), "{refusal}");
+    }
+
+    #[test]
+    fn only_an_interrupted_restore_is_overwritten() {
+        let is_taken = |entries: &[&str]| {
+            let dir = tempfile::tempdir().unwrap();
+            entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());
+            check_is_new(&crate::flags::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
+        };
+        assert!(
+            is_taken(&["member"])
+                && is_taken(&["member/lock"])
+                && is_taken(&["member/restoring", "member/store", "wal"])
+        );
+        assert!(
+            !is_taken(&["member/store"])
+                && !is_taken(&["member/restoring", "member/snap"])
+                && !is_taken(&["member/restoring", "kuorum"])
+        );
+    }
+}

@@ -1,0 +1,207 @@
+//! Watches whether the peers of a running member still count it as one of them, and keeps its history current.
+//!
+//! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with. It stays
+//! if the other side may be the wrong one: another founding, or a member that was forced away. It then says so.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::{fatal, warn};
+use kuorum_config::{Config, Options};
+use kuorum_raft::consensus::RaftHandle;
+use kuorum_raft::transport::Peers;
+use kuorum_raft::transport::handshake::RefusalReason;
+use kuorum_state::cluster::{MemberId, Members};
+use parking_lot::Mutex;
+
+use crate::dir::{MemberDir, known_peers};
+use crate::history::{DirectoryId, History};
+use crate::member_state::SharedMemberState;
+use crate::open::DataDir;
+use crate::peers::{QUICK_TIMEOUT, poll};
+use crate::plan::{self, OwnData, Standing};
+use crate::wait_log::WaitLog;
+
+/// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
+const REMOVAL_REPORTS_MAX: u32 = 40;
+const TICK: Duration = Duration::from_secs(1);
+/// How often a member that has a leader asks the peers that are not connected.
+const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a member knows of its own place when a peer refuses its connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Place {
+    /// Whether a quorum has ever recorded its data directory.
+    pub has_served: bool,
+    pub has_leader: bool,
+    /// Whether its own log has its removal. It then transfers leadership, and stops cleanly.
+    pub knows_removal: bool,
+    pub is_disputed: bool,
+    /// The reports of its removal since it last had a leader.
+    pub removal_reports: u32,
+}
+
+/// Whether a refusal ends the process.
+pub fn must_exit(reason: RefusalReason, place: Place) -> bool {
+    match reason {
+        // Data that has served is not lost: the other member is of another founding.
+        RefusalReason::Wiped => !place.has_served,
+        RefusalReason::Removed => {
+            !place.has_leader
+                && !place.knows_removal
+                && !place.is_disputed
+                && place.removal_reports >= REMOVAL_REPORTS_MAX
+        }
+        RefusalReason::ForcedOut | RefusalReason::UnknownMember | RefusalReason::Protocol => false,
+    }
+}
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct StandingWatch(Arc<Shared>);
+
+struct Shared {
+    dir: MemberDir,
+    own: DirectoryId,
+    members: Members,
+    consensus: RaftHandle,
+    state: SharedMemberState,
+    /// As it was last saved. A lock, since the apply thread and the thread of this module update it.
+    history: Mutex<History>,
+    is_disputed: AtomicBool,
+    removal_reports: AtomicU32,
+}
+
+impl StandingWatch {
+    pub fn new(data: &DataDir, consensus: RaftHandle, state: SharedMemberState) -> Self {
+        let watch = Self(Arc::new(Shared {
+            dir: data.dir.clone(),
+            own: DirectoryId { member: data.identity.member_id, random: data.id },
+            members: data.members.clone(),
+            consensus,
+            state,
+            history: Mutex::new(data.history()),
+            is_disputed: AtomicBool::new(false),
+            removal_reports: AtomicU32::new(0),
+        }));
+        watch.save(&watch.0.history.lock());
+        watch
+    }
+
+    /// The history with all that the member list says now.
+    pub fn history(&self) -> History {
+        let mut saved = self.0.history.lock();
+        let mut history = saved.clone();
+        history.observe(&self.0.members);
+        if history != *saved {
+            self.save(&history);
+            saved.clone_from(&history);
+        }
+        history
+    }
+
+    fn save(&self, history: &History) {
+        self.0.state.update(|state| state.data.iter_mut().for_each(|data| data.history.clone_from(history)));
+        if let Err(error) = known_peers::save_history(&self.0.dir, self.0.own.random, history) {
+            warn!("the identity of the data's history can't be saved", error = error.to_string());
+        }
+    }
+
+    /// Handles the refusal of a connection by a known member.
+    pub fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str) {
+        let Shared { own, members, consensus, is_disputed, removal_reports, .. } = &*self.0;
+        let has_leader = consensus.status().leader.is_some();
+        match reason {
+            RefusalReason::Removed if !has_leader => {
+                removal_reports.fetch_add(1, Ordering::Relaxed);
+            }
+            RefusalReason::ForcedOut => is_disputed.store(true, Ordering::Relaxed),
+            _ => {}
+        }
+        let place = Place {
+            has_served: self.history().directories.contains(own),
+            has_leader,
+            knows_removal: members.was_removed(own.member),
+            is_disputed: is_disputed.load(Ordering::Relaxed),
+            removal_reports: removal_reports.load(Ordering::Relaxed),
+        };
+        match reason {
+            _ if !must_exit(reason, place) => {}
+            // Start scripts wait for this text of etcd's.
+            RefusalReason::Removed => {
+                fatal!("the member has been permanently removed from the cluster", by = by.to_string(), reason = detail)
+            }
+            _ => fatal!("another member permanently refuses this one", by = by.to_string(), reason = detail),
+        }
+    }
+
+    /// Starts the thread, which runs until the process ends.
+    pub fn start(self, config: &Config, options: &Options, peers: Peers) -> std::io::Result<()> {
+        let (config, auto_join) = (config.clone(), options.auto_join);
+        let run = move || {
+            let (mut log, mut polled) = (WaitLog::default(), Stopwatch::start());
+            let Shared { own, members, consensus, removal_reports, .. } = &*self.0;
+            while !members.was_removed(own.member) {
+                std::thread::sleep(TICK);
+                let data = OwnData { member: own.member, history: self.history() };
+                let has_leader = consensus.status().leader.is_some();
+                let is_absent = |id: MemberId| id != own.member && peers.connected_for(id).is_none();
+                if has_leader {
+                    removal_reports.store(0, Ordering::Relaxed);
+                }
+                if !members.list().iter().any(|member| is_absent(member.id)) {
+                    self.publish(&Standing::Member, &mut log);
+                } else if !has_leader || polled.elapsed() >= ABSENT_POLL_INTERVAL {
+                    // Credentials that can't be read are reported where they are reloaded.
+                    let standing = plan::standing(&data, &poll::poll(&config, QUICK_TIMEOUT).unwrap_or_default());
+                    polled = Stopwatch::start();
+                    self.publish(&standing, &mut log);
+                    if standing == Standing::Removed && auto_join && !has_leader && !members.was_removed(own.member) {
+                        fatal!(
+                            "the member has been permanently removed from the cluster; it joins anew at its next start"
+                        );
+                    }
+                }
+            }
+        };
+        std::thread::Builder::new().name("standing".into()).spawn(run).map(drop)
+    }
+
+    fn publish(&self, standing: &Standing, log: &mut WaitLog) {
+        let obstacle = match standing {
+            Standing::Disputed(blocker) => {
+                let obstacle = blocker.obstacle(self.0.dir.data_dir());
+                log.say_with_remedy(blocker.headline(), &obstacle);
+                Some(obstacle)
+            }
+            Standing::Member | Standing::Removed => None,
+        };
+        self.0.is_disputed.store(obstacle.is_some(), Ordering::Relaxed);
+        self.0.state.update(|state| state.obstacle = obstacle);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_stays_while_its_side_may_be_the_right_one() {
+        let cut_off = Place {
+            has_served: true,
+            has_leader: false,
+            knows_removal: false,
+            is_disputed: false,
+            removal_reports: 40,
+        };
+        assert!(must_exit(RefusalReason::Removed, cut_off));
+        assert!(!must_exit(RefusalReason::Removed, Place { removal_reports: 39, ..cut_off }));
+        assert!(!must_exit(RefusalReason::Removed, Place { has_leader: true, ..cut_off }));
+        assert!(!must_exit(RefusalReason::Removed, Place { is_disputed: true, ..cut_off }));
+        assert!(!must_exit(RefusalReason::ForcedOut, cut_off));
+        assert!(!must_exit(RefusalReason::Wiped, cut_off));
+        assert!(must_exit(RefusalReason::Wiped, Place { has_served: false, ..cut_off }));
+    }
+}

@@ -1,0 +1,325 @@
+//! Brings a member from whatever its directory holds to open data: looks, asks [`plan`], executes the answer, and repeats.
+//!
+//! The waits here have no timeout, since a restart would only wait again.
+
+mod inspection;
+mod signpost;
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::{info, warn};
+use kuorum_config::{Config, Options};
+use kuorum_state::cluster::MemberIdentity;
+use kuorum_store::mvcc::MvccLimits;
+
+use self::inspection::Inspection;
+pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
+pub use self::signpost::Signpost;
+use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
+use crate::member_state::{Phase, SharedMemberState};
+use crate::peers::{QUICK_TIMEOUT, joining, poll};
+use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, Plan, Situation};
+use crate::wait_log::WaitLog;
+use crate::{flags, force, open, rebuild, restore, review};
+
+/// How long a member that waits anyway gives its peers to answer.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause before unreadable data is read again.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a look at the backup target, or at the free space, is good for.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a founder still answers. The others would otherwise wait for the end of its restore.
+const FOUNDING_LINGER: Duration = Duration::from_millis(750);
+
+pub struct StartParts<'a> {
+    pub config: &'a Config,
+    pub options: &'a Options,
+    pub limits: MvccLimits,
+    pub state: &'a SharedMemberState,
+    /// Looks at the backup target.
+    pub survey_backups: &'a dyn Fn() -> Backups,
+    /// Runs the work, and meanwhile answers on this member's URLs as the signpost says.
+    pub while_unavailable: &'a WhileUnavailable<'a>,
+}
+
+pub type WhileUnavailable<'a> = dyn Fn(&Signpost, &mut dyn FnMut()) -> std::io::Result<()> + 'a;
+
+/// The outcome of one plan.
+enum Step {
+    Done(Box<Opened>),
+    /// The directory has changed.
+    Acted,
+    Waited,
+}
+
+/// Opens the data directory, after whatever it takes to get usable data. A failed first start leaves nothing behind.
+///
+/// # Errors
+/// One sentence that says what prevents the start, and what to do.
+pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
+    let signpost = Signpost::new(parts.config);
+    let mut start = Start {
+        parts,
+        signpost: &signpost,
+        inspection: None,
+        first_start: None,
+        has_made_data: false,
+        earlier_peers: None,
+        backups: None,
+        log: WaitLog::default(),
+    };
+    let opened = start.run();
+    if let (Err(_), Some(first)) = (&opened, start.first_start.take()) {
+        drop(start);
+        let dir = MemberDir::of(parts.config);
+        if let Ok(_lock) = dir.lock(Duration::ZERO) {
+            dir.discard_first_start(&first);
+        }
+    }
+    opened
+}
+
+struct Start<'a> {
+    parts: &'a StartParts<'a>,
+    signpost: &'a Signpost,
+    /// The last look at the directory, unless it has to be repeated.
+    inspection: Option<Inspection>,
+    first_start: Option<FirstStart>,
+    has_made_data: bool,
+    earlier_peers: Option<Vec<Peer>>,
+    backups: Option<(Backups, Stopwatch)>,
+    log: WaitLog,
+}
+
+impl Start<'_> {
+    fn run(&mut self) -> Result<Opened> {
+        let dir = MemberDir::of(self.parts.config);
+        self.first_start = dir.make_for_first_start()?;
+        review::publish(&dir, self.parts.state);
+        loop {
+            // Members with --auto-join poll each other, so one without usable data answers from the outset.
+            let inspection = self.inspect()?;
+            let is_polled = self.parts.options.auto_join && inspection.opened.is_none();
+            self.inspection = Some(inspection);
+            let mut step = if is_polled { Step::Waited } else { self.step()? };
+            if matches!(step, Step::Waited) {
+                step = self.wait()?;
+            }
+            if let Step::Done(opened) = step {
+                return Ok(*opened);
+            }
+        }
+    }
+
+    /// Repeats plans until one does something. Meanwhile the member tells its state to those who ask.
+    fn wait(&mut self) -> Result<Step> {
+        let (parts, signpost, mut step) = (self.parts, self.signpost, Ok(Step::Waited));
+        (parts.while_unavailable)(signpost, &mut || {
+            while matches!(step, Ok(Step::Waited)) {
+                step = self.step();
+            }
+        })?;
+        step
+    }
+
+    /// The last look at the directory if it still holds, or else a new one.
+    fn inspect(&mut self) -> Result<Inspection> {
+        let earlier = match self.inspection.take() {
+            Some(inspection) if inspection.is_current() => return Ok(inspection),
+            earlier => earlier.map(|inspection| inspection.directory),
+        };
+        let inspection = Inspection::new(self.parts.config, self.parts.limits, earlier.as_ref())?;
+        if !matches!(inspection.directory, Directory::Empty { .. }) && !self.has_made_data {
+            // A volume was mounted meanwhile.
+            self.first_start = None;
+        }
+        self.signpost.describe(&inspection.directory);
+        self.parts.state.update(|state| state.data.clone_from(&inspection.summary));
+        Ok(inspection)
+    }
+
+    fn step(&mut self) -> Result<Step> {
+        let mut inspection = self.inspect()?;
+        let (config, directory) = (&inspection.config, &inspection.directory);
+        let flags = flags_of(config, self.parts.options);
+        if matches!(directory, Directory::Empty { .. }) && !inspection.is_checked {
+            flags::check_can_bootstrap(config)?;
+        }
+        let is_waiting = flags.joins_by_itself() && inspection.opened.is_none();
+        let peers = match plan::needs_peers(directory, &flags) {
+            true => poll::poll(config, if is_waiting { POLL_TIMEOUT } else { QUICK_TIMEOUT })?,
+            false => Vec::new(),
+        };
+        let backups = if plan::needs_backups(directory, &flags, &peers) { self.backups() } else { Backups::None };
+        let needs_room = !matches!(directory, Directory::Empty { .. }) && plan::needs_peers(directory, &flags);
+        let plan = plan::plan(&Situation {
+            directory,
+            flags: &flags,
+            peers: &peers,
+            earlier_peers: self.earlier_peers.as_deref().filter(|_| self.signpost.has_listened()),
+            caller: self.signpost.recent_caller().as_deref(),
+            backups: &backups,
+            shortage: needs_room.then(|| MemberDir::of(config).shortage_for_rebuild()).flatten().as_ref(),
+        });
+        inspection.is_checked = true;
+        // A volume may have been mounted during the poll.
+        let step = if inspection.has_same_files() { self.execute(plan, inspection, &peers)? } else { Step::Acted };
+        self.earlier_peers = Some(peers);
+        Ok(step)
+    }
+
+    fn backups(&mut self) -> Backups {
+        self.backups.take_if(|(_, surveyed)| surveyed.elapsed() >= SURVEY_INTERVAL);
+        self.backups.get_or_insert_with(|| ((self.parts.survey_backups)(), Stopwatch::start())).0.clone()
+    }
+
+    fn execute(&mut self, plan: Plan, mut inspection: Inspection, peers: &[Peer]) -> Result<Step> {
+        let config = &inspection.config.clone();
+        match plan {
+            Plan::Serve | Plan::Force => match inspection.opened.take() {
+                Some(opened) => self.serve(opened, plan == Plan::Force),
+                // The data was closed for a rebuild that is no longer planned.
+                None => Ok(Step::Acted),
+            },
+            Plan::Refuse(blocker) => bail!(blocker.text(&self.parts.config.member.data_dir)),
+            Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
+            Plan::Agree => {
+                MemberDir::of(config).write(Marker::Agreement, "")?;
+                info!("auto-join: no founder has data; waiting until all have seen that");
+                Ok(Step::Waited)
+            }
+            Plan::FinishRebuild(identity) => rebuild::finish(self.parts.config, identity).map(|()| Step::Acted),
+            Plan::Rebuild(planned) => {
+                inspection.close();
+                let reason = planned.reason.clone();
+                match rebuild::execute(self.parts.config, planned, peers)? {
+                    rebuild::Outcome::NotAdded(answers) => Ok(self.pause(&Blocker::NoLeader { answers }, inspection)),
+                    rebuild::Outcome::Rebuilt(member) => {
+                        if let Some(reason) = reason {
+                            warn!(
+                                "the data is corrupt or was removed, and is rebuilt from the other members",
+                                error = reason
+                            );
+                        }
+                        info!("this member has a new id", "local-member-id" = member.to_string());
+                        self.first_start = None;
+                        Ok(Step::Acted)
+                    }
+                }
+            }
+            Plan::Found | Plan::Restore { .. } | Plan::JoinAsAdded | Plan::JoinRestored(_) => {
+                self.make_first_data(config, &plan, peers).map(|()| Step::Acted)
+            }
+        }
+    }
+
+    fn serve(&mut self, Opened { location, mut data }: Opened, is_forced: bool) -> Result<Step> {
+        let config = &location.config;
+        if is_forced {
+            data = force::run(config, data, self.parts.options.force_bump_revision)?;
+        }
+        open::check_own_urls(config, data.identity, &data.members)?;
+        data.dir.retire_other_stores(&data.store_name)?;
+        data.dir.finish_copy()?;
+        // The agreement must be gone before the member votes. It would let it take its id again after a loss of its WAL.
+        data.dir.remove(Marker::Agreement)?;
+        if config.predecessor.is_none() {
+            data.dir.guard_against_etcd();
+        }
+        if let Some(from) = config.restore.as_ref().filter(|_| !self.has_made_data) {
+            info!("the data directory is in use already; the snapshot is ignored", "restore-from" = from.file);
+        }
+        self.parts.state.update(|state| {
+            (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));
+        });
+        Ok(Step::Done(Box::new(Opened { location, data })))
+    }
+
+    fn pause(&mut self, blocker: &Blocker, mut inspection: Inspection) -> Step {
+        // The operator may need the directory for `kuorum snapshot salvage`.
+        inspection.close();
+        let obstacle = blocker.obstacle(&self.parts.config.member.data_dir);
+        if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
+            self.log.say_with_remedy(blocker.headline(), &obstacle);
+        }
+        let phase = match inspection.directory {
+            Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
+            Directory::Intact(_) | Directory::Removed(_) | Directory::SecondCluster { .. } => Phase::Excluded,
+            Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,
+        };
+        self.parts.state.update(|state| (state.phase, state.obstacle) = (phase, Some(obstacle)));
+        let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
+        std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });
+        inspection.is_outdated = is_unreadable;
+        self.inspection = Some(inspection);
+        Step::Waited
+    }
+
+    /// Gives an empty directory its WAL, and for a restore its store.
+    fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
+        let (dir, founder) = (MemberDir::of(config), flags::identity_from_flags(config));
+        if dir.has(Marker::Agreement) {
+            warn!("auto-join: founding a new cluster, since no founder had data", restores = config.restore.is_some());
+            std::thread::sleep(FOUNDING_LINGER);
+        }
+        let _lock = dir.lock(LOCK_TIMEOUT)?;
+        if dir.has_wal()? {
+            // A volume was mounted, or another process was faster.
+            return Ok(());
+        }
+        self.has_made_data = true;
+        self.first_start.iter_mut().for_each(|first| first.has_made_data = true);
+        self.parts.state.update(|state| (state.phase, state.obstacle) = (Phase::Starting, None));
+        let identity = match (plan, &config.restore) {
+            (Plan::Restore { running }, Some(from)) => return restore::at_first_start(config, from, *running),
+            (Plan::JoinRestored(cluster_id), Some(from)) => {
+                warn!(
+                    "the other members have restored the cluster already; this one gets their data, and reads no backup",
+                    "restore-from" = from.file,
+                    "cluster-id" = cluster_id.to_string()
+                );
+                MemberIdentity { cluster_id: *cluster_id, ..founder }
+            }
+            (Plan::JoinAsAdded, _) => joining::fetch_identity(config)?,
+            _ => founder,
+        };
+        dir.clear_stores()?;
+        dir.remove(Marker::ForcedOut)?;
+        match plan {
+            Plan::JoinRestored(_) => open::record_founder(config, &dir)?,
+            Plan::Found if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
+            _ => {}
+        }
+        if config.cluster.force_new {
+            warn!(
+                "--force-new-cluster finds no data, and founds an empty cluster; check --data-dir",
+                path = dir.wal_dir().to_owned()
+            );
+        }
+        let options = flags::log_options(config);
+        drop(restore::make_empty_wal(dir.wal_dir(), dir::new_wal_metadata(identity), options)?);
+        match plan {
+            Plan::JoinAsAdded => known_peers::inherit_history(&dir, &poll::poll(config, QUICK_TIMEOUT)?)?,
+            Plan::JoinRestored(_) => known_peers::inherit_history(&dir, peers)?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn flags_of(config: &Config, options: &Options) -> Flags {
+    Flags {
+        auto_join: options.auto_join,
+        rebuild_if_damaged: config.member.rebuild_if_damaged,
+        force_new: config.cluster.force_new,
+        joins_existing: config.cluster.joins_existing,
+        restores: config.restore.is_some(),
+        restores_backups: config.restore.as_ref().is_some_and(|from| restore::is_backups(&from.file)),
+        founder: flags::identity_from_flags(config),
+        founder_count: config.cluster.initial.len(),
+        has_others: known_peers::has_others(config),
+    }
+}

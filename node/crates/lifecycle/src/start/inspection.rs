@@ -1,0 +1,179 @@
+//! Finds the state of the data directory, by its markers and by opening it.
+
+use std::io::{self, Write as _};
+
+use anyhow::Result;
+use kuorum_base::warn;
+use kuorum_config::Config;
+use kuorum_store::mvcc::MvccLimits;
+use parking_lot::Mutex;
+
+use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers};
+use crate::error::{CorruptionError, DataFault};
+use crate::member_state::DataSummary;
+use crate::open::{self, DataDir};
+use crate::plan::{Blocker, Directory, OwnData};
+use crate::takeover::{self, DataLocation};
+use crate::{discovery, flags, hashes, restore, second_cluster};
+
+/// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error message.
+// A lock, since the thread that panics may not be the one that starts the node.
+static OPENING: Mutex<Option<Config>> = Mutex::new(None);
+
+/// Data that is ready to be served.
+pub struct Opened {
+    pub location: DataLocation,
+    pub data: DataDir,
+}
+
+pub(super) struct Inspection {
+    pub(super) directory: Directory,
+    /// The flags, with the directory that has the files, and with the members that discovery has found.
+    pub(super) config: Config,
+    /// The data, if it is intact and has not been closed.
+    pub(super) opened: Option<Opened>,
+    pub(super) summary: Option<DataSummary>,
+    /// Whether the flags have been found to describe a valid cluster.
+    pub(super) is_checked: bool,
+    pub(super) is_outdated: bool,
+    /// `None` while the data is open, since the engine changes files then.
+    listing: Option<Listing>,
+}
+
+impl Inspection {
+    /// # Errors
+    /// If the directory can't be used for another reason than its data, such as its lock or its feature level.
+    pub(super) fn new(config: &Config, limits: MvccLimits, earlier: Option<&Directory>) -> Result<Self> {
+        let mut inspection = Self {
+            directory: Directory::Empty { has_agreed: false },
+            config: config.clone(),
+            opened: None,
+            summary: None,
+            is_checked: matches!(earlier, Some(Directory::Empty { .. })),
+            is_outdated: false,
+            listing: None,
+        };
+        inspection.directory = match inspection.look(limits) {
+            Ok(directory) => directory,
+            Err(error) => {
+                let (finding, history) =
+                    (format!("{error:#}"), known_peers::last_history(&MemberDir::of(&inspection.config)));
+                let attempts = if let Some(Directory::Unreadable { attempts, .. }) = earlier { *attempts } else { 0 };
+                match DataFault::of(&error) {
+                    Some(DataFault::Corrupt) => Directory::Corrupt { finding, history },
+                    Some(DataFault::Unreadable) => {
+                        Directory::Unreadable { finding, history, attempts: attempts.saturating_add(1) }
+                    }
+                    None => return Err(error),
+                }
+            }
+        };
+        if inspection.opened.is_none() {
+            inspection.close();
+        }
+        Ok(inspection)
+    }
+
+    /// Releases the data and its locks.
+    pub(super) fn close(&mut self) {
+        if self.opened.take().is_some() || self.listing.is_none() {
+            self.listing = Some(MemberDir::of(&self.config).listing());
+        }
+    }
+
+    pub(super) fn has_same_files(&self) -> bool {
+        self.listing.as_ref().is_none_or(|listing| *listing == MemberDir::of(&self.config).listing())
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        !self.is_outdated && self.has_same_files()
+    }
+
+    fn look(&mut self, limits: MvccLimits) -> Result<Directory> {
+        let location = takeover::settle_data_dir(&self.config)?;
+        self.config = location.config.clone();
+        let (dir, is_forced) = (MemberDir::of(&self.config), self.config.cluster.force_new);
+        dir.make()?;
+        open::check_is_not_overlaid(&dir)?;
+        let lock = dir.lock(LOCK_TIMEOUT)?;
+        let fence = fence::open(&self.config)?;
+        // With --force-new-cluster no other member has the data.
+        if let Some(directory) = marked_state(&dir)? {
+            match directory {
+                Directory::Corrupt { finding, .. } if is_forced => warn!("the data is corrupt", damage = finding),
+                _ if is_forced => {}
+                directory => return Ok(directory),
+            }
+        }
+        self.config = discovery::with_members(&self.config)?;
+        restore::check_marker_is_current(&dir)?;
+        if dir.has(Marker::Restoring) && self.config.restore.is_none() {
+            return Ok(Directory::RestoreCutShort);
+        }
+        dir.discard_unfinished_restore()?;
+        let has_store = dir.has_store(&current::read(&dir)?.store)?;
+        if !has_store && !dir.has_wal()? {
+            return Ok(Directory::Empty { has_agreed: dir.has(Marker::Agreement) });
+        }
+        if !has_store && self.config.restore.is_some() && dir.has_used_wal()? {
+            // This member has voted, and has acknowledged the entries in its WAL.
+            let (wal, data) = (dir.wal_dir().display(), dir.data_dir().display());
+            let found =
+                format!("{data} has no data, and {wal} has a member's WAL: for a new cluster, move the WAL away");
+            return Err(CorruptionError(found).into());
+        }
+        dir.warn_of_unknown_files()?;
+        *OPENING.lock() = Some(self.config.clone());
+        let opened = DataDir::open(&self.config, limits, fence, lock);
+        *OPENING.lock() = None;
+        let data = opened?;
+        let own = OwnData { member: data.identity.member_id, history: data.history() };
+        self.summary = Some(data.summary());
+        if data.members.was_removed(own.member) {
+            return Ok(Directory::Removed(own));
+        }
+        if !is_forced {
+            hashes::check_at_start(&self.config, &data, flags::request_timeout(&self.config))?;
+        }
+        self.opened = Some(Opened { location, data });
+        Ok(Directory::Intact(own))
+    }
+}
+
+/// The state that an earlier process has recorded.
+fn marked_state(dir: &MemberDir) -> Result<Option<Directory>> {
+    if let Some(identity) = dir.unfinished_rebuild()? {
+        return Ok(Some(Directory::Replaced(identity)));
+    }
+    if let Some(text) = dir.read(Marker::Damaged)? {
+        let finding = format!("{}: {}", dir.marker_path(Marker::Damaged).display(), text.trim());
+        return Ok(Some(Directory::Corrupt { finding, history: known_peers::last_history(dir) }));
+    }
+    Ok(second_cluster::finding(dir)?.map(|finding| Directory::SecondCluster { finding }))
+}
+
+/// Records corruption that was found after the start, so that the next one detects it.
+pub fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::Error {
+    if DataFault::of(&error) == Some(DataFault::Corrupt) && known_peers::has_others(config) {
+        MemberDir::of(config).mark_damaged(&format!("{error:#}"));
+    }
+    error
+}
+
+/// Exits with advice if the engine panics while it opens the store.
+pub fn exit_if_opening(panic: &str) {
+    let Some(config) = OPENING.try_lock().and_then(|opening| opening.clone()) else { return };
+    let dir = MemberDir::of(&config);
+    let found = format!("the engine fails while it opens the store: {panic}");
+    let finding = format!("{}: {found}", dir.data_dir().display());
+    let blocker = if known_peers::has_others(&config) {
+        dir.mark_damaged(&found);
+        Blocker::Corrupt { finding }
+    } else {
+        Blocker::CorruptAlone { finding }
+    };
+    kuorum_base::logging::flush();
+    let line = format!("kuorum: {}", blocker.text(dir.data_dir()));
+    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();
+    std::process::exit(1);
+}

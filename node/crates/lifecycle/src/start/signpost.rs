@@ -1,0 +1,64 @@
+//! What a member that does not serve yet answers on its peer URLs, and who has dialled it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kuorum_base::clock::Stopwatch;
+use kuorum_config::Config;
+use parking_lot::Mutex;
+
+use crate::peers::poll::WaitingFounder;
+use crate::plan::Directory;
+
+/// How long no member must have called before a founder agrees. One that runs dials twice a second.
+const QUIET_MIN: Duration = Duration::from_secs(2);
+
+// Locks, since the thread that accepts connections reads the answer and sees the calls.
+pub struct Signpost {
+    config: Config,
+    nonce: u64,
+    answer: Mutex<String>,
+    /// The last call of a Raft peer, or the start of this process.
+    last_call: Mutex<(Option<IpAddr>, Stopwatch)>,
+}
+
+impl Signpost {
+    pub(super) fn new(config: &Config) -> Self {
+        let last_call = Mutex::new((None, Stopwatch::start()));
+        Self { config: config.clone(), nonce: rand::random(), answer: Mutex::default(), last_call }
+    }
+
+    /// The body of each response.
+    pub fn answer(&self) -> String {
+        self.answer.lock().clone()
+    }
+
+    pub fn record_call(&self, from: IpAddr) {
+        *self.last_call.lock() = (Some(from), Stopwatch::start());
+    }
+
+    pub(super) fn recent_caller(&self) -> Option<String> {
+        let (from, since) = *self.last_call.lock();
+        from.filter(|_| since.elapsed() < QUIET_MIN).map(|from| from.to_string())
+    }
+
+    /// Whether a running member would have called by now.
+    pub(super) fn has_listened(&self) -> bool {
+        let (from, since) = *self.last_call.lock();
+        from.is_some() || since.elapsed() >= QUIET_MIN
+    }
+
+    pub(super) fn describe(&self, directory: &Directory) {
+        *self.answer.lock() = match directory {
+            Directory::Empty { .. } if self.config.cluster.joins_existing => {
+                "it has no data either, and --initial-cluster-state=existing forbids a new cluster".to_owned()
+            }
+            Directory::Empty { has_agreed } => {
+                let mut founder = WaitingFounder::new(&self.config, self.nonce);
+                founder.has_agreed = *has_agreed;
+                serde_json::to_string(&founder).expect("numbers and texts are always JSON")
+            }
+            _ => "its data is corrupt, or it was removed".to_owned(),
+        };
+    }
+}

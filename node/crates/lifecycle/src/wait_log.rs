@@ -1,0 +1,40 @@
+//! Logs the reason for a wait when it changes, and now and then.
+
+use std::time::Duration;
+
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::warn;
+
+use crate::member_state::Obstacle;
+
+/// The least time between two lines about a wait, and the time after which the same line is repeated.
+const LOG_PAUSE: Duration = Duration::from_secs(2);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub struct WaitLog(Option<(String, Stopwatch)>);
+
+impl WaitLog {
+    pub fn say(&mut self, message: &str, reason: String) {
+        if self.is_due(&reason) {
+            warn!(message, reason = reason);
+        }
+    }
+
+    pub fn say_with_remedy(&mut self, message: &str, Obstacle { reason, remedy }: &Obstacle) {
+        if self.is_due(reason) {
+            warn!(message, reason = reason.as_str(), remedy = remedy.as_str());
+        }
+    }
+
+    fn is_due(&mut self, reason: &str) -> bool {
+        let has_waited = |(said, at): &(String, Stopwatch)| {
+            at.elapsed() >= if said == reason { REMINDER_INTERVAL } else { LOG_PAUSE }
+        };
+        let is_due = !reason.is_empty() && self.0.as_ref().is_none_or(has_waited);
+        if is_due {
+            self.0 = Some((reason.to_owned(), Stopwatch::start()));
+        }
+        is_due
+    }
+}

@@ -6,6 +6,7 @@
 
 #![cfg(test)]
 
+mod deletions;
 mod documents;
 mod layers;
 mod problems;

@@ -8,6 +8,7 @@
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
+//! `only_copy` has a wrong majority and forced members.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 //! `drills` provokes each problem of `status`, and follows its remedy.
 
@@ -26,6 +27,7 @@ mod leases;
 mod loss;
 mod membership;
 mod monitoring;
+mod only_copy;
 mod repair;
 mod replacement;
 mod run_books;

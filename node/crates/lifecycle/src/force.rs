@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_state::apply::EntryOrigin;
-use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::cluster::{MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
@@ -29,6 +29,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
         Revision(data.store.revision().0.saturating_add_unsigned(data.recovered.entries.len() as u64)),
         bump_revision,
     )?;
+    add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
@@ -49,6 +50,18 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     Ok(data)
 }
 
+/// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as dropped: an
+/// unknown one would be accepted as a peer, and could bring the old cluster's log.
+pub fn add_logged_members(member_id: MemberId, members: &Members, recovered: &Recovered, applied: LastApplied) {
+    let logged = recovered.entries.iter().filter(|entry| entry.index > applied.index && entry.kind != EntryKind::Normal);
+    for change in logged.filter_map(|entry| MemberChange::decode(&entry.data).ok()) {
+        if !matches!(change, MemberChange::Remove(id) if id == member_id) {
+            // Apply would refuse the same changes.
+            members.change(&change).ok();
+        }
+    }
+}
+
 fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
     if members.get(member_id).is_none() {
         bail!(
@@ -60,11 +73,12 @@ fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
 
 /// Removes all other members from the store. The caller makes it durable.
 pub fn keep_only(member_id: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> Result<()> {
-    if members.keep_only(member_id) {
-        for (name, record) in members.to_records() {
-            writer.sys_put(name, record);
-        }
-        writer.commit(applied)?;
+    let had_others = members.keep_only(member_id);
+    for (name, record) in members.to_records() {
+        writer.sys_put(name, record);
+    }
+    writer.commit(applied)?;
+    if had_others {
         warn!(
             "forgot all other members; this one is a cluster of its own now",
             "local-member-id" = member_id.to_string()

@@ -43,6 +43,7 @@ pub(super) fn start(
         dirs: [handles.member_dir.clone(), config.member.wal_dir()],
         sizes: space.sizes.clone(),
         free_space: space.free_space.clone(),
+        started: handles.started,
         stop: stop.clone(),
     })?;
     let clock = timers::start(timers::TimerParts {

@@ -3,6 +3,7 @@
 //! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of descriptors.
 //! [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files without stalling other
 //! disk I/O. [`disk_reserve`] reserves free space for client writes, and [`ballast`] holds some for the work that frees space.
+//! [`space`] owns both.
 //! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses hand-written JSON.
 
 pub mod ballast;
@@ -11,6 +12,7 @@ pub mod json;
 pub mod memory;
 pub mod named;
 pub mod removal;
+pub mod space;
 pub mod text;
 pub mod unsynced;
 

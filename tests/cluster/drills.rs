@@ -339,6 +339,13 @@ async fn backups() {
     let problem = site.sees(&["backup-lost"]).await;
     site.follows(&problem);
     site.recovers().await;
+    site.run("kuorum backup now");
+    site.cluster.kill();
+    fs::remove_dir_all(site.cluster.members[0].data_dir()).unwrap();
+    let mut site = site.start().await;
+    let problem = site.sees(&["earlier-history"]).await;
+    site.follows(&problem);
+    site.recovers().await;
 }
 
 async fn old_backup() {

@@ -10,6 +10,7 @@
 
 mod backup;
 mod corruption;
+mod histories;
 mod interrupted;
 mod kill;
 mod large_values;

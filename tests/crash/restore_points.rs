@@ -31,17 +31,17 @@ use crate::snapshot::{done, kuorum, restore_flags, words};
 /// Kills of a run; a full run takes 30.
 const KILLS_VARIABLE: &str = "KUORUM_BACKUP_KILLS";
 const KILLS: usize = 2;
-const POLL: Duration = Duration::from_millis(100);
+pub(crate) const POLL: Duration = Duration::from_millis(100);
 
 /// A directory for backups.
-struct Target {
-    home: TempDir,
-    dir: PathBuf,
-    flag: String,
+pub(crate) struct Target {
+    pub(crate) home: TempDir,
+    pub(crate) dir: PathBuf,
+    pub(crate) flag: String,
 }
 
 impl Target {
-    fn new() -> Target {
+    pub(crate) fn new() -> Target {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("backups");
         std::fs::create_dir(&dir).unwrap();
@@ -49,35 +49,35 @@ impl Target {
     }
 
     /// Starts a member, and has it take its first backup.
-    async fn member(&self) -> Member {
+    pub(crate) async fn member(&self) -> Member {
         let member = Member::started(&Subject::kuorum(), &[&self.flag, "--bcrypt-cost=4"]).await;
         now(&member, &[]);
         member
     }
 
     /// Restores into the data directory of a member that does not run.
-    fn restore(&self, member: &Member, moment: &[&str]) -> Printed {
+    pub(crate) fn restore(&self, member: &Member, moment: &[&str]) -> Printed {
         std::fs::remove_dir_all(member.data_dir()).ok();
         kuorum(&[&words(&restore_flags(member, &self.dir))[..], moment].concat())
     }
 
-    fn list(&self) -> Value {
+    pub(crate) fn list(&self) -> Value {
         serde_json::from_str(&done(kuorum(&["backup", "list", "-o", "json", self.dir.to_str().unwrap()]))).unwrap()
     }
 
     /// The value of `key` at a moment.
-    async fn value(&self, moment: &[&str]) -> String {
+    pub(crate) async fn value(&self, moment: &[&str]) -> String {
         let (_member, mut client) = restored(&self.dir, moment).await;
         let found = client.kv.range(kv::get("key")).await.unwrap();
         String::from_utf8(found.into_inner().kvs[0].value.to_vec()).unwrap()
     }
 }
 
-fn now(member: &Member, flags: &[&str]) -> String {
+pub(crate) fn now(member: &Member, flags: &[&str]) -> String {
     done(kuorum(&[&["backup", "now", "--endpoints", &member.endpoint()], flags].concat()))
 }
 
-fn list(member: &Member) -> Value {
+pub(crate) fn list(member: &Member) -> Value {
     serde_json::from_str(&done(kuorum(&["backup", "list", "-o", "json", "--endpoints", &member.endpoint()]))).unwrap()
 }
 
@@ -86,7 +86,7 @@ fn has_metric(member: &Member, line: &str) -> bool {
 }
 
 /// Puts `key`, and returns the revision.
-async fn put(member: &Member, value: &str) -> i64 {
+pub(crate) async fn put(member: &Member, value: &str) -> i64 {
     let mut client = member.client();
     client.put_for_sure(kv::put("key", value.to_owned())).await;
     let read = client.kv.range(kv::get("key")).await.unwrap();
@@ -378,7 +378,7 @@ async fn check_two_histories(target: &Target, revision: i64, values: [&str; 2]) 
 }
 
 /// Writes a value some times, and takes a backup.
-async fn live(member: &Member, value: &str, times: usize) -> i64 {
+pub(crate) async fn live(member: &Member, value: &str, times: usize) -> i64 {
     let mut revision = 0;
     for _ in 0..times {
         revision = put(member, value).await;

@@ -70,6 +70,10 @@ groups:
         expr: kuorum_backup_target_lost == 1 or ignoring (code) kuorum_problem{code="backup-lost"} > 1
         annotations:
           summary: "The backup target of {{ $labels.instance }} has lost its backups: see that it is mounted, and run kuorum backup list"
+      - alert: KuorumEarlierHistory
+        expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) > 1
+        annotations:
+          summary: "The cluster was founded anew, and lacks the data in its own earlier backups: kuorum status tells how to restore them"
       - alert: KuorumBackupGap
         # A gap is often found right after a restart, before the counter was scraped at 0. The second part sees that.
         expr: increase(kuorum_backup_gaps_total[1h]) > 0 or (kuorum_backup_gaps_total > 0 and time() - process_start_time_seconds < 3600)

@@ -8,12 +8,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm};
+use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm, Inventory, RestoreRequest};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_lifecycle::restore::RestoreInput;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
+use kuorum_state::policy::backup::ExistingBackup;
 
 use super::UsageError;
 use super::access::ClusterFlags;
@@ -39,6 +40,16 @@ pub(super) enum BackupCommand {
         /// Let the present schedule delete the backups that an earlier one has kept. `backup list` counts them.
         #[arg(long)]
         accept_retention: bool,
+        #[command(flatten)]
+        output: OutputFlag,
+        #[command(flatten)]
+        member: ClusterFlags,
+    },
+    /// Confirm that a cluster that was founded anew replaces the earlier one in its backup target.
+    ///
+    /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore takes the
+    /// new one without asking. No backup is deleted. With authentication on, this needs root.
+    AcceptHistory {
         #[command(flatten)]
         output: OutputFlag,
         #[command(flatten)]
@@ -100,10 +111,14 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 pub(super) fn execute(command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Now { full, accept_loss, accept_retention, output, member } => {
-            show::taken(
-                member::take(&member.resolve()?, BackupTakeRequest { full, accept_loss, accept_retention })?,
-                output.format,
-            );
+            let request = BackupTakeRequest { full, accept_loss, accept_retention, accept_history: false };
+            show::taken(member::take(&member.resolve()?, request)?, output.format);
+        }
+        BackupCommand::AcceptHistory { output, member } => {
+            let request = BackupTakeRequest { accept_history: true, ..BackupTakeRequest::default() };
+            let taken = member::take(&member.resolve()?, request)?;
+            ensure!(taken.is_history_accepted, "this member's build can't accept a history: name an upgraded member");
+            show::taken(taken, output.format);
         }
         BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {
             bail!(UsageError("the flags of a backup-target plugin need its file as DIR".to_owned()));
@@ -131,7 +146,10 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
         BackupCommand::Verify { dir, verify, output, plugin, .. } if local_target::is_component(&dir) => {
             let copies = ScratchDir::within(&verify.work_dir())?;
             let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
-            LocalTarget::open(&dir, &plugin)?.fetch(NEWEST_BACKUP, &copies.0, CopyForm::Compressed(&keys))?;
+            let mut target = LocalTarget::open(&dir, &plugin)?;
+            let inventory = target.list()?;
+            let cluster = Some(newest(&inventory).map_err(anyhow::Error::msg)?.history);
+            target.fetch(RestoreRequest { cluster, ..NEWEST_BACKUP }, &copies.0, CopyForm::Compressed(&keys))?;
             verify_all(&copies.0, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
@@ -143,13 +161,22 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
     Ok(())
 }
 
+/// The backup to verify. Says if a restore would not take it unasked.
+fn newest(inventory: &Inventory) -> Result<&ExistingBackup, String> {
+    let chain = inventory.newest()?;
+    if let Some(refusal) = inventory.problem() {
+        output::say(&format!("A restore of the newest backup is refused: {refusal}"));
+    }
+    Ok(chain[chain.len() - 1])
+}
+
 /// Checks every backup in a directory, and restores the newest.
 fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> Result<()> {
     let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
     let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-    let chain = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
-    let verified = chain.and_then(|chain| verify_one(dir, &chain[chain.len() - 1].id, keys, &flags.work_dir(), format));
+    let newest = newest(&inventory).map_err(|error| anyhow!("{}: {error}", dir.display()));
+    let verified = newest.and_then(|newest| verify_one(dir, &newest.id, keys, &flags.work_dir(), format));
     if faults.is_empty() {
         return verified;
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use kuorum_backup::backup::{self, BackupParts, BackupTargets, BackupThreads};
+use kuorum_backup::backup::{self, BackupParts, BackupTargets, BackupThreads, Founders};
 use kuorum_config::{BackupConfig, Config};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
@@ -28,6 +28,8 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
         registry: handles.state.plugins.clone(),
         handle: handles.backups.clone(),
         force_new_cluster: config.cluster.force_new,
+        founders: Founders::of(&config.cluster),
+        wal_end: handles.wal_end,
         started: handles.started,
         stop: stop.clone(),
     };

@@ -25,7 +25,7 @@ use kuorum_state::lease::Leases;
 use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
-use kuorum_wal::{Reader, RefusedOptions};
+use kuorum_wal::{Index, Reader, RefusedOptions};
 
 use super::raft::RaftLinks;
 
@@ -53,6 +53,8 @@ pub(super) struct SharedHandles {
     pub(super) tap: BackupTap,
     /// Lets backups read the entries that the tap lacks.
     pub(super) wal: Reader,
+    /// The last index of the Raft log at the start. Backups tell a rollback by it.
+    pub(super) wal_end: Index,
     pub(super) backups: backup::BackupHandle,
     /// The memory budget for buffered responses.
     pub(super) budget: Budget,
@@ -106,6 +108,12 @@ impl SharedHandles {
         Ok(Self {
             started,
             member_dir,
+            wal_end: data
+                .recovered
+                .entries
+                .last()
+                .map_or(data.applied.index, |last| last.index)
+                .max(data.applied.index),
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             fence: data.fence.clone(),
             founder_level: data.founder_level,

@@ -28,17 +28,20 @@ mod directory;
 mod encrypted;
 mod gap;
 mod health;
+mod histories;
 mod increment;
 mod inventory;
 mod origin;
 mod plugin_target;
 mod restore;
+mod rollback;
 mod runner;
 mod selection;
 mod spool;
 mod state;
 mod status;
 mod stream;
+mod survey;
 mod target;
 mod turn;
 mod verification;
@@ -58,8 +61,10 @@ use kuorum_wal::{Reader, RefusedEntries, RefusedOptions};
 use parking_lot::Mutex;
 
 use self::collector::Collector;
+use self::rollback::WalAtStart;
 use self::runner::BackupRunner;
 use self::spool::Spool;
+use self::state::BackupState;
 
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};
@@ -69,6 +74,7 @@ pub use restore::{CopyForm, RestorePoint, RestoreRequest, check, fetch, inventor
 pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, TakenBackup};
+pub use survey::{BackupSurvey, Founders, OwnBackups, survey, survey_dir};
 pub use target::Target;
 pub use verification::{CHILD_FLAG, prepare_child};
 
@@ -100,17 +106,32 @@ pub fn start(
     let collector = Collector { tap, wal, admitter, spool };
     let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
-        let loaded = collector.spool.lock().load();
-        if let Err(error) = loaded {
-            warn!("the changes that were collected for backups can't be read", error = error.to_string());
-        }
+        let state = recover(&deps, &dir, &collector);
         if let Err(error) = collector.start(stop) {
             collector.wal.retain_after(None);
             warn!("changes are collected only when backups are listed or taken", error = error.to_string());
         }
-        BackupRunner::new(deps, dir, collector).run();
+        BackupRunner::new(deps, dir, collector, state).run();
     })?;
     Ok(threads)
+}
+
+/// Loads the spool and the backup state, without what a rollback of the data directory has undone.
+fn recover(deps: &BackupParts, dir: &Path, collector: &Collector) -> BackupState {
+    let (mut spool, mut state) = (collector.spool.lock(), BackupState::read(dir));
+    if let Err(error) = spool.load() {
+        warn!("the changes that were collected for backups can't be read", error = error.to_string());
+    }
+    let wal = WalAtStart { reader: &collector.wal, end: deps.wal_end };
+    if let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, deps.members.list().len()) {
+        warn!("the rollback can't be recorded in the backup state", error = error.to_string());
+    }
+    if deps.force_new_cluster
+        && let Err(error) = state.set_forced()
+    {
+        warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
+    }
+    state
 }
 
 impl BackupThreads {

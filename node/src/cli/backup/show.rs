@@ -119,7 +119,7 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
 }
 
 pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
-    let BackupTakeResponse { backup, location, released } = taken;
+    let BackupTakeResponse { backup, location, released, .. } = taken;
     if released > 0 {
         output::say(&format!("The schedule deletes {released} backups that an earlier one has kept"));
     }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, TakenBackup};
+use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
-    BackupTarget, ClusterStatusRequest,
+    BackupTarget, ClusterStatusRequest, EarlierHistory,
 };
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
@@ -34,14 +34,15 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     let (done, outcome) = oneshot::channel();
     // The caller may have gone.
     let done = Box::new(move |taken| drop(done.send(taken)));
-    let consent = Consent { loss: request.accept_loss, retention: request.accept_retention };
+    let consent =
+        Consent { loss: request.accept_loss, retention: request.accept_retention, new_history: request.accept_history };
     let request = BackupRequest { is_full: request.full, consent, done };
     node.backups.request(request).map_err(|_| Refusal::TooManyRequests)?;
     let (taken, released) = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
     let TakenBackup { id, revision, bytes, location, .. } = taken;
     let taken_ms = BackupId::parse(&id).map_or(0, |name| name.taken_ms);
     let backup = Backup { id, revision, taken_ms, bytes, ..Backup::default() };
-    Ok(BackupTakeResponse { backup: Some(backup), location, released })
+    Ok(BackupTakeResponse { backup: Some(backup), location, released, is_history_accepted: consent.new_history })
 }
 
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
@@ -77,9 +78,7 @@ async fn refresh(node: &Node, timeout: Duration) {
 
 /// Sums up the backups that this member can restore. `None` if it takes no backups.
 pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Result<Option<BackupReport>> {
-    if target(node).is_none() {
-        return Ok(None);
-    }
+    let Some(target) = target(node) else { return Ok(None) };
     let now_ms = now_ms(node.started);
     let postpone = |due_ms| (due_ms <= now_ms && !request.skips_listing).then_some(now_ms + REPORT_LIST_INTERVAL_MS);
     if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
@@ -98,6 +97,12 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             held: status.held,
             lacks_recipients: status.lacks_recipients,
             recipients,
+            earlier_history: status.earlier_history.map(|OwnBackups { revision, taken_ms, history }| EarlierHistory {
+                revision,
+                taken_ms,
+                history,
+                target: Some(target),
+            }),
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
         })
     };

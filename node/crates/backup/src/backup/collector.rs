@@ -196,20 +196,20 @@ impl WalSource<'_> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use kuorum_store::mvcc::revision::Revision;
     use kuorum_wal::{EntryKind, Log, LogEntry, LogOptions, MemDisk, Metadata, SnapshotMark, Term};
 
     use super::super::spool::tests::{indexes, opened};
     use super::*;
 
-    fn log() -> Log {
+    pub(in crate::backup) fn log() -> Log {
         let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 1 };
         let options = LogOptions { segment_bytes: 4_096, unsafe_no_fsync: false };
         Log::create(Arc::new(MemDisk::default()), metadata, options).unwrap()
     }
 
-    fn append(log: &mut Log, indexes: std::ops::RangeInclusive<u64>, term: u8, bytes: usize) {
+    pub(in crate::backup) fn append(log: &mut Log, indexes: std::ops::RangeInclusive<u64>, term: u8, bytes: usize) {
         for index in indexes.map(Index::new) {
             let (data, term) = (vec![term; bytes].into(), Term::new(term.into()));
             log.append(&[LogEntry { term, index, kind: EntryKind::Normal, data }], None, true).unwrap();

@@ -11,6 +11,7 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_until};
 
 use super::gap::{self, BackupGap};
+use super::histories::Histories;
 use super::restore::{RestorePoint, complete_backups, markers};
 use super::target::ListedObject;
 
@@ -70,6 +71,7 @@ pub struct Inventory {
     pub items: Vec<InventoryItem>,
     /// The backups that can be restored.
     restorable: Vec<ExistingBackup>,
+    histories: Histories,
 }
 
 impl Inventory {
@@ -79,7 +81,7 @@ impl Inventory {
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
-        let complete = complete_backups(objects, cluster);
+        let (complete, histories) = (complete_backups(objects, cluster), Histories::of(objects, cluster));
         // Incomplete backups name no history, so filter them by the cluster of the selected history.
         let cluster =
             complete.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
@@ -99,7 +101,7 @@ impl Inventory {
         let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
-        Self::of(items)
+        Self { histories, ..Self::of(items) }
     }
 
     /// The inventory of the complete backups that a member knows of.
@@ -128,7 +130,7 @@ impl Inventory {
             faults.insert(item.backup.id.clone(), item.fault.clone());
         }
         let restorable = items.iter().filter(|item| item.fault.is_none()).map(|item| item.backup.clone()).collect();
-        Self { items, restorable }
+        Self { items, restorable, histories: Histories::default() }
     }
 
     /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
@@ -153,9 +155,12 @@ impl Inventory {
         })
     }
 
-    /// The reason why a restore of the newest backup is refused, if something is lost.
+    /// The reason why a restore of the newest backup is refused, if something is lost or its history is in doubt.
     pub fn problem(&self) -> Option<String> {
-        self.items.iter().any(|item| item.fault.is_some()).then(|| self.newest().err()).flatten()
+        match self.newest() {
+            Ok(chain) => self.check_no_rival(chain[0].history).err(),
+            Err(refusal) => self.items.iter().any(|item| item.fault.is_some()).then_some(refusal),
+        }
     }
 
     /// The chain that reaches a restore point: a full backup, and the increments that follow it.
@@ -167,7 +172,7 @@ impl Inventory {
             RestorePoint::Newest => {
                 self.check_no_overlap()?;
                 let chain = self.newest()?;
-                self.check_no_rollback(chain[chain.len() - 1])?;
+                self.check_no_rival(chain[0].history)?;
                 return Ok(chain);
             }
             RestorePoint::Revision(revision) => {
@@ -176,6 +181,7 @@ impl Inventory {
             }
             RestorePoint::Time(at_ms) => {
                 self.check_no_overlap()?;
+                self.history_at(at_ms).map_or(Ok(()), |history| self.check_no_rival(history))?;
                 (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.chain_to_time(at_ms))
             }
         };
@@ -222,10 +228,14 @@ impl Inventory {
         furthest
     }
 
+    /// Histories do not overlap in time, so a time belongs to the last one before it.
+    fn history_at(&self, at_ms: u64) -> Option<u64> {
+        Some(self.restorable.iter().rfind(|backup| backup.taken_ms <= at_ms)?.history)
+    }
+
     fn chain_to_time(&self, at_ms: u64) -> Option<Vec<&ExistingBackup>> {
         let dated = || self.restorable.iter().filter(|backup| backup.taken_ms <= at_ms);
-        // Histories do not overlap in time, so the time belongs to the last one before it.
-        let history = dated().next_back()?.history;
+        let history = self.history_at(at_ms)?;
         let reached =
             dated().filter(|backup| backup.history == history).map(|backup| (backup.revision, backup.index)).max()?;
         let mut fulls = self.fulls().into_iter().filter(|full| full.history == history && full.taken_ms <= at_ms);
@@ -300,7 +310,9 @@ impl Inventory {
     fn choice_hint(&self, one: u64, other: u64) -> String {
         let cluster_names = self.cluster_names();
         let [one, other] = [one, other].map(|history| cluster_names.get(&history).copied().unwrap_or(history));
-        format!("name one by --cluster, such as {one:x} or {other:x}")
+        format!(
+            "name one by --restore-cluster when you start a member, or else by --cluster, such as {one:x} or {other:x}"
+        )
     }
 
     /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old one, and
@@ -314,21 +326,17 @@ impl Inventory {
         Err(format!("there are backups of several clusters that had a revision {revision}: {choice}"))
     }
 
-    /// Refuses the newest backup if a cluster with the same id once had a higher revision. A cluster that lost all its data and
-    /// was bootstrapped again has the same id.
-    fn check_no_rollback(&self, newest: &ExistingBackup) -> Result<(), String> {
-        let cluster = self.items.iter().find(|item| item.backup.id == newest.id).and_then(|item| item.cluster);
-        let others = self.items.iter().filter(|item| item.cluster == cluster && item.fault.is_none());
-        match others.map(|item| &item.backup).max_by_key(|backup| backup.revision) {
-            Some(before) if before.revision > newest.revision => Err(format!(
-                "the newest backup has revision {}, and a cluster with the same id had {}. It may have lost its data and begun \
-                 anew: {}",
-                newest.revision,
-                gap::describe_end(before),
-                self.choice_hint(before.history, newest.history)
-            )),
-            _ => Ok(()),
-        }
+    /// Refuses a history that does not continue an earlier one. Its cluster may have lost all data and begun anew.
+    fn check_no_rival(&self, history: u64) -> Result<(), String> {
+        let Some(later) = self.histories.get(history) else { return Ok(()) };
+        let Some(earlier) = self.histories.rival_of(later) else { return Ok(()) };
+        Err(format!(
+            "there are backups of several clusters: one ends with {}, and a later one with {}. The later one may have lost its \
+             data and begun anew: {}",
+            gap::describe_end(&earlier.newest),
+            gap::describe_end(&later.newest),
+            self.choice_hint(earlier.id, later.id)
+        ))
     }
 
     /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old one, so in
@@ -365,6 +373,7 @@ fn check_time(newest: &ExistingBackup, now_ms: u64) -> Result<(), String> {
 mod tests {
     use kuorum_store::mvcc::revision::Revision;
 
+    use super::super::histories::tests::listing;
     use super::super::restore::tests::{name, object};
     use super::*;
 
@@ -511,6 +520,20 @@ mod tests {
         }
         assert_eq!(chain_shape(&inventory, revision(400)), Ok((300, 2)));
         assert_eq!(chain_shape(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
+    }
+
+    #[test]
+    fn an_empty_cluster_does_not_hide_the_backups_of_a_restored_one() {
+        let objects = listing(&["a 50 +h1+m1+f1+e1", "b 40 +h2+m2+f1+r2", "a 1 +h3+m3+f1+e3"]);
+        assert_eq!(chain_shape(&inventory(&objects[..2]), RestorePoint::Newest), Ok((40, 1)));
+        let inventory = inventory(&objects);
+        for point in [RestorePoint::Newest, RestorePoint::Time(3 * 60_000)] {
+            let refused = chain_shape(&inventory, point).unwrap_err();
+            assert!(refused.ends_with("by --cluster, such as b or 3"), "{refused}");
+            assert_eq!(Some(refused), inventory.problem());
+        }
+        assert_eq!(chain_shape(&inventory, RestorePoint::Time(2 * 60_000)), Ok((40, 1)));
+        assert_eq!(chain_shape(&Inventory::new(&objects, Some(3), &|_| true), RestorePoint::Newest), Ok((1, 1)));
     }
 
     #[test]

@@ -8,6 +8,9 @@
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
 //! ```
 //!
+//! A full backup also names its [`Descent`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments leave it out,
+//! since some targets put the format and the base into a file name.
+//!
 //! A backup without an origin belongs to the history of its chain. A chain without one belongs to that of its neighbours, if
 //! the entries and revisions rise from one to the next.
 
@@ -30,6 +33,38 @@ pub(super) struct BackupOrigin {
     pub(super) tail: Option<u32>,
     /// The lower 32 bits of the random ids of the members' data directories.
     pub(super) members: Vec<u32>,
+    pub(super) descent: Option<Descent>,
+}
+
+/// The beginning of the [family](super::histories) that a history belongs to. Each full backup repeats it, so it outlasts retention.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Descent {
+    /// The lower 32 bits of a member id that follows from the cluster's flags.
+    pub(super) founder: u32,
+    pub(super) beginning: Beginning,
+    /// The Unix time of the family's first backup, in milliseconds.
+    pub(super) began_ms: u64,
+}
+
+/// The way in which a cluster came to be. If its backups disagree, the last variant counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Beginning {
+    /// With data that an operator has chosen.
+    Restored,
+    /// Without a restore.
+    Founded,
+    /// An operator has said that it replaces the earlier histories.
+    Accepted,
+}
+
+impl Beginning {
+    fn prefix(self) -> char {
+        match self {
+            Self::Restored => 'r',
+            Self::Founded => 'e',
+            Self::Accepted => 'a',
+        }
+    }
 }
 
 impl BackupOrigin {
@@ -38,7 +73,12 @@ impl BackupOrigin {
         let values = |prefix: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix));
         let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
         let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect() })
+        let descent =
+            [Beginning::Restored, Beginning::Founded, Beginning::Accepted].into_iter().find_map(|beginning| {
+                let began_ms = u64::from_str_radix(values(beginning.prefix()).next()?, 16).ok()?;
+                Some(Descent { founder: numbers('f').next()?, beginning, began_ms })
+            });
+        Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect(), descent })
     }
 }
 
@@ -46,7 +86,9 @@ impl fmt::Display for BackupOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "+h{:x}", self.history)?;
         self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
-        self.members.iter().take(MEMBERS_MAX).try_for_each(|member| write!(f, "+m{member:x}"))
+        self.members.iter().take(MEMBERS_MAX).try_for_each(|member| write!(f, "+m{member:x}"))?;
+        let Some(Descent { founder, beginning, began_ms }) = self.descent else { return Ok(()) };
+        write!(f, "+f{founder:x}+{}{began_ms:x}", beginning.prefix())
     }
 }
 
@@ -114,7 +156,8 @@ mod tests {
 
     #[test]
     fn an_origin_round_trips_through_a_format() {
-        let origin = BackupOrigin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe] };
+        let descent = Some(Descent { founder: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
+        let origin = BackupOrigin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], descent };
         let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));

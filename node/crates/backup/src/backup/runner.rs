@@ -6,6 +6,7 @@
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
 //! removes the partial backup, and starts again.
 
+mod ancestry;
 mod cataloging;
 mod lineage;
 mod listing;
@@ -35,6 +36,7 @@ use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
+use self::ancestry::Ancestry;
 use self::cataloging::TargetRecord;
 use self::lineage::Lineage;
 use self::listing::Listing;
@@ -45,6 +47,7 @@ use super::collector::Collector;
 use super::selection::{BackupTargets, ChosenTarget};
 use super::state::BackupState;
 use super::status::Consent;
+use super::survey::Founders;
 use super::verification::{WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
 
@@ -65,6 +68,10 @@ pub struct BackupParts {
     pub handle: BackupHandle,
     /// True after `--force-new-cluster`. Backups by the former members may have entries that this member lacks.
     pub force_new_cluster: bool,
+    /// The founders that this member's flags name.
+    pub founders: Founders,
+    /// The last index of the Raft log when the data directory was opened.
+    pub wal_end: Index,
     /// The start of monotonic time in this process.
     pub started: Instant,
     /// Closed when the node stops.
@@ -80,19 +87,14 @@ pub(super) struct BackupRunner {
     planner: BackupPlanner,
     clocks: ScheduleClocks,
     listing: Listing,
+    ancestry: Ancestry,
     record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
 }
 
 impl BackupRunner {
-    pub(super) fn new(deps: BackupParts, dir: PathBuf, collector: Collector) -> Self {
-        let mut state = BackupState::read(&dir);
-        if deps.force_new_cluster
-            && let Err(error) = state.set_forced()
-        {
-            warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
-        }
+    pub(super) fn new(deps: BackupParts, dir: PathBuf, collector: Collector, state: BackupState) -> Self {
         let clocks = ScheduleClocks::resume(state.ageing_ms());
         let planner = BackupPlanner {
             schedule: deps.schedule,
@@ -104,8 +106,8 @@ impl BackupRunner {
             plans: BTreeMap::new(),
         };
         let (listing, pace, verifier) = (Listing::default(), Pace::default(), Verifier::default());
-        let record = TargetRecord::open(&dir);
-        Self { deps, dir, collector, state, planner, clocks, listing, record, pace, verifier }
+        let (record, ancestry) = (TargetRecord::open(&dir), Ancestry::default());
+        Self { deps, dir, collector, state, planner, clocks, listing, ancestry, record, pace, verifier }
     }
 
     /// Runs until the stop channel closes.
@@ -156,6 +158,7 @@ impl BackupRunner {
         let Self { deps, collector, state, listing, .. } = self;
         self.listing.history = Lineage { deps, collector, state, listing }.choose_history(&all)?;
         self.select_history(&all);
+        self.trace_ancestry(&mut *chosen.target);
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
         if had_backups && all.is_empty() && self.state.newest().is_none() {

@@ -137,6 +137,19 @@ impl Spool {
         self.segments.back().map_or_else(SpoolEnd::default, |last| last.end)
     }
 
+    /// The end of each segment, oldest first.
+    pub(super) fn segment_ends(&self) -> Vec<SpoolEnd> {
+        self.segments.iter().map(|segment| segment.end).collect()
+    }
+
+    /// Keeps this many segments. The others are forgotten even if their files can't be removed.
+    pub(super) fn truncate(&mut self, count: usize) -> io::Result<()> {
+        self.file = None;
+        let dropped = self.segments.split_off(count);
+        dropped.iter().rev().try_for_each(|segment| ignore_not_found(fs::remove_file(&segment.path)))?;
+        File::open(&self.dir)?.sync_all()
+    }
+
     /// The last entry that was added or skipped.
     pub(super) fn seen_through(&self) -> Index {
         self.end().through.max(self.skipped)
@@ -310,7 +323,8 @@ impl SpoolEnd {
     }
 }
 
-fn checksum((index, data): &(Index, Bytes)) -> u32 {
+/// The checksum of an entry, see [`SpoolEnd::tail`].
+pub(super) fn checksum((index, data): &(Index, Bytes)) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
 }
 

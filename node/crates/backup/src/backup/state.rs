@@ -1,9 +1,11 @@
 //! The backup state that a member persists across restarts, in `notes.json`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
+use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
 
 const FILE_NAME: &str = "notes.json";
@@ -63,6 +65,12 @@ struct StateFile {
     /// True from `--force-new-cluster` until this member's next backup.
     #[serde(default)]
     is_forced: bool,
+    /// True until this member has left all histories in its target, after a rollback or `--force-new-cluster`.
+    #[serde(default)]
+    must_fork: bool,
+    /// The histories that it has left then, the newest first.
+    #[serde(default)]
+    left_histories: Vec<u64>,
     /// The revision of the last full backup up to which this member checked for gaps.
     gaps_noticed: Option<i64>,
     /// The target of the last listing.
@@ -81,6 +89,8 @@ struct StateFile {
 const INVALID_MAX: usize = 16;
 /// How many targets are remembered.
 const TARGETS_MAX: usize = 16;
+/// How many histories that this member has left are remembered. The spool soon lacks the entries of older ones.
+const LEFT_HISTORIES_MAX: usize = 16;
 
 pub(super) struct BackupState {
     path: PathBuf,
@@ -115,9 +125,48 @@ impl BackupState {
         self.content.is_forced
     }
 
-    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks.
+    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks, and no entry records a
+    /// revision bump.
     pub(super) fn set_forced(&mut self) -> io::Result<()> {
-        self.update(|content| content.is_forced = true)
+        self.update(|content| (content.is_forced, content.must_fork) = (true, true))
+    }
+
+    pub(super) fn must_fork(&self) -> bool {
+        self.content.must_fork
+    }
+
+    /// Makes the next listing begin a new history.
+    pub(super) fn require_fork(&mut self) -> io::Result<()> {
+        self.update(|content| content.must_fork = true)
+    }
+
+    /// Begins a new history, and leaves the present one and those of these backups. They are sorted by id.
+    pub(super) fn fork(&mut self, history: u64, backups: &[ExistingBackup]) -> io::Result<()> {
+        self.update(|content| {
+            let listed = backups.iter().rev().map(|backup| backup.history);
+            let mut seen = BTreeSet::new();
+            let left = content.history.replace(history).into_iter().chain(listed).filter(|id| seen.insert(*id));
+            content.left_histories = left.take(LEFT_HISTORIES_MAX).collect();
+            (content.must_fork, content.gaps_noticed) = (false, None);
+        })
+    }
+
+    pub(super) fn has_left(&self, history: u64) -> bool {
+        self.content.left_histories.contains(&history)
+    }
+
+    /// Whether this member has taken or begun a backup with entries after this index.
+    pub(super) fn has_backup_after(&self, index: Index) -> bool {
+        self.content.tip.iter().chain(&self.content.unfinished).any(|backup| backup.raft_index > index.get())
+    }
+
+    /// Forgets that this member has taken backups with entries after this index.
+    pub(super) fn forget_backups_after(&mut self, index: Index) -> io::Result<()> {
+        self.update(|content| {
+            for backup in [&mut content.tip, &mut content.unfinished] {
+                backup.take_if(|backup| backup.raft_index > index.get());
+            }
+        })
     }
 
     pub(super) fn gaps_checked(&self) -> Option<i64> {

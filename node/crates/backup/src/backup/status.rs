@@ -12,6 +12,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
 use super::health::BackupHealth;
+use super::survey::OwnBackups;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
@@ -42,6 +43,8 @@ pub struct Consent {
     pub loss: bool,
     /// The present schedule may delete what earlier ones have kept.
     pub retention: bool,
+    /// The cluster is meant to be new, although the target has backups of an earlier history.
+    pub new_history: bool,
 }
 
 /// A backup that was just taken.
@@ -79,6 +82,8 @@ pub struct BackupStatus {
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
     pub loss: Option<String>,
+    /// The cluster's own earlier backups, if it was founded anew beside them.
+    pub earlier_history: Option<OwnBackups>,
     /// The backups that the present schedule would delete, and that an earlier one has kept.
     pub held: u32,
     /// True if this member writes plaintext to a target that has encrypted backups.
@@ -186,6 +191,11 @@ impl BackupHandle {
     pub(super) fn set_loss(&self, loss: Option<String>) {
         metrics::get().backups().target_lost.set(u8::from(loss.is_some()));
         self.status.lock().loss = loss;
+    }
+
+    /// Returns the previous value.
+    pub(super) fn set_earlier_history(&self, backups: Option<OwnBackups>) -> Option<OwnBackups> {
+        std::mem::replace(&mut self.status.lock().earlier_history, backups)
     }
 
     pub(super) fn set_progress(&self, bytes: Option<u64>) {

@@ -24,6 +24,7 @@ pub(super) const CODES: &[(&str, Severity)] = &[
     ("alarm-corrupt", Critical),
     ("alarm", Critical),
     ("data-corrupt", Critical),
+    ("earlier-history", Critical),
     ("disk-full", Critical),
     ("certificate-expired", Critical),
     ("plugin", Critical),
@@ -79,7 +80,7 @@ pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str) -> Vec<Proble
         };
         all.extend(problems.into_iter().map(|problem| Problem { member: member.name.clone(), ..problem }));
     }
-    all.extend(of_backup_age(remedies));
+    all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
     all
@@ -445,6 +446,31 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         ));
     }
     all
+}
+
+/// Members that share a target all see the same earlier history, so it is reported once.
+fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
+    let (member, report, earlier) = remedies.status.members.iter().find_map(|member| {
+        let report = member.report.as_ref()?;
+        Some((member, report, report.backups.as_ref()?.earlier_history.as_ref()?))
+    })?;
+    let text = format!(
+        "the cluster was founded anew and is at revision {}, but its backups of an earlier history reach revision {}, from {}",
+        report.revision,
+        earlier.revision,
+        date::text(earlier.taken_ms)
+    );
+    let (target, history) = (earlier.target.clone().unwrap_or_default(), earlier.history);
+    let restore = match target.plugin.as_str() {
+        "" => format!("start them with --restore-from={} --restore-cluster={history:x}", shell_word(&target.directory)),
+        plugin => format!("restore each from the plugin {plugin}, with kuorum snapshot restore --cluster={history:x}"),
+    };
+    let advice = format!(
+        "stop the clients; if the members' disks are only not mounted, mount them and restart the members; to restore the \
+        backups, stop all members, move their data directories away, and {restore}; only if the new cluster is intended, run {}",
+        remedies.at([member], "kuorum backup accept-history")
+    );
+    Some(problem(Critical, "earlier-history", text, advice))
 }
 
 fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {

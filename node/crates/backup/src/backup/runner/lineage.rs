@@ -2,7 +2,7 @@
 //!
 //! A member compares the newest backup of each history with its own Raft log. If the entries differ, it leaves that history and
 //! starts a new one. If they match, it joins that history. So the members of a cluster agree without exchanging messages, and no
-//! chain mixes two histories.
+//! chain mixes two histories. If several match, the one that began last counts: it has forked from the others.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +15,7 @@ use super::{BackupParts, READ_INDEX_TIMEOUT};
 use crate::backup::collector::Collector;
 use crate::backup::origin::BackupOrigin;
 use crate::backup::state::BackupState;
+use crate::backup::survey::lower_half;
 use crate::backup::writer::BackupError;
 
 /// The relation of a backup to this member's Raft log.
@@ -24,6 +25,15 @@ enum Relation {
     Foreign,
     /// The spool does not have the backup's last entry.
     Unknown,
+}
+
+/// A history that this member may continue. The one whose first backup is the latest sorts last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    first_id: String,
+    history: u64,
+    /// False if no backup names the history. Its id is then derived, and may change.
+    is_named: bool,
 }
 
 /// The evidence for the choice of a history.
@@ -37,18 +47,25 @@ pub(super) struct Lineage<'a> {
 impl Lineage<'_> {
     /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
     pub(super) fn choose_history(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
+        if self.state.must_fork() {
+            self.state.fork(rand::random(), all)?;
+        }
         let recorded = self.state.history();
-        let (mut best, mut has_left) = (None::<ExistingBackup>, false);
+        let (mut best, mut has_left) = (None::<Candidate>, false);
         let histories: BTreeSet<u64> = all.iter().map(|backup| backup.history).collect();
-        for history in histories.iter().copied() {
+        for history in histories.iter().copied().filter(|history| !self.state.has_left(*history)) {
             let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.history == history).cloned().collect();
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
             let is_recorded = recorded == Some(history);
+            if recorded.is_some() && !is_recorded && self.is_of_another_lone_member(newest) {
+                continue;
+            }
             // Other histories need no read index: they count only if the spool has their last entry.
             let is_candidate = is_recorded || (recorded.is_none() && self.may_adopt(full, newest));
             let relation = self.relation(newest, is_candidate);
             if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
-                best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
+                let is_named = self.origin_of(&newest.id).is_some();
+                best = best.max(Some(Candidate { first_id: backups[0].id.clone(), history, is_named }));
             } else if is_recorded {
                 let message =
                     "the newest backup is of another cluster with the same id; backups continue as a new history";
@@ -57,8 +74,7 @@ impl Lineage<'_> {
             }
         }
         let (history, is_final) = match (&best, recorded) {
-            // A history that no backup names has a derived id, which may change.
-            (Some(best), _) => (best.history, self.origin_of(&best.id).is_some()),
+            (Some(best), _) => (best.history, best.is_named),
             (None, Some(recorded)) if !has_left => (recorded, true),
             // Members that take their first backups at the same time choose the same id.
             (None, _) => {
@@ -75,6 +91,15 @@ impl Lineage<'_> {
 
     fn origin_of(&self, id: &str) -> Option<BackupOrigin> {
         BackupOrigin::of(&self.listing.object(id)?.meta)
+    }
+
+    /// Whether another member took a backup as the only one of its cluster. After `--force-new-cluster`, its first backup may
+    /// still match the Raft log of the members that it has left.
+    fn is_of_another_lone_member(&self, backup: &ExistingBackup) -> bool {
+        let members = self.deps.members.list();
+        let own = members.iter().find(|member| member.id == self.deps.header.member_id);
+        let own = own.map(|member| lower_half(member.data_dir));
+        self.origin_of(&backup.id).is_some_and(|origin| matches!(origin.members[..], [lone] if Some(lone) != own))
     }
 
     /// Whether a member that has no history yet may adopt this one.
@@ -116,7 +141,7 @@ impl Lineage<'_> {
 impl BackupParts {
     /// The origin of a backup that this member takes.
     pub(super) fn origin(&self, history: u64, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { history, tail, members: self.members() }
+        BackupOrigin { history, tail, members: self.members(), descent: None }
     }
 
     /// The random ids of the members' data directories, ordered by member id.
@@ -126,8 +151,8 @@ impl BackupParts {
         members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
-    fn members(&self) -> Vec<u32> {
-        self.data_dirs().into_iter().map(|number| number as u32).collect()
+    /// The data directories, in the form of [`BackupOrigin::members`].
+    pub(super) fn members(&self) -> Vec<u32> {
+        self.data_dirs().into_iter().map(lower_half).collect()
     }
 }

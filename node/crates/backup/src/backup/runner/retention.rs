@@ -63,12 +63,13 @@ impl BackupRunner {
         }
         let count = self.listing.backups.len();
         let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
-        // A lost backup may only lack its metadata.
+        // A lost backup may only lack its metadata. No catalog of this cluster knows those of earlier histories.
+        let expired_ms = self.ancestry.own_since_ms..old_ms;
         let has_no_loss = self.state.loss().is_none() && self.record.failures == 0;
         let is_abandoned = |object: &&ListedObject| {
             has_no_loss
                 && !object.is_complete
-                && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
+                && BackupId::parse(&object.meta.id).is_some_and(|name| expired_ms.contains(&name.taken_ms))
         };
         expired.extend(self.listing.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
         let markers: Vec<String> = restore::markers(&self.listing.objects)

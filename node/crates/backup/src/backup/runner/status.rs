@@ -46,7 +46,7 @@ impl BackupRunner {
     fn list_with(&mut self, chosen: &mut ChosenTarget, consent: Consent) -> Result<u32, BackupError> {
         for _ in 0..CONSENT_ATTEMPTS_MAX {
             self.list(chosen)?;
-            if consent == Consent::default() {
+            if !consent.loss && !consent.retention {
                 return Ok(0);
             }
             if consent.retention && self.record.rule.is_none() {
@@ -67,7 +67,11 @@ impl BackupRunner {
     fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
         // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
-        let Some(newest) = self.listing.newest.clone().filter(|_| !request.is_full) else {
+        if request.consent.new_history {
+            self.ancestry.accept();
+        }
+        let is_full = request.is_full || request.consent.new_history;
+        let Some(newest) = self.listing.newest.clone().filter(|_| !is_full) else {
             return self.take(&mut *chosen.target, None);
         };
         let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);

@@ -13,6 +13,7 @@ use super::verifying::hash;
 use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
 use crate::backup::TakenBackup;
 use crate::backup::increment::{IncrementHeader, MemberHash};
+use crate::backup::origin::BackupOrigin;
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::BackupRef;
 use crate::backup::status::Consent;
@@ -102,7 +103,7 @@ impl BackupRunner {
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         self.collector.collect();
         let tail = self.collector.spool.lock().tail_at(index);
-        let origin = self.deps.origin(self.listing.history, tail);
+        let origin = BackupOrigin { descent: self.ancestry.descent, ..self.deps.origin(self.listing.history, tail) };
         self.begin(&tip)?;
         let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
         self.verifier.file_keys.retain(|id, _| *id == tip.id);

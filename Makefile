@@ -293,9 +293,9 @@ soak: build ## three members beside hostile clients: SOAK='--minutes 5'
 	$(CARGO) build --release -p kuorum-tests --bin soak
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum $(TARGET)/release/soak $(SOAK)
 
-# Three members go from the previous release to this build and back under load, and finalize: about three minutes. The first
-# run builds that release from git, unless PREVIOUS_BIN names its binary.
-PREVIOUS ?= 0339067
+# Three members go from the previous release to this build and back under load: about three minutes. They finalize only if that
+# release has a lower feature level, as 0339067 has. The first run builds the release from git, unless PREVIOUS_BIN names its binary.
+PREVIOUS ?= c98b8a01
 PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: compile $(PREVIOUS_BIN) ## a rolling upgrade from a release, and back: PREVIOUS=COMMIT

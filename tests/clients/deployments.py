@@ -163,7 +163,7 @@ def check_helm(release: Release) -> None:
     check_dry_runs(release.chart)
     run("helm", "install", "kuorum", "node/packaging/chart", VALUES, "--set=image.tag=previous", "--wait")
     release.settles("the last release's chart serves")
-    refused("replicas=3 first", *release.upgrade("replicas=5"))
+    refused("replicas=3 first", *release.upgrade("replicas=1"))
     run(*release.apply(), "--dry-run=server")
     assert "kuorum upgrade finalize" in run(*release.upgrade(), "--wait")
     release.settles("it is upgraded to this chart")

@@ -14,11 +14,24 @@ use steps::Stage;
 
 /// The variable with the directory of a new release. Only its transcripts run then, and missing answers are filled in.
 const RECORD_VARIABLE: &str = "KUORUM_GOLDEN_RECORD";
+/// The prefix of the transcripts that begin with unfinished work.
+const INTERRUPTED: &str = "interrupted-";
 const INDENT: &str = "    ";
 
 #[test]
 #[ignore = "slow"]
 fn the_data_of_every_release_opens_whole() {
+    follow_all(|name| !name.starts_with(INTERRUPTED));
+}
+
+#[test]
+#[ignore = "slow"]
+fn joins_rebuilds_and_restores_that_a_release_has_begun_are_finished() {
+    follow_all(|name| name.starts_with(INTERRUPTED));
+}
+
+/// Follows the transcripts with these names, of all releases.
+fn follow_all(is_wanted: fn(&str) -> bool) {
     let recorded = std::env::var_os(RECORD_VARIABLE).map(PathBuf::from);
     let releases = match &recorded {
         Some(release) => vec![release.clone()],
@@ -28,6 +41,7 @@ fn the_data_of_every_release_opens_whole() {
         let mut transcripts = entries(&release);
         transcripts.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
         assert!(!transcripts.is_empty(), "{} has no transcript", release.display());
+        transcripts.retain(|path| is_wanted(&path.file_name().unwrap().to_string_lossy()));
         for path in transcripts {
             eprintln!("{}", path.display());
             let answered = block_on(follow(&path, |expected| recorded.is_some() && expected.is_empty()));

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Has a release write its golden data, and records its answers: record.sh BINARY NAME [FEATURE_THAT_IT_LACKS]...
-# README.md explains the result. Needs `make oracle`, and the ports 23791 to 23794.
+# README.md explains the result. Needs `make oracle`, strace, and the ports 23791 to 23795.
 set -euo pipefail
 
 if (($# < 2)); then
-  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files]" >&2
+  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files] [level-4] [interrupted]" >&2
   exit 2
 fi
 golden=$(realpath "$(dirname "$0")")
@@ -305,12 +305,172 @@ value_files() {
   pack value-files data
 }
 
+# A plugin under another name, a withdrawn load, a script, and the replicated catalog of backups.
+level_4() {
+  begin killed
+  mkdir backups
+  start "$binary" --backup-dir backups
+  write_early
+  kuorum plugin load "$golden/c-guard.wasm" --as renamed --wait 600
+  kuorum plugin activate renamed
+  if kuorum plugin load "$golden/admission-guard.wasm" --config-json '{"unknown":1}' --wait 600; then false; fi
+  printf '%s\n' '/* kuorum' 'name = "script"' 'kind = "admission"' 'admission.match = [{ ops = ["put"], prefix = "" }]' '*/' \
+    'export function check() {}' >script.js
+  # An unoptimized build compiles the script engine for minutes. The script is stored before that.
+  kuorum plugin load script.js --wait 1 || true
+  write_late
+  kuorum backup now --full
+  local inspect=(/policy_epoch /plugin/{current,previous,candidate}/{revision,mode,config,sha256})
+  local steps=("$(ask_data)" 'put long 1025' "kuorum plugin inspect "{renamed,admission-guard,script}" --output json -> ${inspect[*]}")
+  stop KILL
+  # Without the member's own notes, only the catalog knows of the backups.
+  rm -r data/member/backup backups/*
+  pack level-4 data backups
+  transcript level-4 'unpack level-4' 'start --backup-dir backups' "${steps[@]}" 'kuorum backup now' \
+    'kuorum backup list --output json -> /targetLost'
+}
+
+# The functions below leave work unfinished. Their members call each other at Unix sockets, so a transcript needs no fixed port.
+
+# flags NAME MEMBER... prints the flags of a member of that cluster.
+flags() {
+  local name cluster=()
+  for name in "${@:2}"; do cluster+=("$name=unix://$name:0"); done
+  echo --name "$1" --data-dir "${1/n1/data}" --listen-peer-urls "unix://$1:0" --initial-advertise-peer-urls "unix://$1:0" \
+    --initial-cluster "$(IFS=, && echo "${cluster[*]}")"
+}
+
+# launch PORT FLAGS starts a member, and does not wait for it.
+launch() {
+  local client=http://127.0.0.1:$1 words
+  read -ra words <<<"$2"
+  "$binary" --listen-client-urls "$client" --advertise-client-urls "$client" "${words[@]}" 2>>"$scratch/log" &
+  member=$!
+}
+
+# interrupt CALLS NUMBER PATH ARGUMENTS runs the binary, and kills it before that call with that path. An empty path means any.
+interrupt() {
+  local words status=0
+  read -ra words <<<"$4"
+  timeout 120 strace --follow-forks --output /dev/null --quiet=all ${3:+--trace-path "$3"} --trace "$1" \
+    --inject "$1:signal=KILL:when=$2" "$binary" "${words[@]}" 2>>"$scratch/log" || status=$?
+  ((status == 128 + 9))
+}
+
+# The steps after which a member must have finished its work, and have all data.
+ask_finished() {
+  printf '%s\n' 'await app/a' 'keys 0' 'hash 0' "$(etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p')" \
+    leases 'put app/a 5' 'exists data/member/'{rebuilding,restoring}
+}
+
+# A member joins by --auto-join, after the log was cut. It is killed before it has a WAL, and before it uses the Raft snapshot.
+interrupted_join() {
+  begin killed
+  local first joiner steps stage
+  first="$(flags n0 n0) --auto-join --snapshot-count 5 --snapshot-catchup-entries 1"
+  joiner="$(flags n1 n0 n1) --auto-join"
+  launch 23791 "$first"
+  await etcdctl get ready
+  write_early
+  write_late
+  steps=$(ask_finished)
+  # The log is cut after a checkpoint.
+  sleep 7
+  local clients='--listen-client-urls http://127.0.0.1:23793 --advertise-client-urls http://127.0.0.1:23793'
+  interrupt open,openat 1 data/member/wal/0.tmp "$joiner $clients"
+  grep member data/member/rebuilding
+  pack interrupted-join-added data
+  interrupt rename,renameat,renameat2 1 data/member/current.tmp "$joiner $clients"
+  pack interrupted-join-received data
+  stop KILL
+  pack join-peer n0
+  for stage in added received; do
+    transcript "interrupted-join-$stage" 'unpack join-peer' "unpack interrupted-join-$stage" "peer $first" "start $joiner" "$steps"
+  done
+}
+
+# three_members starts a cluster with data, and stops n1.
+three_members() {
+  begin killed
+  launch 23791 "$(flags n0 n0 n1 n2)" && peers=("$member")
+  launch 23793 "$(flags n2 n0 n1 n2)" && peers+=("$member")
+  launch 23795 "$(flags n1 n0 n1 n2)"
+  ETCDCTL_ENDPOINTS=127.0.0.1:23795 await etcdctl get ready
+  write_early
+  write_late
+  steps=$(ask_finished)
+  ETCDCTL_ENDPOINTS=127.0.0.1:23795 etcdctl defrag
+  stop TERM
+  # The others agree to a rebuild once they have been connected for five seconds.
+  sleep 7
+}
+
+# `member rebuild` is killed before it has recorded its new id, and then at three points of the deletion.
+interrupted_rebuild() {
+  local own peers steps stage
+  own=$(flags n1 n0 n1 n2)
+  local others=("peer $(flags n0 n0 n1 n2)" "peer $(flags n2 n0 n1 n2)")
+  three_members
+  interrupt rename,renameat,renameat2 2 data/member/rebuilding.tmp "member rebuild $own"
+  test "$(cat data/member/rebuilding)" = '{}'
+  for member in "${peers[@]}"; do stop TERM; done
+  pack interrupted-rebuild-requested data n0 n2
+  transcript interrupted-rebuild-requested 'unpack interrupted-rebuild-requested' "${others[@]}" 'await-peers' \
+    "kuorum member rebuild $own" "start $own" "$steps"
+  transcript interrupted-rebuild-auto-join 'unpack interrupted-rebuild-requested' "${others[@]/%/ --auto-join}" \
+    "start $own --auto-join" "$steps"
+
+  three_members
+  interrupt unlink,unlinkat 1 '' "member rebuild $own"
+  grep member data/member/rebuilding
+  pack interrupted-rebuild-added data
+  interrupt unlink,unlinkat 12 '' "member rebuild $own"
+  test -d data/member/store
+  pack interrupted-rebuild-deleting data
+  interrupt unlink,unlinkat 1 data/member/rebuilding "member rebuild $own"
+  test ! -e data/member/store
+  pack interrupted-rebuild-emptied data
+  for member in "${peers[@]}"; do stop TERM; done
+  pack rebuild-peers n0 n2
+  for stage in added deleting emptied; do
+    transcript "interrupted-rebuild-$stage" 'unpack rebuild-peers' "unpack interrupted-rebuild-$stage" "${others[@]}" \
+      "start $own" "$steps"
+  done
+}
+
+# A restore is killed before its store has its name, and before its marker is removed. A start finishes one, the command the other.
+interrupted_restore() {
+  begin killed
+  start "$binary"
+  write_early
+  write_late
+  kuorum snapshot save snapshot.db
+  local steps
+  steps=$(ask_finished)
+  stop TERM
+  rm -r data
+  interrupt rename,renameat,renameat2 1 data/member/store.new 'snapshot restore snapshot.db --data-dir data'
+  pack interrupted-restore-store data snapshot.db
+  transcript interrupted-restore-store 'unpack interrupted-restore-store' 'start --restore-from snapshot.db' "$steps"
+  rm -r data
+  interrupt unlink,unlinkat 1 data/member/restoring 'snapshot restore snapshot.db --data-dir data'
+  pack interrupted-restore-wal data snapshot.db
+  transcript interrupted-restore-wal 'unpack interrupted-restore-wal' "$(restore snapshot.db)" start "$steps"
+}
+
 one_member
 raft_snapshot
 if has value-files; then value_files; fi
 if has backups; then encrypted_backups; fi
 if has recordings; then recording; fi
 if has takeover; then takeover; fi
+if has level-4; then level_4; fi
+if has interrupted; then
+  lacks+='users '
+  interrupted_join
+  interrupted_rebuild
+  interrupted_restore
+fi
 
 cd "$golden"
 KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --no-default-features --test crash -- --include-ignored releases::

@@ -1,7 +1,8 @@
 //! `make upgrade-test` takes three members from the previous release to this build and back, with a plugin in force.
 //!
 //! The members are first replaced one by one under [`load`]. Then each build catches up by a Raft snapshot of the
-//! other. At last the members [`finalize`] the upgrade. A broken promise ends the program with a panic.
+//! other. At last the members [`finalize`] the upgrade, if this build has a higher feature level. A broken promise ends
+//! the program with a panic.
 
 mod finalize;
 mod load;

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `unpack NAME`, `remove DIR` | unpacks an archive of the release; removes a directory |
 //! | `start FLAG...`, `stop` | runs a member on the directory `data` |
+//! | `peer FLAG...`, `await-peers` | runs another member, whose flags name its directory; waits until all of them have a leader |
+//! | `await KEY`, `exists PATH` | waits until the member reads the key; whether a file exists |
 //! | `login USER PASSWORD` | makes the following calls as this user, until the member stops |
 //! | `keys REVISION`, `hash REVISION` | all keys, or their hash. Revision 0 is the current one. |
 //! | `events REVISION` | all events from that revision on |
@@ -17,13 +19,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use futures::future::join_all;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_tests::client::CALL_TIMEOUT;
 use kuorum_tests::login::log_in_when_ready;
 use kuorum_tests::member::Member;
-use kuorum_tests::raw;
 use kuorum_tests::subject::{Subject, isolated, workspace};
+use kuorum_tests::{eventually, raw};
 use prost::Message;
 use serde_json::Value;
 use tonic::Status;
@@ -36,6 +39,8 @@ type Answer = Result<Vec<String>, Status>;
 /// The member and the files of one transcript.
 pub(super) struct Stage {
     release: PathBuf,
+    /// These end before the member's directory is removed, which holds their data.
+    peers: Vec<Member>,
     member: Member,
     login: Option<Login>,
 }
@@ -51,7 +56,7 @@ impl Stage {
         let mut member = Member::new(&Subject::kuorum(), &[]);
         member.wrapper = vec!["env".into(), "--chdir".into(), member.home().into()];
         std::os::unix::fs::symlink(workspace().join("tests/golden"), member.home().join("golden")).unwrap();
-        Stage { release: release.to_owned(), member, login: None }
+        Stage { release: release.to_owned(), peers: Vec::new(), member, login: None }
     }
 
     pub(super) async fn take(&mut self, step: &str) -> Answer {
@@ -66,6 +71,15 @@ impl Stage {
             ["users"] => return self.users().await,
             ["put", key, bytes] => return self.put(key, bytes.parse().unwrap()).await,
             ["kuorum", ref words @ ..] => return Ok(self.command(words)),
+            ["exists", path] => return Ok(vec![self.member.home().join(path).exists().to_string()]),
+            ["await", key] => eventually!(self.read((key, ""), 0).await.is_ok(), "{}", self.member.log_tail()),
+            ["await-peers"] => drop(join_all(self.peers.iter_mut().map(Member::ready)).await),
+            ["peer", ref flags @ ..] => {
+                let mut peer = Member::new(&self.member.subject, flags);
+                peer.wrapper = self.member.wrapper.clone();
+                peer.start();
+                self.peers.push(peer);
+            }
             ["revoke", lease] => {
                 let request = pb::LeaseRevokeRequest { id: number(lease) };
                 let _: pb::LeaseRevokeResponse = self.call("/etcdserverpb.Lease/LeaseRevoke", request).await?;

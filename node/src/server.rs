@@ -13,6 +13,7 @@
 mod api;
 mod auto_join;
 mod background;
+mod backup_survey;
 mod backups;
 mod corruption;
 mod follow;
@@ -49,13 +50,13 @@ use kuorum_lifecycle::flags::{level_max, ttl_seconds_min, url_texts};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
-use kuorum_lifecycle::plan::Backups;
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
 use kuorum_store::mvcc::MvccLimits;
 use tokio::sync::Notify;
 
+use backup_survey::FoundingSurvey;
 use handles::SharedHandles;
 pub(crate) use kuorum_lifecycle::recovery;
 
@@ -98,7 +99,10 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let dir = MemberDir::of(config);
     [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
     let (mvcc_limits, watch_limits) = store::limits(options);
-    let open = |listeners: &rpc::BoundListeners| open(config, options, mvcc_limits, listeners, &member_state);
+    let open = |listeners: &rpc::BoundListeners| {
+        let survey = FoundingSurvey::new(config, &plugins.external, policies.as_ref());
+        open(config, options, mvcc_limits, listeners, &member_state, &survey)
+    };
     let (listeners, Opened { location, data }) = match listeners {
         Some(listeners) => {
             let opened = open(&listeners)?;
@@ -148,13 +152,14 @@ fn open(
     limits: MvccLimits,
     listeners: &rpc::BoundListeners,
     state: &SharedMemberState,
+    survey: &FoundingSurvey<'_>,
 ) -> Result<Opened> {
     start::run(&StartParts {
         config,
         options,
         limits,
         state,
-        survey_backups: &|| Backups::None,
+        survey_backups: &|| survey.run(),
         while_unavailable: &|signpost, work| {
             listeners.while_unavailable(state, (&|| signpost.answer(), &|from| signpost.record_call(from.ip())), work)
         },

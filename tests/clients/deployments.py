@@ -221,7 +221,11 @@ def check_template(release: Release) -> None:
     release.settles("the upgrade has waited for the pod that was down")
 
     release.destroy("kubectl", "delete", "-f", "rendered.yaml")
-    # The manual of the last release asked for this.
+    run(*release.apply())
+    logs("kuorum-0", "this cluster has backups")
+    run("kubectl", "delete", "-f", "rendered.yaml")
+    wait_for("the waiting pods have stopped", lambda: not api("pods")["items"], WAIT_SECONDS_MAX)
+    # The manual of an earlier release asked for this.
     run("kubectl", "create", "configmap", "kuorum-formed", "--from-literal=ETCD_INITIAL_CLUSTER_STATE=existing")
     release.kubelet.down.add("kuorum-2")
     run(*release.apply("restore.from=/backups"))

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 use serde_json::Value;
@@ -71,10 +72,13 @@ async fn a_forced_member_begins_a_new_history_even_if_it_has_all_entries() {
     live(&cluster.members[0], "old", 2).await;
     cluster.kill();
     let survivor = &mut cluster.members[0];
-    survivor.flags.push("--force-new-cluster".into());
-    survivor.restart().await;
-    check_new_history(&target, survivor).await;
-    survivor.flags.pop();
+    let flags = survivor.flags.clone();
+    for forcing in ["--force-new-cluster", "--force-new-cluster --bump-revision=1000 --mark-compacted"] {
+        survivor.flags.extend(forcing.split(' ').map(str::to_owned));
+        survivor.restart().await;
+        check_new_history(&target, survivor).await;
+        survivor.flags.clone_from(&flags);
+    }
     survivor.restart().await;
     put(survivor, "later").await;
     assert!(now(survivor, &[]).contains("-increment"), "{}", survivor.log_tail());
@@ -117,6 +121,43 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     let after = files::contents(&target.dir);
     let is_unfinished = |path: &Path| path.to_string_lossy().contains(".part");
     assert!(before.iter().all(|(path, content)| is_unfinished(path) || after.get(path) == Some(content)));
+}
+
+/// Has a member with `--auto-join` lose its volume. It must wait, and name the place of its backups.
+async fn check_waits_beside_its_backups(member: &mut Member, place: &str) {
+    put(member, "real").await;
+    // A plugin may not be ready yet.
+    eventually!(every = POLL, kuorum(&["backup", "now", "--endpoints", &member.endpoint()]).success, "no backup");
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.start();
+    member.wait_for_log(&format!("this cluster has backups: {place} has revision 2 from "));
+    assert!(!member.data_dir().join("member/store").exists());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn auto_join_founds_no_cluster_beside_its_backups_in_a_directory() {
+    let target = Target::new();
+    let mut member = Member::started(&Subject::kuorum(), &[&target.flag, "--auto-join"]).await;
+    check_waits_beside_its_backups(&mut member, &format!("--backup-dir {}", target.dir.display())).await;
+    member.flags.push("--initial-cluster-token=second".into());
+    member.restart().await;
+    assert_eq!(put(&member, "new").await, 2);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn auto_join_founds_no_cluster_beside_its_backups_behind_an_initial_plugin() {
+    let target = Target::new();
+    let (file, component) = (target.home.path().join("policies.toml"), golden_path("backup-dir"));
+    let policies =
+        format!("[plugins.backup-dir]\ncomponent = {component:?}\nmode = 'enforce'\nfiles.backups = 'archive'\n");
+    std::fs::write(&file, policies).unwrap();
+    let flags =
+        [format!("--initial-policies={}", file.display()), format!("--plugin-dirs=archive={}", target.dir.display())];
+    let mut member = Member::started(&Subject::kuorum(), &[&flags[0], &flags[1], "--auto-join"]).await;
+    check_waits_beside_its_backups(&mut member, "the plugin backup-dir").await;
 }
 
 #[tokio::test]

@@ -29,7 +29,7 @@ backup:
   credentialsSecret: ""
 
 # Founds the cluster from backups, such as {from: /backups}. The keys are the --restore-... flags: from, revision, time, cluster
-# and identity.
+# and identity. Without it, pods that have lost all volumes wait beside the backups in backup.claim.
 restore: {}
 
 auth:

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_base::{files, warn};
-use kuorum_plugin_host::ExternalConfig;
-use kuorum_proto::kuorum::v1::{Plugin, QuotaSize};
+use kuorum_plugin_host::{ExternalConfig, PolicyKind};
+use kuorum_proto::kuorum::v1::{Plugin, PluginMode, QuotaSize};
 use kuorum_state::policy::plugins::TrustedKeys;
 
 use super::plan::{self, ClusterState, Plan, Unnamed};
-use super::policies::{self, Policies};
+use super::policies::{self, Policies, WantedPlugin};
 use super::rollout::{self, Rollout, RolloutFlags};
 use crate::client::block_on;
 use crate::client::connection::MemberConnection;
@@ -38,6 +38,12 @@ impl InitialPolicies {
             warn!("an initial plugin lacks a grant", problem = warning.as_str());
         }
         Ok(Self(policies))
+    }
+
+    /// The plugin that is to store the backups.
+    pub(crate) fn backup_target(&self) -> Option<&WantedPlugin> {
+        let mut enforced = self.0.plugins.iter().filter(|wanted| wanted.mode == PluginMode::Enforce);
+        enforced.find(|wanted| wanted.kinds.contains(&PolicyKind::BackupTarget))
     }
 
     /// Applies the policies through `socket`, and removes what an attempt with another file has left. An error of

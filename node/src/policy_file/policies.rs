@@ -6,7 +6,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Error, Result, bail};
 use bytes::Bytes;
 use kuorum_plugin_host::{
-    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, RequestedLimits,
+    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, PreparedPlugin,
+    RequestedLimits,
 };
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize};
 use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, check_load};
@@ -125,27 +126,49 @@ fn missing_grants(manifest: &Manifest, kv_read: &[Bytes], outside: &PluginOutsid
     warnings
 }
 
-/// Compiles and configures plugins on this machine, as a member would. Grants of servers and directories are resolved only
-/// with a member's `external`.
+/// A plugin host outside a member. Its plugins run for as long as it lives.
+pub(crate) struct TrialHost {
+    host: PluginHost,
+    resolves_grants: bool,
+    _scratch: Option<ScratchDir>,
+}
+
+impl TrialHost {
+    /// Grants of servers and directories are resolved only with a member's `external`.
+    pub(crate) fn start(external: Option<&ExternalConfig>) -> Result<Self> {
+        // A container may have no writable directory for temporary files.
+        let scratch = ScratchDir::new().ok();
+        let cache_dir = scratch.as_ref().map_or(Path::new(NO_CACHE), |scratch| &scratch.0);
+        let host = PluginHost::start(cache_dir, Compiler::own_binary(), Arc::new(MemoryKv::default()));
+        let mut host = host.map_err(Error::msg)?;
+        host.set_external(external.cloned().unwrap_or_default());
+        Ok(Self { host, resolves_grants: external.is_some(), _scratch: scratch })
+    }
+
+    /// Compiles and configures a plugin, as a member would. The outer error is about its file.
+    pub(crate) fn prepare(&self, wanted: &WantedPlugin) -> Result<Result<PreparedPlugin, PrepareError>> {
+        let WantedPlugin { place, content, component, .. } = wanted;
+        let component = component.clone().with_context(|| format!("{place}: only the cluster has the component"))?;
+        let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
+        let granted = content.outside.clone().filter(|_| self.resolves_grants).unwrap_or_default();
+        let limits = content.limits.unwrap_or_default();
+        Ok(self.host.prepare(&content::source(&manifest, component, content.config.clone(), granted, limits)))
+    }
+}
+
+/// Checks plugins on a [`TrialHost`].
 pub(crate) fn try_out<'a>(
     plugins: impl Iterator<Item = &'a WantedPlugin>,
     external: Option<&ExternalConfig>,
 ) -> Result<()> {
-    let plugins: Vec<_> = plugins.filter_map(|wanted| Some((wanted, wanted.component.clone()?))).collect();
+    let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {
         return Ok(());
     }
-    // A container may have no writable directory for temporary files.
-    let scratch = ScratchDir::new().ok();
-    let cache_dir = scratch.as_ref().map_or(Path::new(NO_CACHE), |scratch| &scratch.0);
-    let host = PluginHost::start(cache_dir, Compiler::own_binary(), Arc::new(MemoryKv::default()));
-    let mut host = host.map_err(Error::msg)?;
-    host.set_external(external.cloned().unwrap_or_default());
-    for (WantedPlugin { place, content, .. }, component) in plugins {
-        let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
-        let granted = external.and(content.outside.clone()).unwrap_or_default();
-        let limits = content.limits.unwrap_or_default();
-        match host.prepare(&content::source(&manifest, component, content.config.clone(), granted, limits)) {
+    let host = TrialHost::start(external)?;
+    for wanted in plugins {
+        let place = &wanted.place;
+        match host.prepare(wanted)? {
             Ok(_) => {}
             Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
                 output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));

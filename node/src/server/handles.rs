@@ -103,17 +103,12 @@ impl SharedHandles {
         apply::auth::recover(&data.store, &state.auth)?;
         let member_dir = data.dir.path().to_owned();
         let opening = RefusedOptions { applied: data.applied.index, syncs: config.member.fsync };
-        let wal = data.log.reader();
+        let (wal, last_logged) = (data.log.reader(), data.recovered.entries.last().map(|last| last.index));
         let tap = backup::tap(&member_dir.join(dir::BACKUP), &wal, opening, data.store.revision());
         Ok(Self {
             started,
             member_dir,
-            wal_end: data
-                .recovered
-                .entries
-                .last()
-                .map_or(data.applied.index, |last| last.index)
-                .max(data.applied.index),
+            wal_end: last_logged.unwrap_or_default().max(data.applied.index),
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             fence: data.fence.clone(),
             founder_level: data.founder_level,

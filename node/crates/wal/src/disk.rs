@@ -6,10 +6,10 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt as _, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kuorum_base::files::{disk_reserve, removal};
 
@@ -42,6 +42,14 @@ pub trait DiskFile: Send + Sync {
     /// metadata left to update.
     fn fill(&self, _: Range<u64>) -> io::Result<()> {
         Ok(())
+    }
+    /// Overwrites the start of a file whose content a power cut may take back.
+    fn overwrite_lazily(&self, bytes: &[u8]) -> io::Result<()> {
+        self.write_at(bytes, 0)
+    }
+    /// A number that tells this file from its copies, as far as the file system can.
+    fn id(&self) -> u64 {
+        0
     }
     /// Closes an unlinked file, and frees its space gradually.
     fn let_go(self: Arc<Self>) {}
@@ -179,6 +187,13 @@ impl DiskFile for File {
     fn fill(&self, range: Range<u64>) -> io::Result<()> {
         let zeros = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
         self.write_all_at(&zeros, range.start)
+    }
+
+    fn id(&self) -> u64 {
+        let Ok(metadata) = self.metadata() else { return 0 };
+        // A new file often gets the inode of one that was just deleted.
+        let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        metadata.ino().rotate_left(32) ^ created.as_secs() ^ (u64::from(created.subsec_nanos()) << 32)
     }
 
     fn let_go(self: Arc<Self>) {

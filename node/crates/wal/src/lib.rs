@@ -2,7 +2,7 @@
 //!
 //! Owns the segments in `<data-dir>/member/wal`, their recovery after a crash, and the list of entries that apply refused
 //! ([`RefusedEntries`]). One thread writes through [`Log`]. A [`Reader`] works on any thread. Recovery truncates only records that
-//! nobody can have acknowledged, and refuses all other corruption.
+//! nobody can have acknowledged, and refuses all other corruption, a lost end included.
 //!
 //! Knows nothing of Raft beyond the shape of entries, hard states and snapshot marks, and nothing of the store. It reaches its
 //! segments only through [`Disk`], which the simulation replaces.
@@ -20,6 +20,8 @@ mod record;
 mod recovery;
 mod refused;
 mod segment;
+mod segment_file;
+mod synced_end;
 #[cfg(test)]
 mod tests;
 mod torn_write;
@@ -34,4 +36,4 @@ pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};
 pub use reader::{Position, Reader};
 pub use recovery::{Recovered, SkippedItem, TornTail};
 pub use refused::{RefusedEntries, RefusedOptions};
-pub use segment::TMP_NAME;
+pub use segment::{TMP_NAME, is_wal_file};

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::record::{self, FrameLayout, RecordKind};
-use super::recovery::{self, EntryLimit};
+use super::recovery::{self, EntryLimit, ReadSegment};
 use super::segment::{ScanResult, SegmentName, SegmentScanner};
 use super::torn_write::NewestSeen;
 use super::{Disk, DiskFile, HardState, Index, LogEntry, LogError, Recovered, SkippedItem, SnapshotMark};
@@ -45,9 +45,9 @@ impl LiveWal {
         visit: &mut dyn FnMut(SkippedItem<'_>),
     ) -> Result<(Self, Recovered), LogError> {
         let mut resume = recovery::recover(&*disk, Some(EntryLimit { applied, bytes_max, visit, is_live: true }))?;
-        let (_, segment) = resume.segments.pop_last().ok_or(LogError::Missing)?;
-        let segments = VecDeque::from([segment]);
-        Ok((Self { disk, segments, offset: resume.end, chain: resume.chain, newest: resume.newest }, resume.recovered))
+        let ReadSegment { name, file, end } = resume.segments.pop().ok_or(LogError::Missing)?;
+        let segments = VecDeque::from([(name, file)]);
+        Ok((Self { disk, segments, offset: end, chain: resume.chain, newest: resume.newest }, resume.recovered))
     }
 
     /// Opens the segments that have appeared since the last call.
@@ -203,7 +203,7 @@ mod tests {
         let mut encoder = record::Encoder::default();
         encoder.start(live.chain);
         encoder.snapshot(&mark(50));
-        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end).unwrap();
+        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end()).unwrap();
         let (_, recovered) = LiveWal::open(disk, Index::new(50), 1 << 20, &mut |_| {}).unwrap();
         assert_eq!((recovered.snapshot, recovered.entries), (mark(50), Vec::new()));
     }
@@ -217,7 +217,7 @@ mod tests {
         encoder.state(&HardState { term: Term::new(1), vote: 1, commit: Index::new(50) });
         encoder.snapshot(&mark(2));
         encoder.entry(&entry(51));
-        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end).unwrap();
+        disk.open(&disk.list().unwrap()[0]).unwrap().write_at(&encoder.buffer, log.end()).unwrap();
         let stopped = Log::read_visiting(&*disk, Index::new(51), 1 << 20, &mut |_| {}).unwrap();
         let (_, running) = LiveWal::open(disk, Index::new(51), 1 << 20, &mut |_| {}).unwrap();
         for recovered in [stopped, running] {
@@ -239,7 +239,7 @@ mod tests {
     fn an_incomplete_record_is_read_once_it_is_whole() {
         let (disk, mut log) = writer(8_192);
         let (mut live, _) = reader(&disk);
-        let start = usize::try_from(log.end).unwrap();
+        let start = usize::try_from(log.end()).unwrap();
         append(&mut log, 3..=4);
         let file = disk.open(&disk.list().unwrap()[0]).unwrap();
         let mut whole = vec![0; 8_192];

@@ -1,13 +1,17 @@
 //! The writer of the WAL: appends and syncs records, rotates segments and releases old ones. `segment` describes the format.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::warn;
 
 use super::record::Encoder;
-use super::recovery::{self, EntryLimit, Recovered, SkippedItem};
+use super::recovery::{self, EntryLimit, ReadSegment, Recovered, SkippedItem};
 use super::segment::{SegmentName, TMP_NAME};
+use super::segment_file::SegmentFile;
+use super::synced_end::{END_NAME, EndFile, SyncedEnd};
 use super::{
     Disk, DiskFile, EntryKind, HardState, Index, LogEntry, LogError, Metadata, Position, Reader, SnapshotMark,
 };
@@ -84,11 +88,12 @@ pub struct Log {
     disk: Arc<dyn Disk>,
     options: LogOptions,
     metadata: Metadata,
-    names: BTreeMap<u64, SegmentName>,
     reader: Reader,
-    file: Arc<dyn DiskFile>,
-    /// The offset of the next record in the last segment.
-    pub(super) end: u64,
+    /// The last segment.
+    segment: Arc<SegmentFile>,
+    /// The offset of the last append in it.
+    last_write: u64,
+    end_file: EndFile,
     /// The offset from which the last segment is full.
     full_at: u64,
     /// The file is zero-filled up to this offset.
@@ -119,6 +124,8 @@ impl Log {
         if let Some(name) = names.iter().find(|name| SegmentName::parse(name).is_some()) {
             return Err(LogError::Exists { file: name.clone() });
         }
+        // An earlier WAL may have left it.
+        remove(&*disk, END_NAME)?;
         let mut encoder = Encoder::default();
         encoder.start(0);
         encoder.crc();
@@ -127,13 +134,14 @@ impl Log {
         let name = SegmentName { sequence: 0, first_index: Index::new(0) };
         let full_at = options.segment_bytes_on(&*disk);
         let file = create_segment(&*disk, &options, (&name, full_at), &encoder.buffer)?;
-        Ok(Self {
-            end: encoder.buffer.len() as u64,
+        let segment = SegmentFile::new(name, file, encoder.buffer.len() as u64);
+        let mut log = Self {
+            last_write: segment.end(),
+            end_file: EndFile::Closed,
             full_at,
             filled: 0,
             chain: encoder.chain,
-            reader: Reader::new(BTreeMap::from([(0, (name.first_index, Arc::clone(&file)))])),
-            names: BTreeMap::from([(0, name)]),
+            reader: Reader::new(Arc::clone(&disk), BTreeMap::from([(0, Arc::clone(&segment))])),
             tail: TailState::Synced,
             hard_state: HardState::default(),
             last_index: Index::new(0),
@@ -143,18 +151,20 @@ impl Log {
             disk,
             options,
             metadata,
-            file,
+            segment,
             encoder,
-        })
+        };
+        log.record_end();
+        Ok(log)
     }
 
     /// Reads the content of a WAL without changing anything.
     pub fn read(disk: &dyn Disk) -> Result<Recovered, LogError> {
-        recovery::recover(disk, None).map(|resume| resume.recovered)
+        recovery::recover_whole(disk).map(|(resume, _)| resume.recovered)
     }
 
     /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
-    /// `bytes_max`.
+    /// `bytes_max`. Unlike [`Log::read`], it accepts a WAL that has lost its end.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
         Self::read_visiting(disk, applied, bytes_max, &mut |_| {})
     }
@@ -172,28 +182,29 @@ impl Log {
 
     /// Opens the WAL for appending. Truncates a torn tail. Refuses a corrupt WAL, and then changes nothing.
     pub fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<(Self, Recovered), LogError> {
-        let resume = recovery::recover(&*disk, None)?;
-        let (_, (name, file)) = resume.segments.last_key_value().ok_or(LogError::Missing)?;
-        let file = Arc::clone(file);
-        let torn = resume.recovered.torn_tail.as_ref();
-        recovery::clean_tail(&*file, &name.to_string(), resume.synced, resume.end, torn)?;
+        let (resume, doubt) = recovery::recover_whole(&*disk)?;
+        let ReadSegment { name, file, end } = resume.last_segment();
+        if let Some(doubt) = doubt {
+            warn!("the end of the WAL is in doubt", reason = doubt.text(), segment = name.to_string(), offset = *end);
+            // Without the torn record, the next start would find more to be missing. The next sync records the new end.
+            remove(&*disk, END_NAME)?;
+            disk.sync_dir().map_err(|source| LogError::io("sync directory", END_NAME, 0, source))?;
+        }
+        let (end, torn) = (*end, resume.recovered.torn_tail.as_ref());
+        recovery::clean_tail(&**file, &name.to_string(), resume.synced, end, torn)?;
         let size = file.size().map_err(|source| LogError::io("size", &name.to_string(), 0, source))?;
         let full_at = size.clamp(options.segment_bytes_on(&*disk), options.segment_bytes);
-        let is_reserved = resume.end >= full_at || preallocate_rest(&*file, size, full_at)?;
-        let mut names = BTreeMap::new();
-        let mut files = BTreeMap::new();
-        for (sequence, (name, file)) in resume.segments {
-            files.insert(sequence, (name.first_index, file));
-            names.insert(sequence, name);
-        }
+        let is_reserved = end >= full_at || preallocate_rest(&**file, size, full_at)?;
+        let in_use = |ReadSegment { name, file, end }: ReadSegment| (name.sequence, SegmentFile::new(name, file, end));
+        let segments: BTreeMap<_, _> = resume.segments.into_iter().map(in_use).collect();
         let log = Self {
+            segment: Arc::clone(segments.values().next_back().ok_or(LogError::Missing)?),
+            reader: Reader::new(Arc::clone(&disk), segments),
             disk,
             options,
             metadata: resume.recovered.metadata,
-            names,
-            reader: Reader::new(files),
-            file,
-            end: resume.end,
+            last_write: end,
+            end_file: EndFile::Closed,
             full_at,
             // On a full disk, the remaining space is for records and not for zero-filling.
             filled: if is_reserved { 0 } else { u64::MAX },
@@ -227,7 +238,7 @@ impl Log {
         for entry in entries {
             let (start, chain) = (self.encoder.buffer.len(), self.encoder.chain);
             self.encoder.entry(entry);
-            positions.push(Position::of(sequence, self.end + start as u64, chain, self.encoder.buffer.len() - start));
+            positions.push(Position::of(sequence, self.end() + start as u64, chain, self.encoder.buffer.len() - start));
         }
         if let Some(state) = hard_state {
             self.encoder.state(state);
@@ -248,14 +259,16 @@ impl Log {
         if self.options.unsafe_no_fsync || self.tail == TailState::Synced {
             return Ok(0.0);
         }
-        match self.file.sync() {
+        let synced = self.segment.locked().sync();
+        match synced {
             Ok(took) => {
                 self.tail = TailState::Synced;
+                self.record_end();
                 Ok(took.as_secs_f64())
             }
             Err(source) => {
                 self.tail = TailState::Unknown;
-                Err(LogError::io("sync", &self.name(), self.end, source))
+                Err(LogError::io("sync", &self.name(), self.end(), source))
             }
         }
     }
@@ -310,22 +323,17 @@ impl Log {
         let retained = self.reader.retained().filter(|retained| *retained < index && !self.is_too_long());
         self.released = self.released.max(retained.unwrap_or(index));
         let needed = self.released.next();
-        let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
-            (*sequence <= self.mark_sequence && name.first_index <= needed).then_some(*sequence)
-        };
-        let first_kept = self.names.iter().filter_map(keeps_needed).next_back().unwrap_or(0);
-        let released = self.names.range(..first_kept).take(RELEASED_MAX);
-        let released: Vec<SegmentName> = released.map(|(_, name)| name.clone()).collect();
+        let mut released: Vec<_> = self.reader.segments.read().values().cloned().collect();
+        let keeps_needed = |name: &SegmentName| name.sequence <= self.mark_sequence && name.first_index <= needed;
+        let first_kept = released.iter().rposition(|segment| keeps_needed(&segment.name)).unwrap_or(0);
+        released.truncate(first_kept.min(RELEASED_MAX));
         for segment in &released {
             // Removes the oldest segment first and syncs each removal, so that a crash leaves no gap in the sequence.
-            let name = segment.to_string();
-            self.disk.remove(&name).map_err(|source| LogError::io("remove", &name, 0, source))?;
-            self.names.remove(&segment.sequence);
-            let file = self.reader.segments.write().remove(&segment.sequence);
+            let (name, disk) = (segment.name.to_string(), self.reader.directory.lock());
+            remove(&**disk, &name)?;
+            self.reader.segments.write().remove(&segment.name.sequence);
             self.sync_directory(&name)?;
-            if let Some((_, file)) = file {
-                file.let_go();
-            }
+            segment.shared().let_go();
         }
         Ok(released.len())
     }
@@ -350,8 +358,9 @@ impl Log {
         self.reader.wal_bytes() > RETAINED_BYTES_MAX.min(self.disk.left_bytes())
     }
 
-    /// Continues on another disk, to which all segments have been renamed.
+    /// Continues on another disk, to which all files of the WAL have been renamed.
     pub fn moved_to(self, disk: Arc<dyn Disk>) -> Self {
+        *self.reader.directory.lock() = Arc::clone(&disk);
         Self { disk, ..self }
     }
 
@@ -370,7 +379,7 @@ impl Log {
             TailState::Dirty => self.truncate_failed_write()?,
             TailState::Synced | TailState::Unsynced => {}
         }
-        if self.end >= self.full_at { self.rotate() } else { Ok(()) }
+        if self.end() >= self.full_at { self.rotate() } else { Ok(()) }
     }
 
     fn start_batch(&mut self) {
@@ -386,15 +395,15 @@ impl Log {
 
     fn write_batch(&mut self) -> Result<u64, LogError> {
         self.zero_fill_ahead();
-        if let Err(source) = self.file.write_at(&self.encoder.buffer, self.end) {
-            let error = LogError::io("write", &self.name(), self.end, source);
+        if let Err(source) = self.segment.append(&self.encoder.buffer) {
+            let error = LogError::io("write", &self.name(), self.end(), source);
             self.tail = TailState::Dirty;
             // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
             self.truncate_failed_write().ok();
             return Err(error);
         }
         let bytes = self.encoder.buffer.len() as u64;
-        self.end += bytes;
+        self.last_write = self.end() - bytes;
         self.chain = self.encoder.chain;
         self.tail = TailState::Unsynced;
         Ok(bytes)
@@ -402,19 +411,19 @@ impl Log {
 
     /// Zero-fills the file ahead of the next records, unless that range is already filled.
     fn zero_fill_ahead(&mut self) {
-        let end = self.end + self.encoder.buffer.len() as u64;
+        let end = self.end() + self.encoder.buffer.len() as u64;
         let filled = (end + ZERO_FILL_BYTES).min(self.full_at);
         if self.encoder.buffer.len() > ZERO_FILL_BATCH_BYTES_MAX || end <= self.filled || filled <= end {
             return;
         }
         // A failure only makes syncs slower.
-        self.file.fill(end..filled).ok();
+        self.segment.locked().fill(end..filled).ok();
         self.filled = filled;
     }
 
     /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend the file.
     fn truncate_failed_write(&mut self) -> Result<(), LogError> {
-        self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &self.name(), self.end, source))?;
+        self.segment.truncate_to_end().map_err(|source| LogError::io("truncate", &self.name(), self.end(), source))?;
         // The disk may be full. The remaining space is for records and not for zero-filling.
         self.filled = u64::MAX;
         // It is not known here whether the earlier bytes were synced, so the next append writes no sync marker. Recovery is more
@@ -427,7 +436,7 @@ impl Log {
     /// renames it.
     fn rotate(&mut self) -> Result<(), LogError> {
         let name = self.name();
-        self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &name, self.end, source))?;
+        self.segment.truncate_to_end().map_err(|source| LogError::io("truncate", &name, self.end(), source))?;
         self.tail = TailState::Unsynced;
         self.sync()?;
         self.encoder.start(self.chain);
@@ -444,22 +453,44 @@ impl Log {
             Err(error) if error.is_no_space() => (create(self.encoder.buffer.len() as u64)?, u64::MAX),
             created => (created?, 0),
         };
-        self.reader.segments.write().insert(next.sequence, (next.first_index, Arc::clone(&file)));
-        self.names.insert(next.sequence, next);
-        self.file = file;
-        self.end = self.encoder.buffer.len() as u64;
+        self.segment = SegmentFile::new(next, file, self.encoder.buffer.len() as u64);
+        self.reader.segments.write().insert(self.sequence(), Arc::clone(&self.segment));
         (self.full_at, self.filled) = (full_at, filled);
         self.chain = self.encoder.chain;
         self.tail = TailState::Synced;
+        (self.last_write, self.end_file) = (self.end(), EndFile::Closed);
+        self.record_end();
         Ok(())
     }
 
+    /// Records that all records are durable. Without syncs a power cut may shorten the WAL, and that must not stop the next start.
+    fn record_end(&mut self) {
+        assert!(self.tail == TailState::Synced, "the end of {} is recorded before its sync", self.segment.name);
+        if self.options.unsafe_no_fsync {
+            return;
+        }
+        let end = SyncedEnd {
+            metadata: self.metadata,
+            segment: self.segment.name.clone(),
+            file_id: self.segment.id(),
+            term: self.hard_state.term,
+            last_write: self.last_write,
+            end: self.end(),
+        };
+        self.end_file.update(&*self.disk, &end);
+    }
+
+    /// The offset of the next record in the last segment.
+    pub(super) fn end(&self) -> u64 {
+        self.segment.end()
+    }
+
     fn sequence(&self) -> u64 {
-        *self.names.last_key_value().expect("a WAL has a segment").0
+        self.segment.name.sequence
     }
 
     fn name(&self) -> String {
-        self.names.last_key_value().expect("a WAL has a segment").1.to_string()
+        self.segment.name.to_string()
     }
 
     fn sync_directory(&self, name: &str) -> Result<(), LogError> {
@@ -467,6 +498,14 @@ impl Log {
             return Ok(());
         }
         self.disk.sync_dir().map_err(|source| LogError::io("sync directory", name, 0, source))
+    }
+}
+
+/// Removes a file, unless it is gone already.
+fn remove(disk: &dyn Disk, name: &str) -> Result<(), LogError> {
+    match disk.remove(name) {
+        Err(source) if source.kind() != ErrorKind::NotFound => Err(LogError::io("remove", name, 0, source)),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

@@ -45,6 +45,8 @@ struct Inode {
     durable: Vec<u8>,
     /// The offset of the last synced write.
     settled: usize,
+    /// Whether it was overwritten outside the journal.
+    is_lazy: bool,
 }
 
 enum DiskChange {
@@ -60,7 +62,7 @@ impl MemDisk {
     }
 
     /// Simulates a power cut. Keeps all synced changes and the first `unsynced_bytes_kept` bytes of the others. A change that
-    /// is not a write counts as one byte.
+    /// is not a write counts as one byte. Lazy overwrites are kept unless that number is 0.
     pub fn crash(&self, unsynced_bytes_kept: usize) {
         let mut state = self.state.lock();
         let mut budget = unsynced_bytes_kept;
@@ -78,6 +80,9 @@ impl MemDisk {
         }
         state.live = state.durable.clone();
         for inode in &mut state.inodes {
+            if std::mem::take(&mut inode.is_lazy) && unsynced_bytes_kept > 0 {
+                inode.durable.clone_from(&inode.live);
+            }
             inode.live.clone_from(&inode.durable);
         }
     }
@@ -95,7 +100,7 @@ impl MemDisk {
     /// Replaces a file durably. Tests use it to corrupt a WAL.
     pub fn replace(&self, name: &str, bytes: Vec<u8>) {
         let mut state = self.state.lock();
-        state.inodes.push(Inode { live: bytes.clone(), durable: bytes, settled: 0 });
+        state.inodes.push(Inode { live: bytes.clone(), durable: bytes, ..Inode::default() });
         let inode = state.inodes.len() - 1;
         state.live.insert(name.to_owned(), inode);
         state.durable.insert(name.to_owned(), inode);
@@ -302,6 +307,17 @@ impl DiskFile for MemFile {
         }
         state.sync_where(|change| change.is_of(self.inode));
         Ok(Duration::ZERO)
+    }
+
+    fn overwrite_lazily(&self, bytes: &[u8]) -> io::Result<()> {
+        let inode = &mut self.disk.state.lock().inodes[self.inode];
+        write(&mut inode.live, 0, bytes);
+        inode.is_lazy = true;
+        Ok(())
+    }
+
+    fn id(&self) -> u64 {
+        self.inode as u64
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {

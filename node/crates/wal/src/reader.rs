@@ -1,22 +1,25 @@
 //! Reads entries from a WAL that is being written. A slow follower or a backup may need entries that are no longer in memory.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use crc32c::crc32c_append;
+use kuorum_base::warn;
 use parking_lot::{Mutex, RwLock};
 
-use super::disk::DiskFile;
+use super::disk::{Disk, DiskFile};
 use super::error::LogError;
 use super::record::{self, RecordKind};
 use super::segment::{ScanResult, SegmentScanner, read};
+use super::segment_file::SegmentFile;
 use super::{Index, LogEntry};
 
 /// Bytes that [`Reader::read_from`] reads at a time, or one larger entry.
 const CHUNK_BYTES: usize = 8 << 20;
 
-/// The segments by sequence number: the first entry that each may hold, and its file.
-pub(super) type Segments = BTreeMap<u64, (Index, Arc<dyn DiskFile>)>;
+/// The segments by sequence number.
+pub(super) type Segments = BTreeMap<u64, Arc<SegmentFile>>;
 
 /// The position of an entry's WAL record, and the crc that it continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +42,8 @@ impl Position {
 pub struct Reader {
     // A lock, because readers and the writer run on different threads. They hold it for one lookup only.
     pub(super) segments: Arc<RwLock<Segments>>,
+    // A lock, held while a segment is released or restored. Otherwise a released one could come back.
+    pub(super) directory: Arc<Mutex<Arc<dyn Disk>>>,
     /// The last entry that [`Reader::read_from`] found, and its position.
     last: Option<(Index, Position)>,
     /// The WAL is asked to retain all entries after this one.
@@ -46,8 +51,36 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(segments: Segments) -> Self {
-        Self { segments: Arc::new(RwLock::new(segments)), last: None, retained: Arc::default() }
+    pub(super) fn new(disk: Arc<dyn Disk>, segments: Segments) -> Self {
+        let (segments, directory) = (Arc::new(RwLock::new(segments)), Arc::new(Mutex::new(disk)));
+        Self { segments, directory, last: None, retained: Arc::default() }
+    }
+
+    /// Writes the segments again that another program has deleted, and checks that none was cut. For an intact WAL this only lists
+    /// the directory and asks for the sizes.
+    ///
+    /// # Errors
+    /// The next start would refuse the WAL. After an error that is no damage, a later call may succeed.
+    pub fn rescue_deleted_segments(&self) -> Result<(), LogError> {
+        // Taken before the list, which then has each of them that is not released.
+        let segments: Vec<_> = self.segments.read().values().cloned().collect();
+        let disk = Arc::clone(&self.directory.lock());
+        let names = match disk.list() {
+            // That says nothing about the files. The process may lack descriptors.
+            Err(error) if error.kind() != ErrorKind::NotFound => return Ok(()),
+            listed => listed.unwrap_or_default(),
+        };
+        for segment in segments.iter().filter(|segment| !names.contains(&segment.name.to_string())) {
+            let disk = self.directory.lock();
+            if self.segments.read().contains_key(&segment.name.sequence) {
+                segment.restore(&**disk)?;
+                warn!("another program has deleted a WAL segment; it is restored", segment = segment.name.to_string());
+            }
+        }
+        let is_kept = |segment: &SegmentFile| self.segments.read().contains_key(&segment.name.sequence);
+        // A released segment is truncated to free its space.
+        let failed = |segment: &Arc<SegmentFile>| segment.check_length().err().filter(|_| is_kept(segment));
+        segments.iter().find_map(failed).map_or(Ok(()), Err)
     }
 
     /// Asks the WAL to retain the entries after this index. Replaces any earlier request. `None` retains nothing.
@@ -57,9 +90,9 @@ impl Reader {
 
     /// The size of all segments, with their preallocated space.
     pub fn wal_bytes(&self) -> u64 {
-        let files: Vec<_> = self.segments.read().values().map(|(_, file)| Arc::clone(file)).collect();
+        let segments: Vec<_> = self.segments.read().values().cloned().collect();
         // The next read or write of such a file reports the error.
-        files.iter().map(|file| file.size().unwrap_or(0)).sum()
+        segments.iter().map(|segment| segment.shared().size().unwrap_or(0)).sum()
     }
 
     pub(super) fn retained(&self) -> Option<Index> {
@@ -174,8 +207,8 @@ impl Reader {
 
     /// The newest segment that starts at or before this index.
     fn segment_of(&self, index: Index) -> Result<u64, LogError> {
-        let newest = self.segments.read().iter().rfind(|(_, (first, _))| *first <= index).map(|(segment, _)| *segment);
-        newest.ok_or(LogError::Released { segment: 0 })
+        let newest = self.segments.read().values().rfind(|segment| segment.name.first_index <= index).cloned();
+        newest.map(|segment| segment.name.sequence).ok_or(LogError::Released { segment: 0 })
     }
 
     fn scan(&self, segment: u64, chain: Option<u32>) -> Result<SegmentScanner, LogError> {
@@ -183,8 +216,8 @@ impl Reader {
     }
 
     fn file(&self, segment: u64) -> Result<Arc<dyn DiskFile>, LogError> {
-        let file = self.segments.read().get(&segment).map(|(_, file)| Arc::clone(file));
-        file.ok_or(LogError::Released { segment })
+        let file = self.segments.read().get(&segment).cloned();
+        file.map(|file| file.shared()).ok_or(LogError::Released { segment })
     }
 }
 

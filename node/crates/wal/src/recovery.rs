@@ -3,7 +3,6 @@
 //! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `torn_write`), and refuses all other
 //! corruption. It changes the disk only at the end, to clean the tail, so a refused WAL stays unchanged.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::RecordError::Invalid;
@@ -11,9 +10,10 @@ use super::disk::{Disk, DiskFile};
 use super::error::LogError;
 use super::reader::Position;
 use super::record::{self, FrameLayout, RecordKind};
-use super::segment::{ScanResult, SegmentName, SegmentScanner, read};
+use super::segment::{BROKEN_CHAIN, ScanResult, SegmentName, SegmentScanner, is_wal_file, read};
+use super::synced_end::{self, Doubt, FoundEnd, SyncedEnd};
 use super::torn_write::{self, NewestSeen, TailKind};
-use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
+use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, Term};
 
 /// Zeros read after the last byte in use. A small record that ends in zeros is then classified as a whole.
 const ZEROS_READ_BYTES: u64 = 4096;
@@ -41,7 +41,7 @@ pub struct Recovered {
     pub foreign: Vec<String>,
 }
 
-/// The bytes truncated from the end of the WAL. No sync covered them, so they were never acknowledged.
+/// The bytes truncated from the end of the WAL. A power cut tears only bytes that were never acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: String,
@@ -53,14 +53,23 @@ pub struct TornTail {
 /// The state that the WAL needs to resume writing.
 pub(super) struct ResumeState {
     pub(super) recovered: Recovered,
-    pub(super) segments: BTreeMap<u64, (SegmentName, Arc<dyn DiskFile>)>,
-    pub(super) end: u64,
+    /// Oldest first.
+    pub(super) segments: Vec<ReadSegment>,
+    /// The offset after the torn record in the last segment.
+    torn_end: Option<u64>,
     /// The offset of the last crc record. Everything before it was synced.
     pub(super) synced: u64,
     pub(super) chain: u32,
     pub(super) last_index: Index,
     pub(super) mark_sequence: u64,
     pub(super) newest: NewestSeen,
+}
+
+pub(super) struct ReadSegment {
+    pub(super) name: SegmentName,
+    pub(super) file: Arc<dyn DiskFile>,
+    /// The offset after the last valid record.
+    pub(super) end: u64,
 }
 
 /// Limits how many applied entries recovery holds in memory.
@@ -84,18 +93,47 @@ pub enum SkippedItem<'a> {
     Mark(&'a SnapshotMark),
 }
 
-/// Reads the whole WAL and changes nothing.
+/// Reads the whole WAL, checks that it has lost neither end, and changes nothing.
+pub(super) fn recover_whole(disk: &dyn Disk) -> Result<(ResumeState, Option<Doubt>), LogError> {
+    // Read first, so that it is not ahead of a WAL that is being written.
+    let synced = SyncedEnd::read(disk);
+    let resume = match (recover(disk, None), &synced) {
+        (Err(LogError::Missing), Some(synced)) => return Err(synced.missing()),
+        (resume, _) => resume?,
+    };
+    let (Recovered { metadata, hard_state, snapshot, entries, .. }, last) = (&resume.recovered, resume.last_segment());
+    let oldest = &resume.segments[0].name;
+    if entries.is_empty() && oldest.first_index > snapshot.index.next() {
+        let start = snapshot.index;
+        return Err(LogError::Gap { reason: format!("the entries between {start} and segment {oldest} are missing") });
+    }
+    let found = FoundEnd {
+        metadata: *metadata,
+        segment: last.name.clone(),
+        file_id: last.file.id(),
+        term: hard_state.term,
+        end: last.end,
+        torn_end: resume.torn_end,
+        file_bytes: last.file.size().map_err(|source| LogError::io("size", &last.name.to_string(), 0, source))?,
+    };
+    synced_end::judge(synced.as_ref(), &found).map(|doubt| (resume, doubt))
+}
+
+/// Reads the segments that are there, and changes nothing.
 pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<ResumeState, LogError> {
     let (names, foreign) = list(disk)?;
     let is_live = limit.as_ref().is_some_and(|limit| limit.is_live);
     // All are opened first, since the writer of a live WAL removes old ones.
     let files = names.iter().map(|name| open(disk, name)).collect::<Result<Vec<_>, _>>()?;
     let mut replay = WalReplay { limit, ..WalReplay::default() };
-    let mut segments = BTreeMap::new();
-    let (mut chain, mut end, mut torn_tail) = (None, 0, None);
+    let mut segments: Vec<ReadSegment> = Vec::new();
+    let (mut chain, mut torn_tail, mut torn_end) = (None, None, None);
     for (position, (name, file)) in names.iter().zip(files).enumerate() {
         let mut scanner = SegmentScanner::new(Arc::clone(&file), name.to_string(), chain)?;
         let damage = replay.segment(&mut scanner, name.sequence)?;
+        if let Some(previous) = segments.last().filter(|_| damage == Some(BROKEN_CHAIN) && scanner.offset == 0) {
+            return Err(previous.not_continued_by(name));
+        }
         match (names.get(position + 1), damage) {
             (Some(next), Some(damage)) => return Err(corrupt(&scanner, damage, format!("segment {next} follows it"))),
             (Some(_), None) => {}
@@ -106,9 +144,11 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
             (None, _) if is_live => {}
             (None, damage) => torn_tail = classify_tail(&mut scanner, damage, &replay.newest)?,
         }
+        if torn_tail.is_some() {
+            torn_end = Some(scanner.frame_end()?.unwrap_or(scanner.offset + record::FRAME_ALIGN as u64));
+        }
         chain = scanner.chain;
-        end = scanner.offset;
-        segments.insert(name.sequence, (name.clone(), file));
+        segments.push(ReadSegment { name: name.clone(), file, end: scanner.offset });
         if replay.is_stopped {
             break;
         }
@@ -120,10 +160,26 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
     }
     let chain = chain.expect("a segment that was accepted starts with a crc record");
     let (mark_sequence, synced, newest) = (replay.mark_sequence, replay.synced, replay.newest);
-    let (_, (name, _)) = segments.last_key_value().ok_or(LogError::Missing)?;
-    let recovered = replay.finish(name, torn_tail, foreign)?;
+    let recovered = replay.finish(&names[0], torn_tail, foreign)?;
     let last_index = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
-    Ok(ResumeState { recovered, segments, end, synced, chain, last_index, mark_sequence, newest })
+    Ok(ResumeState { recovered, segments, torn_end, synced, chain, last_index, mark_sequence, newest })
+}
+
+impl ResumeState {
+    pub(super) fn last_segment(&self) -> &ReadSegment {
+        self.segments.last().expect("a WAL has a segment")
+    }
+}
+
+impl ReadSegment {
+    fn not_continued_by(&self, next: &SegmentName) -> LogError {
+        LogError::Corrupt {
+            file: self.name.to_string(),
+            offset: self.end,
+            damage: "it ends early, as after a cut or after an archive was unpacked over a used directory",
+            evidence: format!("segment {next} does not continue it"),
+        }
+    }
 }
 
 pub(super) fn open(disk: &dyn Disk, name: &SegmentName) -> Result<Arc<dyn DiskFile>, LogError> {
@@ -137,7 +193,7 @@ fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
     for name in disk.list().map_err(|source| LogError::io("list", ".", 0, source))? {
         match SegmentName::parse(&name) {
             Some(segment) => segments.push(segment),
-            None if name == TMP_NAME => {}
+            None if is_wal_file(&name) => {}
             None => foreign.push(name),
         }
     }
@@ -439,12 +495,12 @@ impl WalReplay<'_> {
     /// Checks that the entries follow the mark without a gap.
     fn finish(
         mut self,
-        name: &SegmentName,
+        oldest: &SegmentName,
         torn_tail: Option<TornTail>,
         foreign: Vec<String>,
     ) -> Result<Recovered, LogError> {
         let Some(mut snapshot) = self.snapshot else {
-            let reason = format!("no snapshot mark at or below the commit index up to segment {name}");
+            let reason = format!("no snapshot mark at or below the commit index from segment {oldest} on");
             return Err(LogError::Gap { reason });
         };
         if self.last_evicted.0 > snapshot.index {
@@ -454,8 +510,9 @@ impl WalReplay<'_> {
         if let Some(gap) = gap {
             let (found, start) = (self.entries[gap].index, snapshot.index);
             if !self.pending.iter().any(|(mark, _)| mark.index.next() == found) {
-                let reason =
-                    format!("entry {found} does not follow the snapshot mark at {start} and the entries after it");
+                let reason = format!(
+                    "entry {found} does not follow the snapshot mark at {start} and the entries after it, from segment {oldest} on"
+                );
                 return Err(LogError::Gap { reason });
             }
             // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was acknowledged.

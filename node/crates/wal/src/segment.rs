@@ -23,12 +23,20 @@ use super::Index;
 use super::disk::DiskFile;
 use super::error::LogError;
 use super::record::{self, FrameLayout, RecordKind};
+use super::segment_file::RESTORED_NAME;
+use super::synced_end::END_NAME;
 
 /// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
 pub const TMP_NAME: &str = "0.tmp";
 /// Bytes read from a segment at once. This is large for a record and small for a segment. A longer record widens the
 /// window while it is read.
 const WINDOW_BYTES: usize = 1 << 20;
+pub(super) const BROKEN_CHAIN: &str = "the crc record does not continue the records before it";
+
+/// Whether a file of this name in the WAL directory belongs to the WAL. Such files must be moved or removed together.
+pub fn is_wal_file(name: &str) -> bool {
+    SegmentName::parse(name).is_some() || [TMP_NAME, END_NAME, RESTORED_NAME].contains(&name)
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
@@ -103,11 +111,17 @@ impl SegmentScanner {
         let crc = crc32c_append(chain, self.data(&layout));
         Ok(match layout.kind {
             _ if crc == layout.crc => Record(layout),
-            RecordKind::Crc => Invalid("the crc record does not continue the records before it"),
+            RecordKind::Crc => Invalid(BROKEN_CHAIN),
             RecordKind::Metadata | RecordKind::Entry | RecordKind::State | RecordKind::Snapshot => {
                 Invalid("checksum mismatch")
             }
         })
+    }
+
+    /// The offset after the next frame, if its length field is right.
+    pub(super) fn frame_end(&mut self) -> Result<Option<u64>, LogError> {
+        let bytes = record::length_field(self.fill(8)?).and_then(record::frame_bytes);
+        Ok(bytes.map(|bytes| self.offset + bytes as u64))
     }
 
     /// The data of the record that `peek` found.

@@ -13,6 +13,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
+mod lost_files;
+
 const METADATA: Metadata = Metadata { node_id: 0x1111_2222_3333_4444, cluster_id: 7, data_dir: 0 };
 const SMALL: LogOptions = LogOptions { segment_bytes: 2048, unsafe_no_fsync: false };
 
@@ -229,10 +231,10 @@ fn pages_of_an_unsynced_write_may_be_lost_in_any_order() {
     let mut log = create(&disk, options);
     log.append(&[entry(1, 1, vec![1; 300])], Some(&state(1, 0)), true).unwrap();
     let batch: Vec<_> = (2..=40).map(|index| entry(1, index, filled(low_byte(index), 300))).collect();
-    let synced = log.end;
+    let synced = log.end();
     log.append(&batch, Some(&state(1, 1)), false).unwrap();
     let bytes = disk.contents(&segments(&disk)[0]).unwrap();
-    let end = log.end;
+    let end = log.end();
     log.sync().unwrap();
     log.append(&[entry(1, 41, "acknowledged before this")], None, true).unwrap();
     let continued = disk.contents(&segments(&disk)[0]).unwrap();
@@ -280,7 +282,7 @@ fn a_hole_is_corruption_where_the_writer_sets_no_markers() {
     }
     assert_eq!(segments(&disk).len(), 2);
     let last_record = 400;
-    for (hole, torn) in with_holes(&disk, 512..log.end - last_record) {
+    for (hole, torn) in with_holes(&disk, 512..log.end() - last_record) {
         let opened = open_with(&disk, torn, unsynced).1.map(|(_, recovered)| recovered);
         assert!(matches!(opened, Err(LogError::Corrupt { .. })), "hole at {hole}: {opened:?}");
     }
@@ -295,7 +297,7 @@ fn a_hole_in_the_first_append_of_a_segment_is_torn() {
     let batch: Vec<_> = (2..=20).map(|index| entry(1, index, filled(low_byte(index), 300))).collect();
     log.append(&batch, Some(&state(1, 1)), false).unwrap();
     assert_eq!(segments(&disk).len(), 2);
-    for (hole, torn) in with_holes(&disk, 512..log.end) {
+    for (hole, torn) in with_holes(&disk, 512..log.end()) {
         let recovered = open_with(&disk, torn, options).1.unwrap_or_else(|error| panic!("hole at {hole}: {error}")).1;
         assert!(!recovered.entries.is_empty() && recovered.torn_tail.is_some(), "hole at {hole}");
     }

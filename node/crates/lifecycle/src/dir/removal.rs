@@ -211,7 +211,7 @@ impl MemberDir {
 }
 
 pub(super) fn is_wal_file(name: &str) -> bool {
-    name.ends_with(".wal") || name == kuorum_wal::TMP_NAME
+    name.ends_with(".wal") || kuorum_wal::is_wal_file(name)
 }
 
 /// Removes a file, a symlink or a whole directory. A missing one is no error.

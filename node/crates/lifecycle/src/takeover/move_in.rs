@@ -173,7 +173,7 @@ impl DirMove {
 /// Whether a name is that of a WAL segment, including those that etcd has preallocated or marked as broken.
 fn is_wal_file(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(OsStr::to_str);
-    matches!(extension, Some("wal" | "broken")) || ["0.tmp", "1.tmp"].contains(&name)
+    matches!(extension, Some("wal" | "broken")) || name == "1.tmp" || kuorum_wal::is_wal_file(name)
 }
 
 /// The smallest matching name in a directory. A missing directory has none.

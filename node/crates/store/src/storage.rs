@@ -13,6 +13,7 @@ mod corruption;
 mod engine_thread;
 mod error;
 mod filters;
+mod fixed_files;
 mod fjall_engine;
 mod flusher;
 mod foreign;
@@ -25,6 +26,7 @@ mod merging;
 mod rewriting;
 mod space;
 mod table_contents;
+mod table_rescue;
 mod tables;
 #[cfg(test)]
 pub mod tests;
@@ -55,6 +57,8 @@ use self::view::{FjallView, MergedScan};
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// The longest record key. fjall panics on a longer one, even in a lookup.
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
+/// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is another store's.
+const NO_CHECKPOINT: &str = "no-checkpoint";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keyspace {
@@ -301,6 +305,73 @@ impl Storage {
     /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.
     pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.trees.all().try_for_each(|tree| tables::check(tree, pause)))
+    }
+
+    /// Verifies the table at `path` again, which has failed at `offset`. One that is no longer in use passes.
+    pub(crate) fn check_table_again(
+        &self,
+        path: &Path,
+        offset: u64,
+        pause: &mut dyn FnMut(usize),
+    ) -> Result<(), StorageError> {
+        let Some(engine) = self.fjall() else { return Ok(()) };
+        engine.trees.all().try_for_each(|tree| tables::check_again(tree, path, offset, pause))
+    }
+
+    /// See [`table_rescue::rescue_deleted`].
+    pub(crate) fn rescue_deleted_tables(&self) -> Result<(), StorageError> {
+        let Some(engine) = self.fjall() else { return Ok(()) };
+        let outcomes: Vec<_> = engine.trees.all().map(table_rescue::rescue_deleted).collect();
+        outcomes.into_iter().collect()
+    }
+
+    /// See [`corruption::name_table`].
+    pub(crate) fn name_table(&self, error: StorageError) -> StorageError {
+        match self.fjall() {
+            Some(engine) => corruption::name_table(&engine.path, error),
+            None => error,
+        }
+    }
+
+    /// Whether the start has found value files with the same addresses. [`Storage::settle_overlaps`] must then follow it.
+    pub(crate) fn has_overlaps(&self) -> bool {
+        self.fjall().is_some_and(|engine| engine.values.has_overlaps)
+    }
+
+    /// Keeps those of the overlapping value files that have these values. They must come by address.
+    pub(crate) fn settle_overlaps(&self, live: &[Pointer]) -> Result<(), StorageError> {
+        self.fjall().map_or(Ok(()), |engine| engine.settle_overlaps(live))
+    }
+
+    /// Whether the start could not use the index of a value file.
+    pub(crate) fn has_unread_copy(&self) -> bool {
+        self.fjall().is_some_and(|engine| engine.sources().value_files.has_unread_copy())
+    }
+
+    /// Reads those indexes again. No garbage collection may run.
+    pub(crate) fn reload_unread_copies(&self) {
+        if let Some(engine) = self.fjall() {
+            engine.reload_unread_copies();
+        }
+    }
+
+    /// Whether an index checkpoint can be this store's.
+    pub(crate) fn may_have_checkpoint(&self) -> bool {
+        self.fjall().is_none_or(|engine| !engine.path.join(NO_CHECKPOINT).exists())
+    }
+
+    /// Best effort, since a member must start on a full disk.
+    pub(crate) fn mark_no_checkpoint(&self) {
+        if let Some(engine) = self.fjall().filter(|_| self.may_have_checkpoint()) {
+            fs::File::create(engine.path.join(NO_CHECKPOINT)).ok();
+        }
+    }
+
+    /// After a failure, the next start only takes longer.
+    pub(crate) fn mark_checkpoint(&self) {
+        if let Some(engine) = self.fjall().filter(|_| !self.may_have_checkpoint()) {
+            fs::remove_file(engine.path.join(NO_CHECKPOINT)).ok();
+        }
     }
 
     pub(crate) fn damage(&self) -> &KnownDamage {

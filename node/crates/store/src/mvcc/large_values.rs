@@ -7,6 +7,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use kuorum_base::files::disk_reserve;
+use kuorum_base::warn;
 
 use crate::mvcc::long_scan;
 use crate::mvcc::record::{self, BAD_VERSION, StoredValue};
@@ -68,6 +69,20 @@ impl Store {
         }
         storage.end_census(census);
         storage.collect_values(sealed, &live, tolerance)
+    }
+
+    /// Chooses between value files with the same addresses, at a start.
+    pub(super) fn settle_value_files(&self) -> Result<(), StorageError> {
+        if !self.0.storage.has_overlaps() {
+            return Ok(());
+        }
+        match self.live_values(&mut |_, _| ()).map(|live| self.0.storage.settle_overlaps(&live)) {
+            Ok(Err(error)) if !error.is_unreadable() => return Err(error),
+            // A corrupt table or a bad sector is for the scrub to find, and must not keep a member from starting.
+            Err(error) | Ok(Err(error)) => warn!("overlapping value files are all kept", error = error.to_string()),
+            Ok(Ok(())) => {}
+        }
+        Ok(())
     }
 
     /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most. Calls

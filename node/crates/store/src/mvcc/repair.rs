@@ -61,6 +61,10 @@ impl Store {
     /// Replaces the known damaged values for which there is a good copy, and returns them. They are durable on return.
     /// It waits for a running compaction or defragmentation.
     pub fn repair_values(&self) -> Result<Vec<DamagedValue>, StorageError> {
+        if self.0.storage.has_unread_copy() {
+            let _alone = self.0.rewriting.lock();
+            self.0.storage.reload_unread_copies();
+        }
         let (mut repaired, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
         for damaged in self.damaged_values() {
             // The value cache may have it, and an I/O error may have passed.
@@ -151,6 +155,22 @@ impl Store {
         if failed.is_empty() { Ok(()) } else { self.note_damage(&failed) }
     }
 
+    /// Repeats the part of a scrub that has failed with this error.
+    pub fn scrub_again(&self, found: &StorageError, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+        match found {
+            StorageError::CorruptFile { path, offset, .. } => self.0.storage.check_table_again(path, *offset, pause),
+            _ => self.scrub(pause),
+        }
+    }
+
+    /// Writes anew the tables that another program has deleted. That works from the first call on, which opens them.
+    ///
+    /// # Errors
+    /// `CorruptFile` for a table that is cut short or stays missing.
+    pub fn rescue_deleted_tables(&self) -> Result<(), StorageError> {
+        self.0.storage.rescue_deleted_tables()
+    }
+
     /// Writes anew the value files that another program has deleted, which works only while they are open. Returns whether
     /// there were any.
     pub fn rescue_deleted_files(&self) -> bool {
@@ -190,9 +210,10 @@ impl Store {
         self.damaged_values().into_iter().next().map_or(Ok(()), |first| Err(StorageError::DamagedValue(first.into())))
     }
 
-    /// Whether a scrub is due: since the last call, a read or a merge has met new damage.
+    /// Whether a scrub is due: since the last call, a read or a merge has met new damage, or a value file was cut.
     pub fn take_corruption_flag(&self) -> bool {
-        self.0.storage.take_corruption_flag() | self.0.storage.damage().take_overflow()
+        let storage = &self.0.storage;
+        storage.take_corruption_flag() | storage.damage().take_overflow() | storage.view().values().take_cut_files()
     }
 
     fn collect_or_warn(&self) {

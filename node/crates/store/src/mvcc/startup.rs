@@ -92,6 +92,18 @@ pub fn open_with(
     options: MvccOptions,
     loaded: Option<LoadedCheckpoint>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
+    let loaded = loaded.filter(|_| storage.may_have_checkpoint());
+    let opened = load(storage.clone(), floor, options, loaded).map_err(|error| storage.name_table(error))?;
+    opened.0.settle_value_files()?;
+    Ok(opened)
+}
+
+fn load(
+    storage: Storage,
+    floor: CompactionFloor,
+    options: MvccOptions,
+    loaded: Option<LoadedCheckpoint>,
+) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let view = storage.view();
     let (state, compacted) = read_state(&view)?;
     if compacted > state.revision {
@@ -106,6 +118,9 @@ pub fn open_with(
         });
     }
     let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
+    if checkpointed == Revision(0) {
+        storage.mark_no_checkpoint();
+    }
     remove_uncommitted(&storage, &view, state.revision)?;
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
@@ -295,6 +310,7 @@ impl Store {
         if let Ok(old) = old {
             removal::free_in_background(Arc::new(old));
         }
+        self.0.storage.mark_checkpoint();
         // Changes that this checkpoint covers may be dropped from now on, so an older one must not come back.
         path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(failed)?;
         self.0.checkpoint.revision.store(revision.0, Ordering::Release);

@@ -13,11 +13,11 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
-use super::table_contents;
+use super::table_contents::{self, ListedTable};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The file that fjall locks while the store is open.
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 /// A process that is exiting may still hold the lock.
 const LOCK_TRIES: u32 = 50;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
@@ -26,7 +26,7 @@ const CURRENT: &str = "current";
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 
 /// Bytes of a table read at a time.
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// A block begins with "LSM" 3, its kind u8, the checksum u128 and the length u32 of its data, the length before compression
 /// u32, and four bytes of a checksum over all that.
 const BLOCK_MAGIC: &[u8] = b"LSM\x03";
@@ -53,11 +53,31 @@ pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
         }
         lock.unlock().ok();
     }
-    KEYSPACE_DIRS.into_iter().try_for_each(|keyspace| check_manifest(&store.join(KEYSPACES_DIR).join(keyspace)))
+    check_listed(store, |path, _| table_contents::check(path))
 }
 
-/// Verifies a manifest. fjall ignores its checksum, and deletes a keyspace whose manifest is missing.
-fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
+/// Replaces an error of fjall, which names no file, by that of the first corrupt table. That reads all tables.
+pub(super) fn name_table(store: &Path, error: StorageError) -> StorageError {
+    if !matches!(error, StorageError::Open { .. } | StorageError::Engine { .. }) || !error.is_corruption() {
+        return error;
+    }
+    let named = check_listed(store, |path, checksum| check_table(path, checksum, &mut |_| ()));
+    named.err().filter(StorageError::is_corruption).unwrap_or(error)
+}
+
+/// Verifies the manifests, and calls `check` with the path and the checksum of each table in them.
+fn check_listed(store: &Path, check: impl Fn(&Path, u128) -> Result<(), StorageError>) -> Result<(), StorageError> {
+    let keyspaces = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace));
+    for keyspace in keyspaces {
+        for ListedTable { id, checksum } in read_manifest(&keyspace)? {
+            check(&keyspace.join(TABLES_DIR).join(id.to_string()), checksum)?;
+        }
+    }
+    Ok(())
+}
+
+/// Verifies a manifest, and returns its tables. fjall ignores its checksum, and deletes a keyspace whose manifest is missing.
+fn read_manifest(keyspace: &Path) -> Result<Vec<ListedTable>, StorageError> {
     let path = keyspace.join(CURRENT);
     let current = match fs::read(&path) {
         Ok(current) => current,
@@ -73,12 +93,12 @@ fn check_manifest(keyspace: &Path) -> Result<(), StorageError> {
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     match fs::read(&manifest) {
         Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => {
-            let ids =
-                table_contents::listed_tables(&bytes).ok_or_else(|| corrupt_file(&manifest, 0, "it is malformed"))?;
-            ids.iter().try_for_each(|id| table_contents::check(&keyspace.join(TABLES_DIR).join(id.to_string())))
+            table_contents::listed_tables(&bytes).ok_or_else(|| corrupt_file(&manifest, 0, "it is malformed"))
         }
-        Ok(_) => Err(corrupt_file(&manifest, 0, CHECKSUM_MISMATCH)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(corrupt_file(&path, 0, "it names a missing manifest")),
+        Ok(_) => Err(corrupt_file(&manifest, 0, "it does not match the checksum in `current` beside it")),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(corrupt_file(&manifest, 0, "it is missing, and `current` beside it names it"))
+        }
         Err(error) => Err(io_error(&manifest)(error)),
     }
 }
@@ -110,6 +130,12 @@ pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usi
     }
     let offset = first_corrupt_block(&retry_read(path, 0, || fs::read(path))?);
     Err(corrupt_file(path, offset as u64, CHECKSUM_MISMATCH))
+}
+
+/// Reads a part of a table again, from the offset at which the disk has failed.
+pub(super) fn probe_table(path: &Path, offset: u64) -> Result<(), StorageError> {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    retry_read(path, offset, || File::open(path)?.read_at(&mut chunk, offset)).map(drop)
 }
 
 /// The offset of the first corrupt block, or the end of the blocks when all are intact.
@@ -251,7 +277,7 @@ mod tests {
         assert!(!unfinished.exists());
         let keyspace = path.join("keyspaces/1");
         let manifest = fs::read(keyspace.join(format!("v{}", manifest_number(&keyspace).unwrap()))).unwrap();
-        let table = keyspace.join(format!("tables/{}", table_contents::listed_tables(&manifest).unwrap()[0]));
+        let table = keyspace.join(format!("tables/{}", table_contents::listed_tables(&manifest).unwrap()[0].id));
         let original = fs::read(&table).unwrap();
         let assert_named = |damage: &str| match read_all(&path) {
             Err(StorageError::CorruptFile { path, .. }) if path == table => {}

@@ -10,6 +10,7 @@ use super::DamagedValue;
 
 /// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports one.
 const READ_ATTEMPTS_MAX: usize = 3;
+const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
@@ -80,6 +81,7 @@ impl StorageError {
             Self::Open { source, .. } | Self::Engine { source, .. } => {
                 io_cause(source).is_some_and(files::is_unreadable)
             }
+            Self::CorruptFile { what, .. } => *what == UNREADABLE,
             _ => false,
         }
     }
@@ -146,7 +148,7 @@ pub(super) fn retry_read<T>(
             read => return read.map_err(io_error(path)),
         }
     }
-    Err(corrupt_file(path, offset, "the disk can't read it (Input/output error)"))
+    Err(corrupt_file(path, offset, UNREADABLE))
 }
 
 pub(super) fn corrupt_file(path: &Path, offset: u64, what: &'static str) -> StorageError {

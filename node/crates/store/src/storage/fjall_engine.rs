@@ -37,8 +37,8 @@ use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueDirOptio
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
-    BLOCK_CACHE_BYTES, BulkLoad, EngineOptions, FilterFactory, Keyspace, StorageLimits, corruption, foreign,
-    has_entries, journal, sync_dir,
+    BLOCK_CACHE_BYTES, BulkLoad, EngineOptions, FilterFactory, Keyspace, StorageLimits, corruption, fixed_files,
+    foreign, has_entries, journal, sync_dir,
 };
 
 /// Value files get the file descriptors of the store divided by this, and tables the rest.
@@ -95,8 +95,9 @@ impl RunningEngine {
         foreign::refuse(path)?;
         tables::with_deferred_deletes(path, || {
             corruption::check_before_open(path)?;
+            fixed_files::restore(path)?;
             let has_records = journal::check(path)?;
-            Self::start(path, make_filter, options, has_records)
+            Self::start(path, make_filter, options, has_records).map_err(|error| corruption::name_table(path, error))
         })
     }
 

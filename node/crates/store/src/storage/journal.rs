@@ -86,7 +86,7 @@ pub(super) fn clear(store: &Path) -> Result<(), StorageError> {
 }
 
 /// The journals, oldest first.
-fn journals(store: &Path) -> Result<Vec<PathBuf>, StorageError> {
+pub(super) fn journals(store: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let mut journals = Vec::new();
     for entry in fs::read_dir(store).map_err(io_error(store))? {
         let path = entry.map_err(io_error(store))?.path();

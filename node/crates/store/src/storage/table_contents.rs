@@ -18,23 +18,29 @@ const FOOTER_MAGIC: &[u8] = b"SFA!\x01\x00";
 const FOOTER_BYTES: usize = FOOTER_MAGIC.len() + 16 + 8 + 8;
 /// Covers the footer and the table of contents, which has about ten entries of 30 bytes.
 const TAIL_BYTES: u64 = 4 << 10;
-/// In a manifest, a table's id is followed by the kind of its checksum u8, the checksum u128 and a sequence number u64.
-const AFTER_ID_BYTES: usize = 1 + 16 + 8;
 
-/// The ids of the tables in a manifest whose checksum is verified. Other table files are unfinished, and may hold anything.
-pub(super) fn listed_tables(manifest: &[u8]) -> Option<Vec<u64>> {
+/// A table in a manifest.
+pub(super) struct ListedTable {
+    pub(super) id: u64,
+    /// Of the whole file.
+    pub(super) checksum: u128,
+}
+
+/// The tables in a manifest whose checksum is verified. Other table files are unfinished, and may hold anything.
+pub(super) fn listed_tables(manifest: &[u8]) -> Option<Vec<ListedTable>> {
     let archive = sfa::Reader::from_reader(&mut Cursor::new(manifest)).ok()?;
     let mut rest = manifest.get(usize::try_from(archive.toc().section(b"tables")?.pos()).ok()?..)?;
-    let mut ids = Vec::new();
+    let mut tables = Vec::new();
     for _level in 0..rest.try_get_u8().ok()? {
         for _run in 0..rest.try_get_u8().ok()? {
             for _table in 0..rest.try_get_u32_le().ok()? {
-                ids.push(rest.try_get_u64_le().ok()?);
-                rest = rest.get(AFTER_ID_BYTES..)?;
+                let (id, _checksum_kind) = (rest.try_get_u64_le().ok()?, rest.try_get_u8().ok()?);
+                let (checksum, _seqno) = (rest.try_get_u128_le().ok()?, rest.try_get_u64_le().ok()?);
+                tables.push(ListedTable { id, checksum });
             }
         }
     }
-    Some(ids)
+    Some(tables)
 }
 
 /// Verifies the end of a listed table.

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kuorum_base::files::{FileLimits, disk_reserve, removal};
-use lsm_tree::{AbstractTree as _, AnyTree, Table};
+use lsm_tree::{AbstractTree as _, AnyTree, DescriptorTable, GlobalTableId, Table};
 use parking_lot::Mutex;
 
 use super::StorageError;
-use super::corruption::{check_table, manifest_number};
+use super::corruption::{check_table, manifest_number, probe_table};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
@@ -37,6 +37,36 @@ struct TreeTables {
     in_use: Vec<Table>,
     /// Replaced tables, each with the last version in which it was seen.
     replaced: Vec<(u64, Table)>,
+}
+
+/// The descriptors through which fjall reads a tree's tables. It closes some when there are too many.
+pub(super) struct OpenTables<'a> {
+    tree: &'a AnyTree,
+    descriptors: &'a DescriptorTable,
+}
+
+impl<'a> OpenTables<'a> {
+    pub(super) fn of(tree: &'a AnyTree) -> Self {
+        let descriptors = tree.tree_config().descriptor_table.as_ref().expect("the store limits its open files");
+        Self { tree, descriptors }
+    }
+
+    pub(super) fn get(&self, table: &Table) -> Option<Arc<File>> {
+        self.descriptors.access_for_table(&self.id(table))
+    }
+
+    pub(super) fn insert(&self, table: &Table, file: Arc<File>) {
+        self.descriptors.insert_for_table(self.id(table), file);
+    }
+
+    /// The next read opens the table by its name.
+    pub(super) fn close(&self, table: &Table) {
+        self.descriptors.remove_for_table(&self.id(table));
+    }
+
+    fn id(&self, table: &Table) -> GlobalTableId {
+        (self.tree.id(), table.id()).into()
+    }
 }
 
 impl Tables {
@@ -117,6 +147,27 @@ fn release(table: Table) {
 /// Verifies the tables of a tree, and calls `pause` with the bytes read since the last call.
 pub(super) fn check(tree: &AnyTree, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
     read_each(tree, |table| check_table(&table.path, table.checksum().into_u128(), pause))
+}
+
+/// Verifies the table at `path` again, which has failed at `offset`. One that the tree does not use passes.
+pub(super) fn check_again(
+    tree: &AnyTree,
+    path: &Path,
+    offset: u64,
+    pause: &mut dyn FnMut(usize),
+) -> Result<(), StorageError> {
+    let Some(table) = in_use(tree).into_iter().find(|table| table.path.as_path() == path) else { return Ok(()) };
+    probe_table(path, offset)?;
+    check_table(path, table.checksum().into_u128(), pause)?;
+    // Somebody may have put a good file in its place.
+    OpenTables::of(tree).close(&table);
+    release(table);
+    Ok(())
+}
+
+/// The tables of a tree. Their files are not deleted while they are held.
+pub(super) fn in_use(tree: &AnyTree) -> Vec<Table> {
+    tree.current_version().iter_tables().cloned().collect()
 }
 
 /// Calls `read`, which may be slow, with each table of a tree. Skips those that are replaced before their turn.

@@ -12,6 +12,7 @@
 //! | `PullDown`, `MoveDown` | A rewrite level by level, during which L0 is still merged. fjall's major compaction excludes all other merges. |
 //! | `current_version`, `Table` | The tables, to scrub them, to delete them outside fjall's lock, and to replace some of them. |
 //! | `CompactionStrategy::choose` | The tables that a merge would read, and so the space that it needs. |
+//! | `Config::descriptor_table` | The open file of a table that another program has deleted. |
 //! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
 
 use std::path::Path;
@@ -29,7 +30,7 @@ use lsm_tree::{AbstractTree as _, AnyTree, Config, Guard as _, IterGuardImpl, Se
 use parking_lot::Mutex;
 
 use super::error::{StorageError, engine_error};
-use super::{KeyBounds, Keyspace, Record, ScanOrder};
+use super::{KeyBounds, Keyspace, Record, ScanOrder, tables};
 
 /// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Keyspace::ALL`].
 pub(super) const KEYSPACES_DIR: &str = "keyspaces";
@@ -83,6 +84,7 @@ pub(super) struct TreeScan {
     records: Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>,
     order: ScanOrder,
     saw_corruption: Arc<AtomicBool>,
+    small_tree: Option<AnyTree>,
 }
 
 impl Trees {
@@ -125,7 +127,7 @@ impl Trees {
 
     pub(super) fn get(&self, keyspace: Keyspace, key: &[u8], state: &TreeState) -> Result<Option<Bytes>, StorageError> {
         let found = self.tree(keyspace).get(key, state.seqno);
-        Ok(found.map_err(|error| read_error(error, &self.saw_corruption))?.map(Bytes::from))
+        Ok(found.map_err(|error| read_error(error, &self.saw_corruption, self.if_small(keyspace)))?.map(Bytes::from))
     }
 
     pub(super) fn scan(
@@ -136,7 +138,13 @@ impl Trees {
         state: &TreeState,
     ) -> TreeScan {
         let records = self.tree(keyspace).range::<&[u8], _>(bounds, state.seqno, None);
-        TreeScan { records, order, saw_corruption: Arc::clone(&self.saw_corruption) }
+        let small_tree = self.if_small(keyspace).cloned();
+        TreeScan { records, order, saw_corruption: Arc::clone(&self.saw_corruption), small_tree }
+    }
+
+    /// The tree, if a failed read can afford to verify all its tables. A start fails on those of `sys` before any scrub names them.
+    fn if_small(&self, keyspace: Keyspace) -> Option<&AnyTree> {
+        (keyspace == Keyspace::Sys).then(|| self.tree(keyspace))
     }
 
     /// Adds sorted records and removals as one run of L0. They are durable on return, and a crash keeps all or none.
@@ -360,14 +368,16 @@ impl Iterator for TreeScan {
 
     fn next(&mut self) -> Option<Self::Item> {
         let guard = if self.order == ScanOrder::Forward { self.records.next() } else { self.records.next_back() }?;
-        let record = guard.into_inner().map_err(|error| read_error(error, &self.saw_corruption));
+        let record =
+            guard.into_inner().map_err(|error| read_error(error, &self.saw_corruption, self.small_tree.as_ref()));
         Some(record.map(|(key, value)| (Bytes::from(key), Bytes::from(value))))
     }
 }
 
-/// Wraps the error of a read, and flags corruption.
-fn read_error(error: lsm_tree::Error, saw_corruption: &AtomicBool) -> StorageError {
+/// Wraps the error of a read, and flags corruption. In a small tree it names the corrupt table.
+fn read_error(error: lsm_tree::Error, saw_corruption: &AtomicBool, small_tree: Option<&AnyTree>) -> StorageError {
     let error = engine_error("a record can't be read")(fjall::Error::Storage(error));
     saw_corruption.fetch_or(error.is_corruption() || error.is_unreadable(), Ordering::Relaxed);
-    error
+    let named = small_tree.filter(|_| error.is_corruption()).and_then(|tree| tables::check(tree, &mut |_| ()).err());
+    named.filter(StorageError::is_corruption).unwrap_or(error)
 }

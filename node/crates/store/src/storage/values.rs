@@ -15,6 +15,7 @@ mod collection;
 mod damage;
 mod encoding;
 mod file;
+mod overlap;
 mod synced;
 
 use std::fs::{self, File};
@@ -35,6 +36,7 @@ pub use self::collection::CollectionStats;
 pub(crate) use self::collection::Tolerance;
 pub use self::damage::{DamagedValue, ValueSource};
 pub(crate) use self::damage::{KnownDamage, VersionName};
+use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
@@ -86,6 +88,8 @@ pub(super) struct ValueDir {
     // A lock, since garbage collection adds files and the merge thread deletes them.
     retired: Mutex<Vec<Arc<ValueFile>>>,
     pub(super) damage: KnownDamage,
+    /// Whether the start has found files with the same addresses.
+    pub(super) has_overlaps: bool,
     saw_corruption: Arc<AtomicBool>,
 }
 
@@ -144,7 +148,7 @@ pub(super) struct ValueDirOptions {
 }
 
 impl ValueDir {
-    /// Opens the value files of a store, which may have none. Deletes those that a crash has left behind. `seqno` is
+    /// Opens the value files of a store, which may have none. Deletes the values that a crash has left behind. `seqno` is
     /// the highest sequence number in `kv`.
     pub(super) fn open(
         store: &Path,
@@ -160,12 +164,13 @@ impl ValueDir {
             (.., true) => Layout::Apart,
             (false, false, false) => Layout::Inline,
         };
-        let (mut files, mut generation, mut end) = (ValueFiles::default(), 0, 0);
+        let mut loaded = LoadedFiles::default();
         if layout != Layout::Inline {
             // The last process may have ended before it synced a name. Files are deleted on the strength of such names.
             sync_dir(&path).and_then(|()| sync_dir(store))?;
-            (files, generation, end) = ValueFiles::load(&path, seqno)?;
+            loaded = ValueFiles::load(&path, seqno)?;
         }
+        let LoadedFiles { files, generation, end, has_overlaps } = loaded;
         let dir = Arc::new(Self {
             path,
             file_bytes: limits.value_file_bytes,
@@ -175,6 +180,7 @@ impl ValueDir {
             generation: AtomicU64::new(generation.max(clock::unix_ms())),
             retired: Mutex::default(),
             damage: KnownDamage::new(limits.damaged_values_max),
+            has_overlaps,
             saw_corruption,
         });
         Ok((Arc::clone(&dir), files, Appender::new(dir, end)))
@@ -242,6 +248,16 @@ impl ValueDir {
     /// Returns `prefix`, followed by the verified value.
     fn read(&self, files: &ValueFiles, pointer: Pointer, prefix: &[u8]) -> Result<Vec<u8>, StorageError> {
         let (file, offset) = files.locate(pointer).ok_or_else(|| self.missing(pointer))?;
+        self.read_value(file, offset, pointer, prefix)
+    }
+
+    fn read_value(
+        &self,
+        file: &ValueFile,
+        offset: u64,
+        pointer: Pointer,
+        prefix: &[u8],
+    ) -> Result<Vec<u8>, StorageError> {
         let mut out = vec![0; prefix.len() + pointer.value_bytes as usize];
         let (head, value) = out.split_at_mut(prefix.len());
         head.copy_from_slice(prefix);
@@ -326,6 +342,11 @@ impl ValueReader {
         let Some((dir, files)) = &self.0 else { return false };
         let mut deleted = files.0.iter().filter(|file| matches!(file.path.try_exists(), Ok(false)));
         deleted.any(|file| !file.is_damaged() || dir.open.peek(&file.path).is_some())
+    }
+
+    /// Whether a file was cut that no earlier call has found.
+    pub(crate) fn take_cut_files(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, files)| files.0.iter().filter(|file| file.take_cut()).count() > 0)
     }
 
     /// Later reads open damaged files by their names.

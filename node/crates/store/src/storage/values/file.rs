@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files that begin
-//! within its addresses.
+//! within its addresses, if it has their live values (see [`super::overlap`]).
 //!
 //! A copy with a damaged index replaces nothing. Its plausible extents are used all the same, since each value has a checksum.
 
@@ -23,6 +23,7 @@ use bytes::{Buf as _, BufMut as _};
 use kuorum_base::files::is_unreadable;
 use kuorum_base::warn;
 
+use super::overlap::{self, Candidate};
 use super::{Pointer, synced};
 use crate::storage::error::{StorageError, io_error};
 
@@ -51,6 +52,8 @@ pub(in crate::storage) struct ValueFile {
     pub(super) garbage_bytes: AtomicU64,
     /// Whether it has lost its name or its index.
     is_damaged: AtomicBool,
+    /// Whether it was found to be shorter than it was written.
+    was_cut: AtomicBool,
 }
 
 pub(super) struct CopyIndex {
@@ -72,6 +75,18 @@ pub(super) struct Extent {
 #[derive(Clone, Default)]
 pub(crate) struct ValueFiles(pub(super) Arc<[Arc<ValueFile>]>);
 
+/// What a start finds in the directory.
+#[derive(Default)]
+pub(super) struct LoadedFiles {
+    pub(super) files: ValueFiles,
+    /// The highest generation of a copy.
+    pub(super) generation: u64,
+    /// The address after all that were ever used.
+    pub(super) end: u64,
+    /// Whether files with the same addresses are there. `files` may then be the wrong ones.
+    pub(super) has_overlaps: bool,
+}
+
 impl ValueFile {
     pub(super) fn appended(dir: &Path, start: u64, bytes: u64) -> Self {
         Self::new(dir.join(format!("{start:0ADDRESS_DIGITS$}")).into(), start, bytes, None)
@@ -82,7 +97,15 @@ impl ValueFile {
     }
 
     fn new(path: Arc<Path>, start: u64, bytes: u64, copy: Option<CopyIndex>) -> Self {
-        Self { path, start, bytes: bytes.into(), copy, garbage_bytes: 0.into(), is_damaged: false.into() }
+        Self {
+            path,
+            start,
+            bytes: bytes.into(),
+            copy,
+            garbage_bytes: 0.into(),
+            is_damaged: false.into(),
+            was_cut: false.into(),
+        }
     }
 
     pub(super) fn is_damaged(&self) -> bool {
@@ -96,6 +119,21 @@ impl ValueFile {
                 path = self.path.to_path_buf()
             );
         }
+    }
+
+    /// Whether another program has cut the file. Returns true once.
+    pub(super) fn take_cut(&self) -> bool {
+        let written = self.bytes();
+        fs::metadata(&self.path).is_ok_and(|found| found.len() < written) && !self.was_cut.swap(true, Ordering::Relaxed)
+    }
+
+    /// Whether it is a copy of whose index nothing could be used.
+    pub(super) fn is_unread_copy(&self) -> bool {
+        self.copy.as_ref().is_some_and(|copy| copy.extents.is_empty())
+    }
+
+    pub(super) fn load_again(&self) -> Option<Self> {
+        Self::load(self.path.parent()?, self.path.file_name()?.to_str()?).ok()?
     }
 
     /// Reads the index of a copy again.
@@ -119,7 +157,7 @@ impl ValueFile {
     }
 
     /// 0 for appended values.
-    fn generation(&self) -> u64 {
+    pub(super) fn generation(&self) -> u64 {
         self.copy.as_ref().map_or(0, |copy| copy.generation)
     }
 
@@ -138,7 +176,7 @@ impl ValueFile {
     }
 
     /// Cuts off the appended values from this address on. Deletes a file that has no others.
-    fn cut(self, end: u64) -> Result<Option<Self>, StorageError> {
+    pub(super) fn cut(self, end: u64) -> Result<Option<Self>, StorageError> {
         if self.copy.is_some() || self.addresses().end <= end {
             return Ok(Some(self));
         }
@@ -268,45 +306,50 @@ impl CopyIndex {
 }
 
 impl ValueFiles {
-    /// Loads a directory. Deletes the files that a copy has replaced, and the values that no table up to `seqno` points to.
-    /// Returns the highest generation and address too.
-    pub(super) fn load(dir: &Path, seqno: u64) -> Result<(Self, u64, u64), StorageError> {
-        let (mut found, synced) = (Vec::new(), synced::read(dir));
+    /// Loads a directory. Deletes the values that no table up to `seqno` points to. Of overlapping files it takes the newest copy.
+    pub(super) fn load(dir: &Path, seqno: u64) -> Result<LoadedFiles, StorageError> {
+        let synced = synced::read(dir);
         let current = synced.filter(|synced| synced.seqno.is_some_and(|synced| synced >= seqno));
-        let cut = |file: ValueFile| file.cut(current.map_or(u64::MAX, |synced| synced.end));
-        for entry in fs::read_dir(dir).map_err(io_error(dir))? {
-            match entry.map_err(io_error(dir))?.file_name().to_str().unwrap_or_default() {
-                name @ (TEMPORARY_NAME | RESTORED_NAME) => fs::remove_file(dir.join(name)).map_err(io_error(dir))?,
-                name => found.extend(ValueFile::load(dir, name)?.map_or(Ok(None), cut)?),
-            }
+        for path in [TEMPORARY_NAME, RESTORED_NAME].map(|name| dir.join(name)).iter().filter(|path| path.exists()) {
+            fs::remove_file(path).map_err(io_error(path))?;
+        }
+        let mut found = Vec::new();
+        for file in Self::list(dir)? {
+            found.extend(file.cut(current.map_or(u64::MAX, |synced| synced.end))?);
         }
         let generation = found.iter().map(ValueFile::generation).max().unwrap_or(0);
-        let damaged: Vec<_> = found.extract_if(.., |file| file.is_damaged()).collect();
-        // A copy comes before the files that it has replaced.
-        found.sort_by_key(|file| (file.start, std::cmp::Reverse(file.generation())));
-        let mut files: Vec<Arc<ValueFile>> = Vec::new();
-        for file in found {
-            match files.last().filter(|last| last.addresses().contains(&file.start)) {
-                Some(last) if last.generation() > file.generation() => {
-                    fs::remove_file(&file.path).map_err(io_error(&file.path))?;
-                    continue;
-                }
-                // A failed write has left bytes that have no addresses.
-                Some(last) if last.copy.is_none() => last.bytes.store(file.start - last.start, Ordering::Release),
-                Some(_) => {
-                    let (path, what) = (file.path.to_path_buf(), "its addresses are those of another value file");
-                    return Err(StorageError::CorruptFile { path, offset: 0, what });
-                }
-                None => {}
-            }
-            files.push(Arc::new(file));
+        let damaged = found.extract_if(.., |file| file.is_damaged()).collect();
+        let has_overlaps = found.iter().any(|file| overlap::is_contested(file, &found));
+        let intact_end = found.iter().map(|file| file.addresses().end).max();
+        let choice = overlap::choose(found.into_iter().map(|file| Candidate { file, held: Vec::new() }).collect());
+        let files = Self::assemble(choice.kept.into_iter().map(|kept| kept.file).collect(), damaged);
+        // The addresses of a lost file are not used again.
+        let ends = [files.0.last().map(|file| file.addresses().end), intact_end, synced.map(|synced| synced.end)];
+        Ok(LoadedFiles { files, generation, end: ends.into_iter().flatten().max().unwrap_or(0), has_overlaps })
+    }
+
+    /// All value files in a directory. Changes nothing.
+    pub(super) fn list(dir: &Path) -> Result<Vec<ValueFile>, StorageError> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+            let name = entry.map_err(io_error(dir))?.file_name();
+            found.extend(ValueFile::load(dir, name.to_str().unwrap_or_default())?);
         }
+        Ok(found)
+    }
+
+    /// Orders the files that [`overlap::choose`] has kept, and fits the copies with a damaged index between them.
+    pub(super) fn assemble(mut kept: Vec<ValueFile>, damaged: Vec<ValueFile>) -> Self {
+        kept.sort_by_key(|file| file.start);
+        for pair in kept.windows(2).filter(|pair| pair[0].copy.is_none()) {
+            // A failed write has left bytes that have no addresses.
+            pair[0].bytes.fetch_min(pair[1].start - pair[0].start, Ordering::Release);
+        }
+        let mut files: Vec<_> = kept.into_iter().map(Arc::new).collect();
         for file in damaged {
             files.push(Arc::new(file.with_plausible_extents(&files)));
         }
-        // The addresses of a lost file are not used again.
-        let end = files.iter().map(|file| file.addresses().end).chain(synced.map(|synced| synced.end)).max();
-        Ok((Self::new(files), generation, end.unwrap_or(0)))
+        Self::new(files)
     }
 
     fn new(mut files: Vec<Arc<ValueFile>>) -> Self {
@@ -324,6 +367,10 @@ impl ValueFiles {
         let kept: Vec<_> = kept.cloned().collect();
         assert_eq!(kept.len() + old.len(), self.0.len(), "a replaced value file is not in use");
         Self::new(kept.into_iter().chain(new).collect())
+    }
+
+    pub(in crate::storage) fn has_unread_copy(&self) -> bool {
+        self.0.iter().any(|file| file.is_unread_copy())
     }
 
     pub(in crate::storage) fn bytes(&self) -> u64 {

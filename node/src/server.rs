@@ -122,7 +122,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     handles.links.standing.clone().start(config, options, handles.links.peers.clone())?;
-    corruption::start_scrub(config, &member.node)?;
+    corruption::start_scrub(config, &member.node, handles.wal.clone())?;
     if options.auto_join {
         auto_join::start(config, options, &member.node)?;
     }
@@ -137,7 +137,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     }
     background::exit_if_store_lacks_space(Arc::clone(&member.node));
     api_server.stop();
-    member.node.store.get().rescue_deleted_files();
+    kuorum_maintenance::background::scrub::rescue_deleted_files(&member.node.store.get(), &handles.wal);
     member.stop()?;
     info!("stopped");
     kuorum_base::logging::flush();

@@ -12,18 +12,19 @@ use kuorum_base::{error, fatal};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_maintenance::background::scrub::{self, Findings, RepairFailure};
+use kuorum_wal::Reader;
 
 /// Starts the scrub thread, with the handler for its findings.
-pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
+pub(super) fn start_scrub(config: &Config, node: &Arc<Node>, wal: Reader) -> std::io::Result<()> {
     let (node, store) = (Arc::clone(node), node.store.clone());
     let mut exit = RebuildExit::new(config, &node.repair);
-    scrub::start(store, move |findings: &Findings| {
+    scrub::start(store, wal, move |findings: &Findings| {
         node.repair.publish(findings);
         if node.members.list().len() < 2 {
             return;
         }
-        if let Some(table) = &findings.table {
-            exit.attempt(table);
+        if let Some(reason) = &findings.rebuild_reason {
+            exit.attempt(reason);
         } else if let Some(value) = findings.values.first()
             && findings.repair_failure == Some(RepairFailure::NoCopy)
             && node.repair.has_peer_without_repair()

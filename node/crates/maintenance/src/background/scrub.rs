@@ -1,23 +1,28 @@
 //! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found early. It also
 //! repairs the damaged values that it or any read has met, with the copies of other members.
 //!
-//! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be repaired.
+//! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be repaired,
+//! but a read error may pass, so a table that has failed is read again. Each poll also looks for files that another program has
+//! deleted or cut.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
 use kuorum_base::clock::throttle;
 use kuorum_base::{error, info, metrics, warn};
-use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, Store};
-use kuorum_store::storage::DamagedValue;
+use kuorum_store::storage::{DamagedValue, StorageError};
+use kuorum_wal::{LogError, Reader};
 
 /// How often the thread looks for damage that reads have met. Its other intervals are counted in these polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the whole store is read. The first time is right after the start.
 const SCRUB_POLLS: u32 = 24 * 3_600;
-/// The least time between two scrubs while a table is known to be corrupt.
-const CORRUPT_SCRUB_POLLS: u32 = 60;
+/// How often a corrupt table is read again. A compaction may remove it, and an operator may put it back.
+const CORRUPT_CHECK_POLLS: u32 = 30;
+/// How often a table is read again after a read error, and how long that may last before the member needs a rebuild.
+const UNREADABLE_CHECK_POLLS: u32 = 2;
+const UNREADABLE_POLLS_MAX: u32 = 30;
 /// How often the peers are asked again for values that none of them gave.
 const REPAIR_POLLS: u32 = 5;
 /// The read rate. A store of 2 GiB takes half a minute, and leaves disk bandwidth for requests.
@@ -26,8 +31,10 @@ const BYTES_PER_SECOND: u64 = 64 << 20;
 /// The known corruption of the current store.
 #[derive(Default)]
 pub struct Findings {
-    /// The error of a corrupt table.
+    /// The error of a table or a WAL segment that is corrupt, missing or unreadable.
     pub table: Option<String>,
+    /// That error, if only a rebuild helps. A read error must have lasted, and has just occurred again.
+    pub rebuild_reason: Option<String>,
     pub values: Vec<DamagedValue>,
     /// Why the last repair has left values damaged.
     pub repair_failure: Option<RepairFailure>,
@@ -41,42 +48,80 @@ pub enum RepairFailure {
 }
 
 /// Starts the thread, which runs for as long as the process does. It calls `report` at each poll, which may end the process.
-pub fn start(store: CurrentStore, report: impl FnMut(&Findings) + Send + 'static) -> std::io::Result<()> {
-    std::thread::Builder::new().name("scrub".into()).spawn(move || run(&store, report)).map(|_| ())
+pub fn start(store: CurrentStore, wal: Reader, report: impl FnMut(&Findings) + Send + 'static) -> std::io::Result<()> {
+    std::thread::Builder::new().name("scrub".into()).spawn(move || run(&store, &wal, report)).map(|_| ())
 }
 
-fn run(current: &CurrentStore, mut report: impl FnMut(&Findings)) -> ! {
+/// Writes the files again that another program has deleted. A member that stops calls it last, since it needs their descriptors.
+pub fn rescue_deleted_files(store: &Store, wal: &Reader) {
+    store.rescue_deleted_files();
+    let table = store.rescue_deleted_tables().err().map(|error| error.to_string());
+    for error in table.into_iter().chain(wal.rescue_deleted_segments().err().map(|error| error.to_string())) {
+        error!("the data is corrupt", error = error);
+    }
+}
+
+fn run(current: &CurrentStore, wal: &Reader, mut report: impl FnMut(&Findings)) -> ! {
     throttle::lower_priority(throttle::NICENESS);
     // Exports the zeros.
     metrics::get().repairs();
     loop {
-        let mut scrubber = Scrubber::new(current.get());
-        // A Raft snapshot replaces the store, and its corruption with it.
-        while current.get() == scrubber.store {
-            scrubber.poll(&mut report);
+        let store = current.get();
+        let mut scrubber = Scrubber::new(store.clone(), wal.clone());
+        // A Raft snapshot replaces the store, and its corruption with it. Its files may be deleted during a poll.
+        while current.get() == store {
+            scrubber.poll(&mut |findings| {
+                if current.get() == store {
+                    report(findings);
+                }
+            });
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
+/// A table that has failed its last check.
+struct TableFault {
+    error: StorageError,
+    /// The polls since its first failure.
+    polls: u32,
+}
+
+impl TableFault {
+    fn is_check_due(&self) -> bool {
+        match self.error.is_unreadable() {
+            true => self.polls >= UNREADABLE_POLLS_MAX || self.polls.is_multiple_of(UNREADABLE_CHECK_POLLS),
+            false => self.polls.is_multiple_of(CORRUPT_CHECK_POLLS),
+        }
+    }
+
+    /// A read error that has lasted is checked at every poll, so no member exits for one that has passed.
+    fn needs_rebuild(&self) -> bool {
+        !self.error.is_unreadable() || self.polls >= UNREADABLE_POLLS_MAX
+    }
+}
+
 struct Scrubber {
     store: Store,
+    wal: Reader,
     findings: Findings,
+    table_fault: Option<TableFault>,
+    wal_fault: Option<LogError>,
     is_scrub_due: bool,
     polls_since_scrub: u32,
     polls_until_repair: u32,
-    /// The compacted revision at the last scrub.
-    compacted: Revision,
     /// The revisions and sub-revisions of the damaged values that the log has named.
     logged: HashSet<(i64, u32)>,
 }
 
 impl Scrubber {
-    fn new(store: Store) -> Self {
+    fn new(store: Store, wal: Reader) -> Self {
         Self {
-            compacted: store.compacted(),
             store,
+            wal,
             findings: Findings::default(),
+            table_fault: None,
+            wal_fault: None,
             is_scrub_due: true,
             polls_since_scrub: 0,
             polls_until_repair: 0,
@@ -85,45 +130,78 @@ impl Scrubber {
     }
 
     fn poll(&mut self, report: &mut impl FnMut(&Findings)) {
-        let is_corrupt = self.findings.table.is_some();
         self.polls_since_scrub += 1;
         self.is_scrub_due |= self.store.rescue_deleted_files();
-        // A compaction may have removed the corrupt table.
-        self.is_scrub_due |= self.store.take_corruption_flag()
-            || self.polls_since_scrub >= SCRUB_POLLS
-            || (is_corrupt && self.store.compacted() != self.compacted);
-        if self.is_scrub_due && (!is_corrupt || self.polls_since_scrub >= CORRUPT_SCRUB_POLLS) {
-            self.scrub();
+        self.is_scrub_due |= self.store.take_corruption_flag() || self.polls_since_scrub >= SCRUB_POLLS;
+        self.check_wal();
+        // A scrub would end at the faulty table, so it waits until that has passed.
+        match (self.store.rescue_deleted_tables(), self.table_fault.take()) {
+            (_, Some(fault)) => self.check_again(fault),
+            (Err(error), None) => self.note_table(error),
+            (Ok(()), None) if self.is_scrub_due => self.scrub(),
+            (Ok(()), None) => {}
         }
+        self.list_files();
         self.list_values();
         self.polls_until_repair = self.polls_until_repair.saturating_sub(1);
         if !self.findings.values.is_empty() && self.polls_until_repair == 0 {
             // A repair may wait for a defragmentation.
             report(&self.findings);
             self.repair();
+            // The check of a table is too old by now to end the process.
+            self.findings.rebuild_reason = None;
         }
         report(&self.findings);
     }
 
     fn scrub(&mut self) {
-        (self.is_scrub_due, self.polls_since_scrub, self.compacted) = (false, 0, self.store.compacted());
-        let mut throttle = |bytes: usize| {
-            std::thread::sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
-        };
-        match self.store.scrub(&mut throttle) {
-            Ok(()) => {
-                self.findings.table = None;
-                if self.store.damaged_values().is_empty() {
-                    self.findings.values.clear();
-                    info!("all tables of the store are intact");
-                }
+        (self.is_scrub_due, self.polls_since_scrub) = (false, 0);
+        match self.store.scrub(&mut pause) {
+            Ok(()) if self.store.damaged_values().is_empty() => {
+                self.findings.values.clear();
+                info!("all tables of the store are intact");
             }
-            Err(error) if error.is_corruption() => {
-                error!("the data is corrupt", error = error.to_string());
-                self.findings.table = Some(error.to_string());
-            }
+            Ok(()) => {}
+            Err(error) if error.is_corruption() => self.note_table(error),
             Err(error) => warn!("the store's tables can't all be read", error = error.to_string()),
         }
+    }
+
+    fn note_table(&mut self, error: StorageError) {
+        error!("the data is corrupt", error = error.to_string());
+        self.table_fault = Some(TableFault { error, polls: 0 });
+    }
+
+    fn check_again(&mut self, mut fault: TableFault) {
+        fault.polls = fault.polls.saturating_add(1);
+        match fault.is_check_due().then(|| self.store.scrub_again(&fault.error, &mut pause)) {
+            Some(Ok(())) => {
+                info!("a table that has failed is intact now, or no longer in use", error = fault.error.to_string());
+                self.is_scrub_due = true;
+                return;
+            }
+            Some(Err(error)) if error.is_corruption() => fault.error = error,
+            Some(Err(_)) | None => {}
+        }
+        self.table_fault = Some(fault);
+    }
+
+    fn check_wal(&mut self) {
+        let fault = self.wal.rescue_deleted_segments().err();
+        if let Some(error) = fault.as_ref().filter(|_| self.wal_fault.is_none()) {
+            error!("the WAL is damaged, and a start would refuse it; save a snapshot now", error = error.to_string());
+        }
+        self.wal_fault = fault;
+    }
+
+    fn list_files(&mut self) {
+        let (table, wal) = (self.table_fault.as_ref(), self.wal_fault.as_ref());
+        let first = |table: Option<&TableFault>, wal: Option<&LogError>| {
+            table.map(|fault| fault.error.to_string()).or_else(|| wal.map(LogError::to_string))
+        };
+        self.findings.table = first(table, wal);
+        self.findings.rebuild_reason =
+            first(table.filter(|fault| fault.needs_rebuild()), wal.filter(|error| error.is_damage()));
     }
 
     /// Updates the list of damaged values, and logs the new ones.
@@ -163,7 +241,28 @@ impl Scrubber {
     }
 }
 
+/// Keeps the scrub at its read rate.
+fn pause(read_bytes: usize) {
+    std::thread::sleep(Duration::from_micros(read_bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
+}
+
 /// The key of a damaged value, for people.
 pub fn key_text(value: &DamagedValue) -> String {
     value.key.escape_ascii().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_error_asks_for_a_rebuild_only_after_it_has_lasted_and_was_just_checked() {
+        let unreadable = || StorageError::Io { path: "table".into(), source: std::io::Error::from_raw_os_error(5) };
+        for polls in 0..100 {
+            let fault = TableFault { error: unreadable(), polls };
+            assert_eq!(fault.needs_rebuild(), polls >= 30);
+            assert!(fault.is_check_due() || !fault.needs_rebuild());
+        }
+        assert!(TableFault { error: StorageError::CorruptRecord { what: "" }, polls: 0 }.needs_rebuild());
+    }
 }

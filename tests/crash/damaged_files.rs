@@ -251,6 +251,30 @@ async fn an_archive_that_is_unpacked_over_a_used_directory_is_served_whole() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn an_archive_from_before_a_raft_snapshot_is_refused_and_keeps_its_files() {
+    let short_log = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
+    let (mut cluster, mut random) = (Cluster::started(&Subject::kuorum(), 3, &short_log).await, Random::new(4));
+    let (data, archive) = (cluster.members[2].data_dir().to_owned(), cluster.members[2].home().join("archive"));
+    cluster.members[2].stop();
+    files::copy(&data, &archive);
+    let leader = cluster.forget(2).await;
+    put(&cluster.client(leader), &mut Values::new(), 0..300, &mut random).await;
+    cluster.members[2].start_ready().await;
+    eventually!(data.join("member/current").exists(), "no Raft snapshot is installed");
+    put(&cluster.client(leader), &mut Values::new(), 0..5, &mut random).await;
+    cluster.aligned().await;
+    let member = &mut cluster.members[2];
+    member.stop();
+    files::copy(&archive.join("."), &data);
+    start_with_new_log(member);
+    assert!(member.exited_within(HANG_TIMEOUT).is_some() && member.log().contains("unpacked over a used directory"));
+    for dir in ["member/wal", "member/store"] {
+        assert!(files::contents(&data.join(dir)) == files::contents(&archive.join(dir)), "{dir} was changed");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_running_member_restores_deleted_segments_and_tables_and_reports_a_cut_one() {
     let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
     let mut values = fill(&member, &mut random).await;

@@ -23,7 +23,7 @@ use kuorum_state::cluster::{
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
-use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, Metadata, Recovered, SnapshotMark};
+use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogError, Metadata, Recovered, SnapshotMark};
 
 use crate::dir::current::{self, StoreInUse};
 use crate::dir::{self, Marker, MemberDir, fence, known_peers};
@@ -66,7 +66,7 @@ impl DataDir {
         let store_dir = dir.path().join(&store_name);
         let checkpoint = CheckpointReader::start(dir.path().join(snapshot_transfer::checkpoint_name(&store_name)))?;
         let has_store = dir.has_store(&store_name)?;
-        let (mut log, mut recovered) = open_wal(config, &dir, mark.as_ref())?;
+        let (mut log, mut recovered) = open_wal(config, &dir, None)?;
         if !has_store {
             begin_if_founder(config, &dir, &mut log, &mut recovered)?;
         }
@@ -74,6 +74,12 @@ impl DataDir {
         let Metadata { node_id, cluster_id, data_dir: id } = recovered.metadata;
         let identity = MemberIdentity { cluster_id: ClusterId(cluster_id), member_id: MemberId(node_id) };
         let (store, mut writer, mut applied) = open_store(config, limits, &store_dir, checkpoint)?;
+        if let Some(mark) = mark.filter(|mark| mark.index > recovered.snapshot.index) {
+            check_is_as_received(&dir, &store_name, &mark, applied)?;
+            // That releases the lock of the WAL directory.
+            drop(log);
+            (log, recovered) = open_wal(config, &dir, Some(&mark))?;
+        }
         let members = match store.sys_get(cluster::IDENTITY_KEY)? {
             Some(record) => {
                 let members = recovery::members(&store)?;
@@ -187,6 +193,21 @@ fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir
     Err(CorruptionError(found).into())
 }
 
+/// Checks that a store has applied nothing after a Raft snapshot that the WAL has not recorded. Only a crash during the install
+/// leaves that. Otherwise the WAL is of another time, and must not be changed to fit.
+fn check_is_as_received(dir: &MemberDir, store: &str, mark: &SnapshotMark, applied: LastApplied) -> Result<()> {
+    if applied.index == mark.index {
+        return Ok(());
+    }
+    let found = format!(
+        "{}: names {store}, which is at applied index {} and does not fit the WAL: one of them has lost data, or an archive was \
+         unpacked over a used directory. Unpack an archive into an empty one",
+        dir.marker_path(Marker::Current).display(),
+        applied.index
+    );
+    Err(CorruptionError(found).into())
+}
+
 fn check_identity(record: &[u8], of_wal: MemberIdentity, members: &Members, store_dir: &Path) -> Result<()> {
     let unreadable = |_| CorruptionError(format!("{}: the store's identity can't be read", store_dir.display()));
     let stored: MemberIdentity = serde_json::from_slice(record).map_err(unreadable)?;
@@ -245,9 +266,12 @@ pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Membe
 fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>) -> Result<(Log, Recovered)> {
     let wal_dir = member_dir.wal_dir();
     if !member_dir.has_wal()? {
+        let lost =
+            FileDisk::open_to_read(wal_dir).ok().and_then(|disk| Log::read(&disk).err()).filter(LogError::is_damage);
         let found = format!(
-            "{}: no WAL, but a store: acknowledged writes may be missing. Put the WAL back if you have it (see --wal-dir)",
-            wal_dir.display()
+            "{}: no WAL, but a store: acknowledged writes may be missing. {}",
+            wal_dir.display(),
+            lost.map_or("Put the WAL back if you have it (see --wal-dir)".to_owned(), |lost| lost.to_string())
         );
         return Err(CorruptionError(found).into());
     }

@@ -8,7 +8,9 @@
 //!   [`takeover`]. [`peers`] has its requests to other members.
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
+//! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
 
+pub mod advice;
 pub mod dir;
 mod discovery;
 pub mod disposal;

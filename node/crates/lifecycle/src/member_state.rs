@@ -12,6 +12,8 @@ use crate::history::History;
 
 /// The route on the peer URLs that answers with a [`MemberState`] as JSON. Later builds may add fields.
 pub const ROUTE: &str = "/kuorum/member-state";
+/// Client URLs answer [`ROUTE`] too, in HTTP/1.0. With TLS, the caller must offer this ALPN protocol.
+pub const PROTOCOL: &[u8] = b"kuorum-state";
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MemberState {
@@ -30,6 +32,27 @@ pub struct MemberState {
 impl MemberState {
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("numbers and texts are always JSON")
+    }
+
+    /// Whether this is the state of a listed member. One without data knows only its name.
+    pub fn is_of(&self, member: &Member) -> bool {
+        self.data.as_ref().is_some_and(|data| data.member == member.id) || self.name == member.name
+    }
+
+    /// The state for a caller who has not logged in. A finding about corrupt data may quote keys.
+    #[must_use]
+    pub fn without_findings(mut self) -> Self {
+        let hidden = || "the member's log has the details".to_owned();
+        if let (Phase::Corrupt, Some(obstacle)) = (self.phase, &mut self.obstacle) {
+            obstacle.reason = hidden();
+        }
+        for copy in &mut self.set_aside {
+            copy.reason = hidden();
+            if let Coverage::Unproved(why) = &mut copy.coverage {
+                *why = hidden();
+            }
+        }
+        self
     }
 }
 
@@ -116,5 +139,24 @@ impl SharedMemberState {
 
     pub fn update(&self, change: impl FnOnce(&mut MemberState)) {
         change(&mut self.0.lock());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_finding_reaches_a_caller_without_a_login() {
+        let finding = || "the value of key secret is corrupt".to_owned();
+        let coverage = Coverage::Unproved(finding());
+        let state = MemberState {
+            phase: Phase::Corrupt,
+            obstacle: Some(Obstacle { reason: finding(), remedy: "salvage it".into() }),
+            set_aside: vec![SetAsideCopy { path: "/copy".into(), reason: finding(), revision: Some(7), coverage }],
+            ..MemberState::default()
+        };
+        let told = state.without_findings().to_json();
+        assert!(!told.contains("secret") && told.contains("salvage it") && told.contains("/copy"), "{told}");
     }
 }

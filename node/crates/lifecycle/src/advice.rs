@@ -1,0 +1,247 @@
+//! Decides what an operator should do about a cluster without a quorum. `kuorum status` prints the advice.
+//!
+//! A member that did not answer is absent from the input. It may have acknowledged writes that all others lack, so the advice is
+//! always to get it back first.
+
+use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
+
+use crate::history::Relation;
+use crate::member_state::{DataSummary, MemberState, Phase};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Advice {
+    /// This member has a leader with a quorum. Change nothing.
+    HasQuorum(String),
+    /// These voters have their data or still open it, and are a quorum. They need only time, and a network.
+    Wait(Vec<String>),
+    /// These voters did not answer, or still open their data. Force the survivor only if they are lost for good.
+    BringBack { absent: Vec<String>, otherwise: Survivor },
+    /// Every voter has answered. Restart the survivor with `--force-new-cluster`.
+    Force(Survivor),
+    /// The members have data of several histories. Only the operator knows which is wanted. This is the best of each.
+    ChooseHistory(Vec<Survivor>),
+    /// No member that answered has data that opens. These have corrupt data.
+    Salvage(Vec<String>),
+    /// No member that answered has any data.
+    Restore,
+}
+
+/// The member with the most data of one history.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Survivor {
+    pub name: String,
+    pub member: MemberId,
+    pub last_term: u64,
+    pub last_index: u64,
+    pub revision: i64,
+    /// The members with corrupt data, which may have later writes.
+    pub corrupt: Vec<String>,
+}
+
+/// A member with data that opens.
+#[derive(Clone, Copy)]
+struct Holder<'a> {
+    state: &'a MemberState,
+    data: &'a DataSummary,
+}
+
+impl Holder<'_> {
+    fn is_undisputed(self) -> bool {
+        self.state.phase != Phase::Excluded && self.state.obstacle.is_none()
+    }
+}
+
+/// The order of `states` does not matter.
+pub fn advise(states: &[MemberState]) -> Advice {
+    let mut states = Vec::from_iter(states);
+    states.sort_by_key(|state| state.name.clone());
+    if let Some(running) = states.iter().find(|state| state.phase == Phase::Running) {
+        return Advice::HasQuorum(running.name.clone());
+    }
+    let in_phase = |phase| Vec::from_iter(states.iter().filter(|it| it.phase == phase).map(|it| it.name.clone()));
+    let (corrupt, holders) = (in_phase(Phase::Corrupt), holders(&states));
+    let survivor = |Holder { state, data }: Holder<'_>| Survivor {
+        name: state.name.clone(),
+        member: data.member,
+        last_term: data.last_term,
+        last_index: data.last_index,
+        revision: data.revision,
+        corrupt: corrupt.clone(),
+    };
+    let best = match best_of_each_history(&holders)[..] {
+        [best] => best,
+        [] if !in_phase(Phase::Starting).is_empty() => return Advice::Wait(in_phase(Phase::Starting)),
+        [] if corrupt.is_empty() => return Advice::Restore,
+        [] => return Advice::Salvage(corrupt),
+        ref several => return Advice::ChooseHistory(several.iter().copied().map(survivor).collect()),
+    };
+    let voters = Vec::from_iter(best.data.members.iter().filter(|member| !member.is_learner));
+    let (mut able, mut absent) = (Vec::new(), Vec::new());
+    for voter in &voters {
+        let state = states.iter().find(|state| state.is_of(voter));
+        let is_opening = state.is_some_and(|state| state.phase == Phase::Starting && state.data.is_none());
+        if is_opening || holders.iter().any(|it| it.data.member == voter.id && it.is_undisputed()) {
+            able.push(label(voter));
+        }
+        if is_opening || state.is_none() {
+            absent.push(label(voter));
+        }
+    }
+    able.sort();
+    absent.sort();
+    match absent.is_empty() {
+        _ if able.len() > voters.len() / 2 => Advice::Wait(able),
+        true => Advice::Force(survivor(best)),
+        false => Advice::BringBack { absent, otherwise: survivor(best) },
+    }
+}
+
+/// Whether two members have data that can never be merged: of two histories, or of a forced cluster and a majority that goes on.
+pub fn are_split(one: &MemberState, other: &MemberState) -> bool {
+    let (Some(own), Some(theirs)) = (&one.data, &other.data) else { return false };
+    let is_forced =
+        own.history.has_forced_out_more(&theirs.history) || theirs.history.has_forced_out_more(&own.history);
+    own.history.relation(&theirs.history) == Relation::Other
+        || (is_forced && one.phase == Phase::Running && other.phase == Phase::Running)
+}
+
+/// A member's name, or its id if it has never started.
+pub fn label(member: &Member) -> String {
+    if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
+}
+
+/// The members whose data counts, the best first.
+fn holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
+    let opens = states.iter().copied().filter(|state| !matches!(state.phase, Phase::NoData | Phase::Corrupt));
+    let all = Vec::from_iter(opens.filter_map(|state| Some(Holder { state, data: state.data.as_ref()? })));
+    let is_superseded = |own: &DataSummary, other: &DataSummary| {
+        // It has lost its data, and has begun again under its old id.
+        let is_blank = own.last_term <= BOOTSTRAP_TERM.get()
+            && own.history.directories.is_empty()
+            && other.history.directories.iter().any(|directory| directory.member == own.member);
+        own.history.relation(&other.history) != Relation::Other
+            && (is_blank || other.history.removed.contains(&own.member))
+    };
+    let mut holders = all.clone();
+    holders.retain(|own| !all.iter().any(|other| is_superseded(own.data, other.data)));
+    // Two members that were both forced have removed each other.
+    if holders.is_empty() {
+        holders = all;
+    }
+    holders.sort_by_key(|Holder { data, .. }| {
+        let is_voter = data.members.iter().any(|member| member.id == data.member && !member.is_learner);
+        std::cmp::Reverse((data.last_term, data.last_index, is_voter))
+    });
+    holders
+}
+
+fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
+    let mut best: Vec<Holder<'a>> = Vec::new();
+    for holder in holders {
+        let is_apart = |other: &Holder<'_>| {
+            let history = &other.data.history;
+            history.relation(&holder.data.history) == Relation::Other || history.removed.contains(&holder.data.member)
+        };
+        if best.iter().all(is_apart) {
+            best.push(*holder);
+        }
+    }
+    best
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_state::cluster::ClusterId;
+
+    use super::*;
+    use crate::history::{DirectoryId, History};
+
+    /// A member of the voters n1 to n`voters`, without a leader.
+    fn holder(id: u64, voters: u64, last_term: u64, last_index: u64) -> MemberState {
+        let member = |id| Member { name: format!("n{id}"), ..Member::unstarted(MemberId(id), Vec::new(), false) };
+        let directories = (1..=voters).map(|id| DirectoryId { member: MemberId(id), random: id }).collect();
+        let (history, members) = (History { directories, ..History::new(ClusterId(1)) }, (1..=voters).map(member));
+        let data = DataSummary {
+            member: MemberId(id),
+            history,
+            members: members.collect(),
+            last_term,
+            last_index,
+            revision: 1,
+        };
+        MemberState { data: Some(data), ..waiting(id, Phase::NoLeader) }
+    }
+
+    fn waiting(id: u64, phase: Phase) -> MemberState {
+        MemberState { name: format!("n{id}"), phase, ..MemberState::default() }
+    }
+
+    fn changed(mut state: MemberState, change: impl FnOnce(&mut History)) -> MemberState {
+        change(&mut state.data.as_mut().unwrap().history);
+        state
+    }
+
+    fn refounded(state: MemberState) -> MemberState {
+        changed(state, |history| history.directories.iter_mut().for_each(|it| it.random += 100))
+    }
+
+    fn check(states: &[MemberState]) -> String {
+        let advice = advise(states);
+        assert_eq!(advice, advise(&Vec::from_iter(states.iter().rev().cloned())));
+        match advice {
+            Advice::Force(it) => format!("force {}, salvage {:?}", it.name, it.corrupt),
+            Advice::BringBack { absent, otherwise } => format!("bring back {absent:?}, or force {}", otherwise.name),
+            Advice::ChooseHistory(all) => format!("choose {:?}", Vec::from_iter(all.iter().map(|it| &it.name))),
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_survivor_has_the_highest_term_and_then_the_highest_index() {
+        let lost = [3, 4, 5].map(|id| waiting(id, Phase::NoData));
+        let with = |one, other| check(&[&[one, other][..], &lost].concat());
+        assert_eq!(with(holder(1, 5, 2, 90), holder(2, 5, 3, 10)), "force n2, salvage []");
+        assert_eq!(with(holder(1, 5, 3, 11), holder(2, 5, 3, 10)), "force n1, salvage []");
+        let excluded = MemberState { phase: Phase::Excluded, ..holder(2, 3, 2, 9) };
+        assert_eq!(check(&[holder(1, 3, 2, 5), excluded, waiting(3, Phase::Corrupt)]), r#"force n2, salvage ["n3"]"#);
+    }
+
+    #[test]
+    fn nothing_is_forced_while_a_quorum_or_a_better_member_may_return() {
+        let first = || holder(1, 3, 2, 5);
+        assert_eq!(check(&[first(), waiting(2, Phase::NoData)]), r#"bring back ["n3"], or force n1"#);
+        assert_eq!(check(&[first(), holder(2, 3, 2, 4)]), r#"Wait(["n1", "n2"])"#);
+        assert_eq!(check(&[first(), waiting(3, Phase::Starting)]), r#"Wait(["n1", "n3"])"#);
+        assert_eq!(check(&[first(), waiting(2, Phase::Running)]), r#"HasQuorum("n2")"#);
+    }
+
+    #[test]
+    fn removed_and_blank_members_are_no_survivors() {
+        let forced = changed(holder(1, 2, 3, 5), |history| history.removed = vec![MemberId(3)]);
+        assert_eq!(check(&[forced, waiting(2, Phase::NoData), holder(3, 3, 9, 9)]), "force n1, salvage []");
+        let blank = changed(holder(2, 3, 1, 3), |history| history.directories.clear());
+        assert_eq!(check(&[holder(1, 3, 2, 9), blank, waiting(3, Phase::NoData)]), "force n1, salvage []");
+    }
+
+    #[test]
+    fn terms_of_two_histories_are_not_compared() {
+        assert_eq!(check(&[holder(1, 3, 2, 90), refounded(holder(2, 3, 7, 9))]), r#"choose ["n2", "n1"]"#);
+        let forced = |id, other| changed(holder(id, 3, 3, 5), |history| history.removed = vec![MemberId(other)]);
+        assert_eq!(check(&[forced(1, 2), forced(2, 1)]), r#"choose ["n1", "n2"]"#);
+    }
+
+    #[test]
+    fn without_a_survivor_corrupt_data_goes_before_backups() {
+        assert_eq!(check(&[waiting(1, Phase::NoData), waiting(2, Phase::Corrupt)]), r#"Salvage(["n2"])"#);
+        assert_eq!(check(&[waiting(1, Phase::NoData)]), "Restore");
+    }
+
+    #[test]
+    fn a_forced_cluster_is_split_only_from_a_majority_that_goes_on() {
+        let running = |state| MemberState { phase: Phase::Running, ..state };
+        let forced = running(changed(holder(1, 3, 3, 5), |history| history.forced_out = vec![MemberId(2)]));
+        let joined = changed(holder(3, 3, 3, 5), |history| history.removed = vec![MemberId(2)]);
+        assert!(are_split(&running(holder(2, 3, 2, 5)), &forced) && !are_split(&holder(2, 3, 2, 5), &forced));
+        assert!(are_split(&forced, &refounded(holder(3, 3, 2, 5))) && !are_split(&forced, &running(joined)));
+    }
+}

@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, Version};
+use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kuorum_base::{debug, warn};
 use kuorum_state::refusal::Refusal;
@@ -38,8 +38,9 @@ use super::inbound::InboundSocket;
 use super::listen::{ListenEndpoint, ListenerRole};
 use super::reply::{self, OpenReply, ReplyBody, ResponseFuture};
 use super::request_body::{CountedBody, IncomingBody};
-use super::{console, gateway, grpc, http2};
+use super::{console, gateway, grpc, http2, state_request};
 use crate::http::{self, ForeignOrigin};
+use crate::service::monitor::own_state;
 
 /// The buffer size of an HTTP/1.1 connection, which bounds the request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -101,6 +102,14 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
             // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
             drop(idle);
             api.node.peers.accept(socket, slot);
+        }
+        Some(Established::StateRequest(socket)) => {
+            let answer =
+                async { state_request::answer(socket, StatusCode::OK, own_state::confirmed(&api.node).await).await };
+            tokio::select! {
+                () = Box::pin(answer) => {}
+                () = &mut idle => {}
+            }
         }
         Some(Established::Http(socket, version)) => {
             let evicted = poll_fn(|cx| {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use hyper::Version;
 use kuorum_base::{debug, warn};
+use kuorum_lifecycle::member_state;
 use kuorum_net::tls::{ClientCertificate, TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
@@ -30,6 +31,7 @@ use tokio_rustls::server::TlsStream;
 use super::client::ClientState;
 use super::inbound::PREFACE;
 use super::listen::{ListenEndpoint, ListenerRole};
+use super::state_request;
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -38,7 +40,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of every TLS connection.
-const TLS_HANDSHAKE: u8 = 22;
+pub(super) const TLS_HANDSHAKE: u8 = 22;
 /// Log lines about rejected connections, per I/O worker and second.
 const LOG_LINES_MAX: u32 = 20;
 
@@ -51,6 +53,8 @@ pub(super) enum HttpSocket {
 pub(super) enum Established {
     Peer(transport::PeerSocket),
     Http(HttpSocket, Version),
+    /// On a client URL, a [`state_request`].
+    StateRequest(HttpSocket),
 }
 
 /// Establishes a connection. `None` if it was closed or rejected.
@@ -85,6 +89,9 @@ async fn establish_plain(socket: TcpStream, role: ListenerRole) -> Option<Establ
     if begins && role == ListenerRole::Peer {
         return Some(Established::Peer(blocking(socket)?.into()));
     }
+    if !begins && role.serves_clients() && state_request::is_next_in_plaintext(&socket).await {
+        return Some(Established::StateRequest(HttpSocket::Plain(socket)));
+    }
     Some(Established::Http(HttpSocket::Plain(socket), version(role, begins)))
 }
 
@@ -104,19 +111,40 @@ fn blocking(socket: TcpStream) -> Option<std::net::TcpStream> {
 }
 
 /// Peeks whether the connection begins with these bytes. Waits while only a prefix of them has arrived.
-async fn begins_with(socket: &TcpStream, prefix: &[u8]) -> io::Result<bool> {
-    let mut head = [0; PREFACE.len()];
-    let head = &mut head[..prefix.len()];
+pub(super) async fn begins_with(socket: &TcpStream, prefix: &[u8]) -> io::Result<bool> {
+    let decide = |head: &[u8]| (head.len() == prefix.len() || !prefix.starts_with(head)).then(|| head == prefix);
+    peek_until(socket, prefix.len(), decide).await
+}
+
+/// Peeks at the first bytes until they decide a question. False if no more can come before that.
+pub(super) async fn peek_until(
+    socket: &TcpStream,
+    bytes_max: usize,
+    decide: impl Fn(&[u8]) -> Option<bool>,
+) -> io::Result<bool> {
+    let mut head = vec![0; bytes_max];
     loop {
         let ready = socket.ready(Interest::READABLE).await?;
-        let count = socket.peek(head).await?;
-        if count == 0 || count == prefix.len() || !prefix.starts_with(&head[..count]) || ready.is_read_closed() {
-            return Ok(head[..count] == *prefix);
+        let count = socket.peek(&mut head).await?;
+        match decide(&head[..count]) {
+            Some(answer) => return Ok(answer),
+            None if count == 0 || count == bytes_max || ready.is_read_closed() => return Ok(false),
+            None => await_new_bytes(socket),
         }
-        // Peeked bytes keep the socket readable. Clear tokio's readiness, so that the loop waits for new bytes.
-        let nothing_new = socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
-        debug_assert!(nothing_new.is_err(), "the closure reads nothing");
     }
+}
+
+/// Waits until the client has closed the connection, and reads nothing.
+pub(super) async fn peek_until_closed(socket: &TcpStream) {
+    while socket.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+        await_new_bytes(socket);
+    }
+}
+
+/// Peeked bytes keep the socket readable. This clears tokio's readiness, so that the next wait is for new bytes.
+fn await_new_bytes(socket: &TcpStream) {
+    let nothing_new = socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+    debug_assert!(nothing_new.is_err(), "the closure reads nothing");
 }
 
 /// The details that are logged about a rejected client.
@@ -149,6 +177,9 @@ async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: 
             let (socket, tls) = stream.into_inner();
             Some(Established::Peer(transport::PeerSocket::accepted(blocking(socket)?, tls)))
         }
+        Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(member_state::PROTOCOL) => {
+            Some(Established::StateRequest(HttpSocket::Secure(Box::new(stream))))
+        }
         Ok(Ok(mut stream)) => {
             // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to tell PRI from POST.
             let is_announced = stream.get_ref().1.alpn_protocol() == Some(b"h2");
@@ -179,9 +210,10 @@ async fn handshake(
     details: &mut HandshakeDetails,
 ) -> io::Result<TlsStream<TcpStream>> {
     let protocols: &[&[u8]] = match role {
-        ListenerRole::Client => &[b"h2", b"http/1.1"],
-        ListenerRole::Grpc => &[b"h2"],
-        ListenerRole::ClientHttp | ListenerRole::Metrics => &[b"http/1.1"],
+        ListenerRole::Client => &[member_state::PROTOCOL, b"h2", b"http/1.1"],
+        ListenerRole::Grpc => &[member_state::PROTOCOL, b"h2"],
+        ListenerRole::ClientHttp => &[member_state::PROTOCOL, b"http/1.1"],
+        ListenerRole::Metrics => &[b"http/1.1"],
         ListenerRole::Peer => &[transport::PROTOCOL, b"http/1.1"],
     };
     let hello = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;

@@ -28,6 +28,7 @@ use super::connection_slots::ConnectionSlots;
 use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
 use super::listener::Listener;
+use super::lobby::Lobby;
 use super::partial::PartialRequests;
 use super::{connection, gateway};
 use crate::audit::AuditLog;
@@ -69,10 +70,12 @@ pub struct ApiServer {
 /// When the OS cannot provide a thread or a runtime.
 pub fn serve(
     node: Arc<Node>,
-    bound: BoundListeners,
+    mut bound: BoundListeners,
     mailboxes: Mailboxes,
     options: &RpcOptions,
 ) -> io::Result<(ApiServer, ClientOpener)> {
+    let lobby = bound.lobby.take().map_or_else(|| Lobby::open(&bound, &node.member_state), Ok)?;
+    lobby.follow(&node);
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
     let (leaderless_sender, leaderless) = watch::channel(false);
@@ -105,13 +108,14 @@ pub fn serve(
     let addresses = for_clients.map(|(listener, endpoint)| Ok((listener.address()?, !endpoint.allows_plain)));
     let addresses = addresses.collect::<io::Result<_>>()?;
     let opener = ClientOpener { open, worker: queues[0].clone(), addresses, console_urls };
-    let acceptor =
-        std::thread::Builder::new().name("accept".into()).spawn(move || accept_all(bound, queues, stop, opened))?;
+    let acceptor = std::thread::Builder::new()
+        .name("accept".into())
+        .spawn(move || accept_all(bound, lobby, &queues, stop, opened))?;
     Ok((ApiServer { stopping, acceptor, workers: threads, audit }, opener))
 }
 
 fn console_urls(bound: &BoundListeners) -> io::Result<Vec<String>> {
-    let url = |(listener, endpoint): &(Listener, ListenEndpoint)| {
+    let url = |(listener, endpoint): &(Arc<Listener>, ListenEndpoint)| {
         Ok(format!("{}://{}/console/", if endpoint.allows_plain { "http" } else { "https" }, listener.address()?))
     };
     let has_pages = |role| matches!(role, ListenerRole::Client | ListenerRole::ClientHttp);
@@ -173,52 +177,64 @@ impl ApiServer {
 }
 
 fn accept_all(
-    bound: BoundListeners,
-    queues: Vec<SocketQueue>,
+    BoundListeners { runtime, listeners, .. }: BoundListeners,
+    mut lobby: Lobby,
+    queues: &[SocketQueue],
     stop: watch::Receiver<bool>,
     opened: watch::Receiver<bool>,
 ) {
-    let BoundListeners { runtime, listeners } = bound;
     let limits = files::FileLimits::of_this_process();
-    let [clients, peers, monitors] = [limits.clients, limits.peers, limits.metrics].map(ConnectionSlots::new);
-    runtime.block_on(async move {
+    let [peers, monitors] = [limits.peers, limits.metrics].map(ConnectionSlots::new);
+    let (for_clients, others): (Vec<_>, Vec<_>) = listeners.into_iter().partition(|(_, it)| it.role.serves_clients());
+    let serve = async move {
         let mut accepting = JoinSet::new();
-        for (listener, endpoint) in listeners {
-            let role = endpoint.role;
-            let slots = match role {
-                ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp => &clients,
-                ListenerRole::Peer => &peers,
-                ListenerRole::Metrics => &monitors,
-            };
-            let accepts = accept(listener, endpoint, queues.clone(), slots.clone());
-            let opened = opened.clone();
-            accepting.spawn(async move {
-                // Clients wait in the listen backlog until this member knows the cluster.
-                if !matches!(role, ListenerRole::Peer | ListenerRole::Metrics) {
-                    becomes_true(opened).await;
-                }
-                accepts.await;
-            });
+        for (listener, endpoint) in others {
+            let slots = if endpoint.role == ListenerRole::Peer { &peers } else { &monitors };
+            accepting.spawn(accept(listener, endpoint, queues.to_vec(), slots.clone()));
         }
-        // Dropping the set then closes the listeners.
-        becomes_true(stop).await;
+        becomes_true(opened).await;
+        let held = lobby.close();
+        for (listener, endpoint) in for_clients {
+            accepting.spawn(accept(listener, endpoint, queues.to_vec(), lobby.slots.clone()));
+        }
+        for (accepted, queue) in held.into_iter().zip(queues.iter().cycle()) {
+            // Fails only if the worker has stopped.
+            queue.send(accepted).await.ok();
+        }
+        while accepting.join_next().await.is_some() {}
+    };
+    // Dropping the set then closes the listeners.
+    runtime.block_on(async {
+        tokio::select! {
+            () = serve => {}
+            () = becomes_true(stop) => {}
+        }
     });
 }
 
-async fn accept(listener: Listener, endpoint: ListenEndpoint, queues: Vec<SocketQueue>, slots: ConnectionSlots) {
+async fn accept(listener: Arc<Listener>, endpoint: ListenEndpoint, queues: Vec<SocketQueue>, slots: ConnectionSlots) {
     for queue in queues.iter().cycle() {
-        let (socket, address) = loop {
-            match listener.accept().await {
-                Ok(accepted) => break accepted,
-                Err(error) => {
-                    warn!("a connection could not be accepted", error = error.to_string());
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        };
-        let slot = slots.take().await;
-        if queue.send(AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot }).await.is_err() {
+        if queue.send(next_socket(&listener, &endpoint, &slots).await).await.is_err() {
             return;
+        }
+    }
+}
+
+/// Accepts a connection, and takes a slot for it.
+pub(super) async fn next_socket(
+    listener: &Listener,
+    endpoint: &ListenEndpoint,
+    slots: &ConnectionSlots,
+) -> AcceptedSocket {
+    loop {
+        match listener.accept().await {
+            Ok((socket, address)) => {
+                return AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot: slots.take().await };
+            }
+            Err(error) => {
+                warn!("a connection could not be accepted", error = error.to_string());
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_config::{ListenConfig, Scheme, Url};
@@ -13,6 +14,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
 
 use super::listener::Listener;
+use super::lobby::Lobby;
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
@@ -36,6 +38,12 @@ pub(crate) enum ListenerRole {
     Peer,
 }
 
+impl ListenerRole {
+    pub(super) fn serves_clients(self) -> bool {
+        matches!(self, Self::Client | Self::Grpc | Self::ClientHttp)
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct ListenEndpoint {
     pub(super) role: ListenerRole,
@@ -44,11 +52,12 @@ pub(super) struct ListenEndpoint {
     pub(super) credentials: Option<TlsCredentials>,
 }
 
-/// Listeners that are bound but do not accept yet.
+/// Listeners that are bound but do not serve yet.
 pub struct BoundListeners {
+    pub(super) lobby: Option<Lobby>,
     /// The runtime that the listeners are registered with; it accepts for all of them.
-    pub(super) runtime: Runtime,
-    pub(super) listeners: Vec<(Listener, ListenEndpoint)>,
+    pub(super) runtime: Arc<Runtime>,
+    pub(super) listeners: Vec<(Arc<Listener>, ListenEndpoint)>,
 }
 
 /// A failure to bind. It uses Go's wording, which operators search for.
@@ -94,7 +103,7 @@ pub fn bind(listen: &ListenConfig, tls: &MemberTls) -> Result<BoundListeners, Bi
         of(&listen.metrics, ListenerRole::Metrics),
     ];
     let entered = runtime.enter();
-    let mut listeners: Vec<(Listener, ListenEndpoint)> = Vec::new();
+    let mut listeners: Vec<(Arc<Listener>, ListenEndpoint)> = Vec::new();
     let mut urls: Vec<Url> = Vec::new();
     let wanted: Vec<_> = wanted.into_iter().flatten().collect();
     let is_ipv6 = |url: &Url| matches!(url.socket_address(), Some(SocketAddr::V6(_)));
@@ -115,13 +124,13 @@ pub fn bind(listen: &ListenConfig, tls: &MemberTls) -> Result<BoundListeners, Bi
             }
             None => {
                 let endpoint = ListenEndpoint { role, allows_plain: !is_secure, credentials };
-                listeners.push((bind_when_free(&url, is_ipv4_only)?, endpoint));
+                listeners.push((Arc::new(bind_when_free(&url, is_ipv4_only)?), endpoint));
                 urls.push(url);
             }
         }
     }
     drop(entered);
-    Ok(BoundListeners { runtime, listeners })
+    Ok(BoundListeners { lobby: None, runtime: Arc::new(runtime), listeners })
 }
 
 /// Retries while the port's previous owner exits.

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_base::budget::Budget;
-use kuorum_lifecycle::member_state::{self, MemberState, SharedMemberState};
+use kuorum_lifecycle::member_state::{self, SharedMemberState};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::client::ClientState;
 use super::establish::{Established, establish};
 use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
+use super::state_request;
 
 /// The open connections of one listener, and how long each may last.
 const CONNECTIONS_MAX: usize = 64;
@@ -79,18 +79,12 @@ async fn answer(
     };
     let respond = service_fn(|request: Request<Incoming>| {
         let response = match request.uri().path() {
-            member_state::ROUTE => state_response(&state.get()),
+            member_state::ROUTE => state_request::response(&state.get()),
             _ => unavailable_response(body()),
         };
         std::future::ready(Ok::<_, Infallible>(response))
     });
     http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), respond).await.ok()
-}
-
-fn state_response(state: &MemberState) -> Response<String> {
-    let mut response = Response::new(state.to_json());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
 }
 
 fn unavailable_response(body: String) -> Response<String> {

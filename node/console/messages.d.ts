@@ -27,7 +27,7 @@ export interface Identity {
   auth_enabled?: boolean; user?: string; is_root?: boolean; member?: string; readable?: { key: Base64; range_end: Base64 }[];
   writable?: { key?: Base64; range_end: Base64 }[]; knows_writable?: boolean; is_stalled?: boolean; health?: string; problem?: Problem;
 }
-export interface Problem { severity: string; code: string; member?: string; text: string; advice: string }
+export interface Problem { severity: string; code: string; member?: string; text: string; advice: string; steps?: string[] }
 export interface LoadPoint {
   age_ms?: Int64; calls?: Int64; span_ms?: Int64; write_p99_us?: number; fsync_p99_us?: number; db_bytes?: Int64; errors?: Int64;
 }
@@ -39,6 +39,7 @@ export interface Report {
 export interface Member {
   id: Int64; name: string; is_learner?: boolean; is_leader?: boolean; is_reachable?: boolean; client_urls?: string[];
   version?: string; commit?: string; lag?: Int64; report?: Report; peer_urls?: string[]; seen_ms?: Int64; last_load?: LoadPoint[];
+  state_json?: string;
 }
 export interface Status {
   health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;

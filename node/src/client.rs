@@ -6,6 +6,7 @@ pub(crate) mod code_cache;
 pub(crate) mod connection;
 pub(crate) mod login;
 pub(crate) mod output;
+pub(crate) mod probe;
 pub(crate) mod race;
 pub(crate) mod scratch_dir;
 pub(crate) mod tls;

@@ -20,7 +20,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
 use self::site::Site;
-use crate::{Watching, corruption, repair};
+use crate::{Watching, corruption, repair, waiting};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,backups";
@@ -35,6 +35,11 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("watcher", watcher().boxed_local()),
         ("backups", backups().boxed_local()),
         ("lost-member", lost_member().boxed_local()),
+        ("waiting", waiting_member().boxed_local()),
+        ("two-voters", two_voters().boxed_local()),
+        ("stranger", stranger().boxed_local()),
+        ("revisions", revisions().boxed_local()),
+        ("set-aside", set_aside().boxed_local()),
         ("election", election().boxed_local()),
         ("lag", lag().boxed_local()),
         ("slow-disk", slow_disk().boxed_local()),
@@ -114,6 +119,76 @@ async fn lost_member() {
     says(&site.recovers().await["events"], "was removed");
 }
 
+async fn waiting_member() {
+    let mut site = Site::started(3, &["--auto-join"]).await;
+    waiting::mislead(&mut site.cluster.members[2]);
+    assert_eq!(site.sees(&["member-waiting"]).await["member"], "n3");
+    site.cluster.members[2].kill();
+    site.cluster.members[2].flags.pop();
+    site.cluster.members[2].start();
+    site.recovers().await;
+}
+
+async fn two_voters() {
+    let mut site = Site::started(2, &[]).await;
+    says(&site.sees(&["two-voters"]).await, "--auto-join");
+    let third = site.cluster.joining(&Subject::kuorum(), &["--auto-join"]);
+    site.cluster.members[third].start();
+    site.recovers().await;
+}
+
+/// Another cluster runs at the URLs of a member.
+async fn stranger() {
+    let mut site = Site::started(3, &[]).await;
+    let member = &mut site.cluster.members[2];
+    member.kill();
+    let (usual, dir) = (member.flags.clone(), member.home().join("stranger"));
+    member.flags.push("--name=stranger".to_owned());
+    member
+        .flags
+        .extend([format!("--initial-cluster=stranger={}", member.peer_url()), format!("--data-dir={}", dir.display())]);
+    member.start();
+    says(&site.sees(&["split-brain", "member-unreachable"]).await, "both sides take writes");
+    let member = &mut site.cluster.members[2];
+    member.kill();
+    member.flags = usual;
+    member.start();
+    site.recovers().await;
+}
+
+async fn revisions() {
+    let mut site = Site::of(waiting::with_one_revision_bumped().await).start().await;
+    let problem = site.sees(&["diverged"]).await;
+    site.follows(&problem);
+    let odd = &mut site.cluster.members[2];
+    odd.kill();
+    fs::rename(odd.data_dir(), odd.home().join("kept")).unwrap();
+    odd.flags.push("--auto-join".to_owned());
+    odd.start();
+    site.recovers().await;
+}
+
+/// The operator forces a member that lacks a write.
+async fn set_aside() {
+    let mut site = Site::started(3, &["--auto-join"]).await;
+    site.cluster.members[0].kill();
+    site.cluster.client(1).put_for_sure(put_of("only there", 8, 0)).await;
+    site.cluster.kill();
+    site.cluster.members[0].flags.push("--force-new-cluster".to_owned());
+    site.cluster.members[0].start_ready().await;
+    for member in &mut site.cluster.members[1..] {
+        corruption::rebuild(member);
+        member.start_ready().await;
+    }
+    let problem = site.sees(&["set-aside"]).await;
+    site.follows(&problem);
+    for member in site.status()["members"].as_array().unwrap() {
+        let copies = member["set_aside"].as_array().unwrap().iter();
+        copies.for_each(|copy| fs::remove_dir_all(copy["path"].as_str().unwrap()).unwrap());
+    }
+    site.recovers().await;
+}
+
 /// A long election timeout leaves the time to look.
 async fn election() {
     let flags = ["--election-timeout=25000", "--heartbeat-interval=1000", "--initial-election-tick-advance=false"];
@@ -123,7 +198,8 @@ async fn election() {
     site.sees(&["no-quorum", "member-unreachable"]).await;
     site.cluster.members[leader].start();
     site.sees(&["no-leader"]).await;
-    site.recovers().await;
+    site.sees(&["two-voters"]).await;
+    assert!(commits(&site, 0).await);
 }
 
 async fn hung_disks() {

@@ -10,6 +10,7 @@
 //! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
 //! `only_copy` has a wrong majority and forced members.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
+//! `waiting` has the status of members that wait, or whose histories differ.
 //! `drills` provokes each problem of `status`, and follows its remedy.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -37,6 +38,7 @@ mod takeover;
 mod unknown_peers;
 mod upgrade;
 mod users;
+mod waiting;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;

@@ -58,7 +58,8 @@ function Health({ status, isStale }) {
   const problems = status.problems ?? [];
   const notices = [...new Set(problems.map((problem) => problem.advice))].map((advice) => {
     const same = problems.filter((problem) => problem.advice === advice);
-    return html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}<//>`;
+    return html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${same.map((problem) => [headline(problem), ' '])}>${sentence(advice)}
+      ${same[0].steps && html`<ol>${same[0].steps.map((step) => html`<li>${sentence(step)}</li>`)}</ol>`}<//>`;
   });
   return html`<div class="heading">
       <h1><i class="dot ${health}" />${title ?? `${problems[0]?.code === 'no-quorum' ? 'This member' : 'The cluster'} is failing requests`}</h1>
@@ -122,6 +123,7 @@ function Members({ status }) {
   const row = (/** @type {import('../messages.js').Member} */ member) => {
     const { report } = member;
     const role = member.is_leader ? 'leader' : member.is_learner ? 'learner' : 'follower';
+    const silence = member.state_json && JSON.parse(member.state_json).phase !== 'running' ? 'waiting' : 'unreachable';
     const ends = report?.certificates?.map((certificate) => number(certificate.not_after_s) * 1000) ?? [];
     const seen = member.seen_ms ? `last seen ${duration(number(status.now_ms) - number(member.seen_ms))} ago` : 'not seen since this member started';
     const figures = report && [
@@ -134,7 +136,7 @@ function Members({ status }) {
     return [
       html`<b>${visible(member.name)}</b> <small class="muted optional">${hexId(member.id)}</small>
         ${!report && html`<small class="muted block">${visible(member.peer_urls?.join(', '))}, ${seen}</small>`}`,
-      html`<${Badge} tone=${!member.is_reachable ? 'critical' : member.is_leader ? 'accent' : ''}>${member.is_reachable ? role : 'unreachable'}<//>
+      html`<${Badge} tone=${!member.is_reachable ? 'critical' : member.is_leader ? 'accent' : ''}>${member.is_reachable ? role : silence}<//>
         ${report?.is_defragmenting && html` <${Badge}>defragmenting<//>`}`,
       member.version ? visible(`${member.version} (${member.commit?.slice(0, 7)})`) : '–',
       ...(figures ?? Array(5).fill('–')),

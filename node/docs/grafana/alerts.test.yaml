@@ -256,7 +256,19 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: {code: no-quorum, cluster: a}
-            exp_annotations: {summary: "No member reaches a quorum: start the members that are down, or restore the network"}
+            exp_annotations: {summary: "No member reaches a quorum: kuorum status tells what to do"}
+  - name: data that was set aside, unless it is still being compared
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_problem{code="set-aside", cluster="a", instance="m0"}', values: 0x9}
+      - {series: 'kuorum_problem{code="set-aside", cluster="a", instance="m1"}', values: 1 2x8}
+      - {series: 'kuorum_problem{code="set-aside", cluster="b", instance="m0"}', values: 1x9}
+    alert_rule_test:
+      - alertname: KuorumDataSetAside
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {code: set-aside, cluster: a}
+            exp_annotations: {summary: "A member has set aside data that the cluster may lack: kuorum status names it"}
   - name: a disk that fills
     interval: 1m
     input_series:

@@ -89,7 +89,7 @@ groups:
         expr: min without (instance, pod) (kuorum_problem{code="no-quorum"}) > 1
         for: 1m
         annotations:
-          summary: "No member reaches a quorum: start the members that are down, or restore the network"
+          summary: "No member reaches a quorum: kuorum status tells what to do"
       - alert: KuorumStalled
         expr: max without (instance, pod) (kuorum_problem{code="stalled"}) > 1
         for: 30s
@@ -103,6 +103,18 @@ groups:
         expr: max without (instance, pod) (kuorum_problem{code="alarm-corrupt"}) > 1
         annotations:
           summary: "The alarm CORRUPT refuses writes, since the members' data differ: see kuorum status"
+      - alert: KuorumSplitBrain
+        expr: max without (instance, pod) (kuorum_problem{code="split-brain"}) > 1
+        annotations:
+          summary: "Members have different histories: keep the data of all, and see kuorum status"
+      - alert: KuorumDiverged
+        expr: max without (instance, pod) (kuorum_problem{code="diverged"}) > 1
+        annotations:
+          summary: "The members' revisions differ: keep the data of all, and see kuorum status"
+      - alert: KuorumDataSetAside
+        expr: max without (instance, pod) (kuorum_problem{code="set-aside"}) > 1
+        annotations:
+          summary: "A member has set aside data that the cluster may lack: kuorum status names it"
       - alert: KuorumAlarm
         expr: max without (instance, pod) (kuorum_problem{code="alarm"}) > 1
         annotations:
@@ -121,6 +133,16 @@ groups:
         for: 3m
         annotations:
           summary: "A member does not answer its peers: kuorum status names it"
+      - alert: KuorumMemberWaits
+        expr: max without (instance, pod) (kuorum_problem{code="member-waiting"}) > 1
+        for: 3m
+        annotations:
+          summary: "A member runs, but waits: kuorum status tells why"
+      - alert: KuorumTwoVoters
+        expr: max without (instance, pod) (kuorum_problem{code="two-voters"}) > 1
+        for: 15m
+        annotations:
+          summary: "The cluster has two voters, and stops if either fails"
       - alert: KuorumMemberStalled
         expr: max without (instance, pod) (kuorum_problem{code="member-stalled"}) > 1
         for: 2m

@@ -4,13 +4,16 @@ mod survey;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use kuorum_api::service::monitor::state_of;
 use kuorum_base::clock::date;
+use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
     PolicyStatus, Problem, Severity,
 };
 use serde_json::{Value, json};
 
+use self::survey::Survey;
 use super::access::ClusterFlags;
 use crate::client::output::{self, OutputFormat};
 use crate::client::units::{size_text, time_text};
@@ -40,7 +43,7 @@ enum FailOn {
 
 /// Returns whether the cluster is healthy.
 pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<bool> {
-    let (mut status, unknown) = crate::client::block_on(survey::survey(&cluster.resolve()?))?;
+    let Survey { mut status, unknown } = crate::client::block_on(survey::survey(&cluster.resolve()?))?;
     if events.is_none() && output == OutputFormat::Table {
         // Scripts search the table for a problem's name, and must not find one that has ended.
         status.events.retain(|event| event.kind != "problem");
@@ -69,6 +72,17 @@ fn severity_text(severity: Severity) -> &'static str {
     }
 }
 
+fn phase_text(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Starting => "starting",
+        Phase::NoData => "no data",
+        Phase::Corrupt => "corrupt",
+        Phase::Excluded => "excluded",
+        Phase::NoLeader => "no leader",
+        Phase::Running => "running",
+    }
+}
+
 fn role(member: &MemberStatus) -> &'static str {
     match member {
         MemberStatus { is_reachable: false, .. } => "unreachable",
@@ -82,12 +96,19 @@ fn show(status: &ClusterStatusResponse) {
     if status.members.is_empty() {
         return output::line("the members and their state are unknown");
     }
+    if status.member_id == 0 {
+        output::line("no member serves the status, so this is what each says of itself: critical");
+        return show_states(status);
+    }
     let serving = status.members.iter().find(|member| member.id == status.member_id).map_or("", |member| &member.name);
     let health = if status.health() == Severity::Ok { "healthy" } else { severity_text(status.health()) };
     output::line(&format!("cluster {:x}, as {serving} sees it: {health}", status.cluster_id));
     output::line("");
     let headings = ["MEMBER", "ROLE", "BUILD", "LAG", "SIZE", "QUOTA", "DISK FREE", "FSYNC P99", "UP"];
     output::headed_table(&headings, status.members.iter().map(row));
+    if status.problems.iter().any(|it| ["no-quorum", "split-brain", "member-waiting"].contains(&it.code.as_str())) {
+        show_states(status);
+    }
     output::line("");
     let list = |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
     let policy =
@@ -125,6 +146,21 @@ fn show(status: &ClusterStatusResponse) {
     }
 }
 
+/// The term is that of the last entry in the member's Raft log.
+fn show_states(status: &ClusterStatusResponse) {
+    let row = |member: &MemberStatus| {
+        let state = state_of(member);
+        let untold = if member.is_reachable { "not told" } else { "no answer" };
+        let phase = state.as_ref().map_or(untold, |state| phase_text(state.phase));
+        let figures = state.and_then(|state| state.data).map_or(["-"; 3].map(str::to_owned), |data| {
+            [data.last_term.to_string(), data.last_index.to_string(), data.revision.to_string()]
+        });
+        [member.name.clone(), phase.to_owned()].into_iter().chain(figures).collect()
+    };
+    output::line("");
+    output::headed_table(&["MEMBER", "STATE", "TERM", "LAST INDEX", "REVISION"], status.members.iter().map(row));
+}
+
 fn show_problems(problems: &[Problem], unknown: &[String]) {
     // A remedy that several members share is to be run once.
     for same in problems.chunk_by(|one, next| one.advice == next.advice) {
@@ -135,6 +171,7 @@ fn show_problems(problems: &[Problem], unknown: &[String]) {
             output::line(&format!("{}: {subject}{}", severity_text(problem.severity()), problem.text));
         }
         output::line(&format!("  to do: {}", same[0].advice));
+        (1..).zip(&same[0].steps).for_each(|(number, step): (u32, _)| output::line(&format!("    {number}. {step}")));
     }
     if !unknown.is_empty() {
         output::line("");
@@ -162,7 +199,11 @@ fn row(member: &MemberStatus) -> Vec<String> {
         ]
     });
     let figures = figures.unwrap_or_else(|| ["-"; 6].map(str::to_owned));
-    [member.name.clone(), role(member).to_owned(), build].into_iter().chain(figures).collect()
+    let is_waiting = member.report.is_none() && state_of(member).is_some_and(|state| state.phase != Phase::Running);
+    [member.name.clone(), if is_waiting { "waiting" } else { role(member) }.to_owned(), build]
+        .into_iter()
+        .chain(figures)
+        .collect()
 }
 
 fn end_text(certificate: &CertificateStatus) -> String {
@@ -172,7 +213,7 @@ fn end_text(certificate: &CertificateStatus) -> String {
 fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
     let problem = |it: &Problem| {
         let (severity, member) = (severity_text(it.severity()), Some(&it.member).filter(|name| !name.is_empty()));
-        json!({ "severity": severity, "code": it.code, "member": member, "text": it.text, "advice": it.advice })
+        json!({ "severity": severity, "code": it.code, "member": member, "text": it.text, "advice": it.advice, "steps": it.steps })
     };
     let alarm = |it: &ClusterAlarm| json!({ "alarm": it.alarm, "member_id": format!("{:x}", it.member_id) });
     let policy = |it: &PolicyStatus| json!({ "name": it.name, "revision": it.revision, "mode": output::mode_text(it.mode()), "kinds": it.kinds });
@@ -196,6 +237,9 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
 /// A member. Figures that it did not report are null.
 fn member_json(member: &MemberStatus) -> Value {
     let report = member.report.as_ref();
+    let state = state_of(member);
+    let data = state.as_ref().and_then(|state| state.data.as_ref());
+    let copy = |it: &SetAsideCopy| json!({ "path": it.path, "revision": it.revision });
     let number = |of: fn(&MemberReport) -> u64| report.map(of);
     let build = Some(member).filter(|member| !member.version.is_empty());
     let certificate = |it: &CertificateStatus| json!({ "role": it.role, "file": it.file, "subject": it.subject, "not_after": end_text(it) });
@@ -214,6 +258,10 @@ fn member_json(member: &MemberStatus) -> Value {
         "lag": report.map(|_| member.lag),
         "revision": report.map(|report| report.revision),
         "term": number(|report| report.term),
+        "state": state.as_ref().map(|state| state.phase),
+        "last_term": data.map(|data| data.last_term),
+        "last_index": data.map(|data| data.last_index),
+        "set_aside": state.as_ref().map(|state| Value::from_iter(state.set_aside.iter().map(copy))),
         "keys": number(|report| report.keys),
         "db_bytes": number(|report| report.db_bytes),
         "in_use_bytes": number(|report| report.in_use_bytes),

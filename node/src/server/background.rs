@@ -87,7 +87,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         tokio::join!(
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), Arc::clone(&node)),
-            super::monitoring::find_etcd(&node),
+            super::monitoring::probe_peers(&node),
             corruption::run(context, others, intervals),
         );
     })

@@ -1,4 +1,4 @@
-//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe for etcd.
+//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe of silent peers.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -8,12 +8,13 @@ use std::{fs, path};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, select};
-use hyper::Request;
+use hyper::{Request, Response, StatusCode};
 use kuorum_api::service::Node;
-use kuorum_api::service::monitor::Monitor;
 use kuorum_api::service::monitor::events::EventLog;
+use kuorum_api::service::monitor::{Monitor, Sighting};
 use kuorum_base::warn;
 use kuorum_config::{AutoCompaction, Config, Url};
+use kuorum_lifecycle::member_state::{self, MemberState, Phase};
 use kuorum_lifecycle::peers::http::send_request;
 use kuorum_proto::kuorum::v1::{ClusterEvent, ClusterEvents};
 use kuorum_state::cluster::Member;
@@ -26,7 +27,8 @@ use crate::client::units::time_text;
 const SAVE_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const STOPPED: &str = "was stopped";
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
 pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
@@ -105,15 +107,18 @@ fn rebuild_flags(config: &Config) -> Vec<String> {
     [format!("--name={}", member.name), urls].into_iter().chain(paths).chain(auto_tls).collect()
 }
 
-/// Looks for etcd at the peer URLs of the members that are not connected.
-pub(super) async fn find_etcd(node: &Node) {
+/// Looks at the peer URLs of the members that are not connected. Such a member may wait, or still run etcd.
+pub(super) async fn probe_peers(node: &Node) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
         futures::future::join_all(others.map(|member| async move {
-            let runs_etcd =
-                node.peers.connected_for(member.id).is_none() && answers_as_etcd(node, &member).await.is_some();
-            if !node.monitor.set_runs_etcd(member.id, runs_etcd) && runs_etcd {
+            let sighting = match node.peers.connected_for(member.id) {
+                Some(_) => Sighting::Nothing,
+                None => look_at(node, &member).await.unwrap_or_default(),
+            };
+            let runs_etcd = sighting == Sighting::Etcd;
+            if node.monitor.note(member.id, sighting) != Sighting::Etcd && runs_etcd {
                 warn!("a member still runs etcd; stop it, and start Kuorum with the same flags", name = member.name);
             }
         }))
@@ -121,10 +126,26 @@ pub(super) async fn find_etcd(node: &Node) {
     }
 }
 
-/// Only etcd has the endpoint with which its peers probe it.
-async fn answers_as_etcd(node: &Node, member: &Member) -> Option<()> {
-    let (url, request) =
-        (Url::parse(member.peer_urls.first()?).ok()?, Request::get("/raft/probing").body(Bytes::new()).ok()?);
-    let response = tokio::time::timeout(PROBE_INTERVAL, send_request(&url, &node.tls.peers, request)).await;
-    response.ok()?.ok()?.body().starts_with(br#"{"OK":"#).then_some(())
+async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
+    let response = get(node, member, member_state::ROUTE).await?;
+    let state = match response.status() {
+        StatusCode::OK => serde_json::from_slice(response.body()).ok()?,
+        // A member of an older build answers every request so while it waits.
+        StatusCode::SERVICE_UNAVAILABLE => {
+            let phase =
+                if response.body().starts_with(b"its data is corrupt") { Phase::Corrupt } else { Phase::NoData };
+            MemberState { name: member.name.clone(), phase, ..MemberState::default() }
+        }
+        _ => {
+            // Only etcd has the endpoint with which its peers probe it.
+            let probed = get(node, member, "/raft/probing").await?;
+            return probed.body().starts_with(br#"{"OK":"#).then_some(Sighting::Etcd);
+        }
+    };
+    Some(Sighting::Member(Box::new(state)))
+}
+
+async fn get(node: &Node, member: &Member, path: &str) -> Option<Response<Bytes>> {
+    let (url, request) = (Url::parse(member.peer_urls.first()?).ok()?, Request::get(path).body(Bytes::new()).ok()?);
+    tokio::time::timeout(PROBE_TIMEOUT, send_request(&url, &node.tls.peers, request)).await.ok()?.ok()
 }

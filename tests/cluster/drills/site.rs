@@ -78,6 +78,7 @@ impl Site {
         let programs = r#"kuorum() { "$0" "$@"; }; etcdctl() { "$CTL" "$@"; }"#;
         shell.args(["-c", &format!("{programs}; {line}")]).arg(Subject::kuorum().binary).env("CTL", oracle("etcdctl"));
         shell.env("KUORUM_ENDPOINTS", Vec::from_iter(self.cluster.members.iter().map(Member::client_url)).join(","));
+        shell.current_dir(self.cluster.members[0].home());
         if let Some(tls) = &self.cluster.members[0].secured {
             shell.envs([
                 ("KUORUM_CACERT", &tls.authorities),
@@ -125,7 +126,7 @@ impl Site {
         let (status, deadline) = (self.becomes(codes, "slow-disk").await, Deadline::after(SEEN_WITHIN));
         // A member without a quorum can't tell whether it or its peers are cut off, so it blames none of them.
         let is_exported = |code: &&str| *code != "member-unreachable" || !codes.contains(&"no-quorum");
-        while let Err(printed) = self.alerts_fire(&Vec::from_iter(codes.iter().copied().filter(is_exported))) {
+        while let Err(printed) = self.alerts_fire(&status, &Vec::from_iter(codes.iter().copied().filter(is_exported))) {
             assert!(!deadline.has_passed(), "{printed}");
             tokio::time::sleep(POLL).await;
         }
@@ -133,10 +134,14 @@ impl Site {
     }
 
     /// Has promtool evaluate the shipped rules on the members' metrics, as if those had not changed for 20 minutes.
-    fn alerts_fire(&mut self, codes: &[&str]) -> Result<(), String> {
+    fn alerts_fire(&mut self, status: &Value, codes: &[&str]) -> Result<(), String> {
         let mut series = Vec::new();
         for (member, port) in self.cluster.members.iter_mut().zip(&self.metrics_ports) {
-            let page = member.is_running().then(|| Answer::ask(*port, "GET", "/metrics", "", b"").text());
+            // A member that waits without its store serves no metrics.
+            let is_waiting = |it: &Value| it["name"] == member.name && it["state"] == "no_data";
+            let has_store = !status["members"].as_array().unwrap().iter().any(is_waiting);
+            let page =
+                (has_store && member.is_running()).then(|| Answer::ask(*port, "GET", "/metrics", "", b"").text());
             for line in page.unwrap_or_default().lines().filter_map(|line| line.strip_prefix("kuorum_problem{")) {
                 let (labels, value) = line.rsplit_once(' ').unwrap();
                 let name = format!(r#"kuorum_problem{{job="kuorum",instance="{}",{labels}"#, member.name);

@@ -48,7 +48,8 @@ pub async fn over_socket(socket: std::os::unix::net::UnixStream) -> anyhow::Resu
     Ok(Endpoint::from_static("http://localhost").connect_with_connector(connector).await?)
 }
 
-async fn connect_tls(uri: Uri, connector: TlsConnector) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
+/// Connects to the host of a URL, and does the TLS handshake.
+pub async fn connect_tls(uri: Uri, connector: TlsConnector) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
     let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
     let socket = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or(443))).await?;
     socket.set_nodelay(true)?;

@@ -24,7 +24,8 @@ pub async fn send(
     exchange(connector.connect(host, socket).await.map_err(tls::explain)?, request, bytes_max).await
 }
 
-async fn exchange<S>(socket: S, request: Request<Full<Bytes>>, bytes_max: usize) -> Result<Response<Bytes>>
+/// Sends a request on a connection that is established.
+pub async fn exchange<S>(socket: S, request: Request<Full<Bytes>>, bytes_max: usize) -> Result<Response<Bytes>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

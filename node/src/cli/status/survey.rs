@@ -1,25 +1,40 @@
 //! Gets the status from the endpoint that knows best. A member that is cut off sees a lost quorum where there is none.
+//!
+//! The members' own states complete it. They are all there is if no endpoint serves the status.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use kuorum_api::service::monitor::shell_word;
+use futures::future::{join, join_all};
+use kuorum_api::service::monitor::{self, shell_word};
+use kuorum_lifecycle::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
+use tokio::time::sleep;
 use tonic::Code;
 
 use crate::client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use crate::client::login::USER_VARIABLE;
 use crate::client::output;
-use crate::client::race::{Candidate, race};
+use crate::client::probe::{self, Answer, Probe};
+use crate::client::race::{Candidate, Finish, race};
 
+/// The time that a member gets to begin serving, since it may have just started.
+const START_GRACE: Duration = Duration::from_secs(2);
 /// The time after which the wait for a first answer is explained.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The wait for a named endpoint that no member advertises. It may itself wait a second for its peers.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(2);
 
+pub(super) struct Survey {
+    pub(super) status: ClusterStatusResponse,
+    /// Why other endpoints could not confirm that no write commits.
+    pub(super) unknown: Vec<String>,
+}
+
 struct View {
+    url: String,
     status: ClusterStatusResponse,
     /// The client URLs of the members that it does not reach.
     unreached: Vec<String>,
@@ -39,45 +54,105 @@ impl Candidate for View {
     }
 }
 
-/// The status, and why other endpoints could not confirm that no write commits.
-pub(super) async fn survey(members: &ClusterEndpoints) -> Result<(ClusterStatusResponse, Vec<String>)> {
-    let cluster_id = Cell::new(0);
-    let attempt = async |url: &str| {
-        let status = ask(members, url).await?;
-        if members.endpoints.iter().any(|endpoint| endpoint == url) && cluster_id.get() == 0 {
-            cluster_id.set(status.cluster_id);
+pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
+    let (mut finish, mut probes) =
+        join(views(members, &members.endpoints), probe::ask_all(members, &members.endpoints)).await;
+    if !finish.answers.iter().any(View::is_good) {
+        // Members may have begun to wait, or to serve, in the meantime.
+        let answered = Vec::from_iter(probes.iter().filter(|it| it.state().is_some()).map(|it| it.url.clone()));
+        let (again, unnamed) = join(probe::ask_all(members, &answered), probe::ask_unnamed(members, &probes)).await;
+        probes = again.into_iter().chain(unnamed).collect();
+        let is_running = |probe: &&Probe| probe.state().is_some_and(|state| state.phase == Phase::Running);
+        let running = Vec::from_iter(probes.iter().filter(is_running).map(|probe| probe.url.clone()));
+        if finish.answers.is_empty() && !running.is_empty() {
+            finish = views(members, &running).await;
         }
-        ensure!([0, cluster_id.get()].contains(&status.cluster_id), "{url} belongs to another cluster");
-        let unreached = status.members.iter().filter(|member| !member.is_reachable);
-        Ok(View { unreached: unreached.flat_map(|member| members.usable(&member.client_urls)).collect(), status })
-    };
-    let mut racing = std::pin::pin!(race(&members.endpoints, attempt));
-    let mut finish = match tokio::time::timeout(SILENCE_MAX, &mut racing).await {
-        Ok(finish) => finish,
-        Err(_) => {
-            if cluster_id.get() == 0 {
-                output::say(
-                    "no answer yet: a member may be paused, or have had no quorum since its start, as the first one of a \
-                     takeover. Then only its log and --listen-metrics-urls tell more: start the other members",
-                );
-            }
-            racing.await
-        }
-    };
-    finish
-        .answers
-        .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|it| it.is_reachable).count()));
-    let (unknown, mut status) = (finish.failures.clone(), finish.first()?.status);
-    if let Some(problem) = split_brain(members, &status).await {
+    }
+    let mut survey = conclude(finish, &probes)?;
+    let status = &mut survey.status;
+    if status.member_id != 0
+        && status.problems.iter().all(|problem| problem.code != "split-brain")
+        && let Some(problem) = split_brain(members, status).await
+    {
         status.health = problem.severity;
         status.problems.insert(0, problem);
     }
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    status.problems.iter_mut().for_each(|problem| problem.advice = for_this_shell(&problem.advice, members, is_set));
-    Ok((status, unknown))
+    for text in status.problems.iter_mut().flat_map(|it| std::iter::once(&mut it.advice).chain(&mut it.steps)) {
+        *text = for_this_shell(text, members, is_set);
+    }
+    Ok(survey)
 }
 
-/// Finds a named endpoint that serves under this cluster's ID, but is no member. Only a client can see both sides.
+/// Completes the best view with the members' states.
+fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
+    let (told, mut unknown) = (probe::states(probes), finish.failures.clone());
+    let waits = |failure: &String| probes.iter().any(|it| it.state().is_some() && *failure == waiting_text(&it.url));
+    unknown.retain(|failure| !waits(failure));
+    finish
+        .answers
+        .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|it| it.is_reachable).count()));
+    let lacks_quorum = !told.is_empty() && told.iter().all(|state| state.phase != Phase::Running);
+    if lacks_quorum && finish.answers.iter().all(|view| view.status.members.is_empty()) {
+        unknown.extend(finish.answers.into_iter().flat_map(|view| view.status.problems).map(|problem| problem.text));
+        return Ok(Survey { status: monitor::status_of_states(&told), unknown });
+    }
+    let View { url, mut status, .. } = finish.first()?;
+    if !status.members.is_empty() {
+        monitor::reassess(&mut status, &url, &told);
+    }
+    Ok(Survey { status, unknown })
+}
+
+async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
+    let (cluster_id, has_answer) = (Cell::new(0), Cell::new(false));
+    let attempt = async |url: &str| {
+        let status = tokio::select! {
+            status = ask(members, url) => status?,
+            reason = until_hopeless(members, url, &has_answer) => return Err(reason),
+        };
+        has_answer.set(true);
+        if urls.iter().any(|endpoint| endpoint == url) && cluster_id.get() == 0 {
+            cluster_id.set(status.cluster_id);
+        }
+        ensure!([0, cluster_id.get()].contains(&status.cluster_id), "{url} belongs to another cluster");
+        let unreached = status.members.iter().filter(|member| !member.is_reachable);
+        let unreached = unreached.flat_map(|member| members.usable(&member.client_urls)).collect();
+        Ok(View { url: url.to_owned(), status, unreached })
+    };
+    let mut racing = std::pin::pin!(race(urls, attempt));
+    if let Ok(finish) = tokio::time::timeout(SILENCE_MAX, &mut racing).await {
+        return finish;
+    }
+    if !has_answer.get() {
+        output::say(
+            "no answer yet: a member may be paused or cut off, or run an older build that has had no quorum since its start",
+        );
+    }
+    racing.await
+}
+
+/// Resolves if an endpoint will not serve the status soon. `has_answer` says whether any endpoint has answered anything.
+async fn until_hopeless(members: &ClusterEndpoints, url: &str, has_answer: &Cell<bool>) -> anyhow::Error {
+    loop {
+        sleep(START_GRACE).await;
+        match probe::ask_one(members, url).await {
+            Answer::Waits(_) => {
+                has_answer.set(true);
+                return anyhow!(waiting_text(url));
+            }
+            Answer::Silent if has_answer.get() => return anyhow!("{url} did not answer in time"),
+            Answer::Serves(_) => has_answer.set(true),
+            Answer::Silent | Answer::Failed => {}
+        }
+    }
+}
+
+fn waiting_text(url: &str) -> String {
+    format!("{url} waits, and serves no client yet")
+}
+
+/// Finds a named endpoint that serves under this cluster's ID, but is no member. That needs no state, which older builds lack.
 async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse) -> Option<Problem> {
     let is_listed = |url: &String| status.members.iter().any(|member| member.client_urls.contains(url));
     let unlisted = members.endpoints.iter().filter(|url| members.endpoints.len() > 1 && !is_listed(url));
@@ -87,13 +162,15 @@ async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse)
         (other.cluster_id == status.cluster_id && status.members.iter().all(|member| member.id != leader))
             .then_some(url)
     });
-    let url = futures::future::join_all(views).await.into_iter().flatten().next()?;
+    let url = join_all(views).await.into_iter().flatten().next()?;
     Some(Problem {
         severity: Severity::Critical.into(),
         code: "split-brain".to_owned(),
         member: String::new(),
         text: format!("{url} has the same cluster ID, but other members and another leader: both sides take writes"),
-        advice: "save a snapshot of each side, then stop the side that was started with --force-new-cluster".to_owned(),
+        advice:
+            "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in the manual"
+                .to_owned(),
         steps: Vec::new(),
     })
 }

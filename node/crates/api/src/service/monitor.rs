@@ -1,13 +1,15 @@
 //! The service `kuorum.v1.Monitor`: the state and the activity of all members in one answer.
 //!
 //! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here needs a
-//! quorum. An answer names the members that it lacks.
+//! quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`] is told its state.
 
 pub mod events;
 mod health;
 pub(crate) mod own_state;
 mod problems;
+mod quorum_loss;
 mod remedies;
+mod states;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,7 +18,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{files, metrics};
-use kuorum_lifecycle::member_state::Phase;
+pub(super) use kuorum_lifecycle::advice::label;
+use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
@@ -32,8 +35,9 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 use tokio::time::timeout;
 
-pub use self::health::Monitor;
+pub use self::health::{Monitor, Sighting};
 pub use self::remedies::shell_word;
+pub use self::states::state_of;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
 use super::peer_rpc::{PeerMethod, call_member};
@@ -124,10 +128,47 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
         events,
         ..ClusterStatusResponse::default()
     };
-    status.problems = problems::find(&status, &request.endpoint);
+    status.problems = problems::find(&status, &request.endpoint, &[]);
+    set_health(&mut status);
+    node.monitor.publish(&status);
+    status
+}
+
+fn set_health(status: &mut ClusterStatusResponse) {
     let worst = status.problems.first().map(|problem| problem.severity());
     status.set_health(worst.filter(|worst| *worst != Severity::Note).unwrap_or(Severity::Ok));
-    node.monitor.publish(&status);
+}
+
+/// Assesses a status again if members have told a client more than they told the serving member.
+pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, told: &[MemberState]) {
+    let before = status.members.clone();
+    let outsiders = states::merge(status, told);
+    if outsiders.is_empty() && status.members == before {
+        return;
+    }
+    let found = problems::find(status, endpoint, &outsiders);
+    // A later build may know more problems.
+    status.problems.retain(|problem| problems::CODES.iter().all(|(code, _)| *code != problem.code));
+    status.problems.splice(..0, found);
+    status.problems.sort_by_key(|problem| Reverse(problem.severity));
+    set_health(status);
+}
+
+/// The status of a cluster in which no member serves it, from the states that members have told a client.
+pub fn status_of_states(told: &[MemberState]) -> ClusterStatusResponse {
+    let best = told.iter().flat_map(|state| &state.data).max_by_key(|data| (data.last_term, data.last_index));
+    let unreached = |member: &Member| {
+        member_status(MemberAnswer { member: member.clone(), is_reachable: false, build: None, report: None })
+    };
+    let mut members = match best {
+        Some(data) => Vec::from_iter(data.members.iter().map(unreached)),
+        None => Vec::from_iter(told.iter().map(|it| MemberStatus { name: it.name.clone(), ..MemberStatus::default() })),
+    };
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let cluster_id = best.map_or(0, |data| data.history.cluster.0);
+    let mut status =
+        ClusterStatusResponse { cluster_id, members, now_ms: unix_ms(), ..ClusterStatusResponse::default() };
+    reassess(&mut status, "", told);
     status
 }
 
@@ -270,10 +311,6 @@ pub(super) async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberA
 
 async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Option<ReportResponse> {
     timeout(ANSWER_TIMEOUT, call_member(node, member, PeerMethod::Report, request, report_local)).await.ok()?.ok()
-}
-
-pub(super) fn label(member: &Member) -> String {
-    if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }
 
 pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResponse> {

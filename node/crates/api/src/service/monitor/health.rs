@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
+use kuorum_lifecycle::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
 };
@@ -36,7 +37,16 @@ struct LastSeen {
     seen_ms: u64,
     /// The load, and when it was reported.
     load: (Vec<LoadPoint>, u64),
-    runs_etcd: bool,
+    sighting: Sighting,
+}
+
+/// The answer at the peer URL of a member that is not connected.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub enum Sighting {
+    #[default]
+    Nothing,
+    Etcd,
+    Member(Box<MemberState>),
 }
 
 impl Monitor {
@@ -44,9 +54,9 @@ impl Monitor {
         Self { events, auto_compaction, rebuild_flags, memory: Mutex::default() }
     }
 
-    /// Notes whether etcd answers at a member's peer URL. Returns what was noted before.
-    pub fn set_runs_etcd(&self, member: MemberId, runs_etcd: bool) -> bool {
-        std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().runs_etcd, runs_etcd)
+    /// Returns what was noted before.
+    pub fn note(&self, member: MemberId, sighting: Sighting) -> Sighting {
+        std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().sighting, sighting)
     }
 
     /// `None` before the first assessment.
@@ -61,7 +71,12 @@ impl Monitor {
         for member in members {
             let last = known.entry(member.id).or_default();
             last.seen_ms = if member.is_reachable { now_ms } else { last.seen_ms };
-            (member.seen_ms, member.runs_etcd) = (last.seen_ms, last.runs_etcd && !member.is_reachable);
+            member.seen_ms = last.seen_ms;
+            match &last.sighting {
+                Sighting::Etcd if !member.is_reachable => member.runs_etcd = true,
+                Sighting::Member(state) if !member.is_reachable => member.state_json = state.to_json(),
+                Sighting::Nothing | Sighting::Etcd | Sighting::Member(_) => {}
+            }
             let aged =
                 |point: &LoadPoint| LoadPoint { age_ms: point.age_ms + now_ms.saturating_sub(last.load.1), ..*point };
             match &member.report {

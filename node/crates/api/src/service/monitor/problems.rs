@@ -1,11 +1,12 @@
 //! Assesses a cluster's status. `kuorum status` and the console both show these problems, so they can't disagree.
 //!
-//! Advice that needs a quorum is given only with one. Advice that destroys data says so.
+//! Advice that needs a quorum is given only with one. None discards what may be the only copy of a write.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
+use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::{self, Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     BackupReport, CertificateStatus, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginHealth,
@@ -14,21 +15,27 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::alarm::LOW_DISKS;
 
 use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
+use super::{quorum_loss, states};
 
 /// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those above a note.
 pub(super) const CODES: &[(&str, Severity)] = &[
+    ("split-brain", Critical),
     ("no-quorum", Critical),
     ("no-leader", Critical),
     ("stalled", Critical),
     ("alarm-nospace", Critical),
     ("alarm-corrupt", Critical),
     ("alarm", Critical),
+    ("diverged", Critical),
     ("data-corrupt", Critical),
+    ("set-aside", Critical),
     ("earlier-history", Critical),
     ("disk-full", Critical),
     ("certificate-expired", Critical),
     ("plugin", Critical),
     ("member-unreachable", Warning),
+    ("member-waiting", Warning),
+    ("two-voters", Warning),
     ("runs-etcd", Warning),
     ("disk-hung", Warning),
     ("member-stalled", Warning),
@@ -65,34 +72,48 @@ const CONNECT_MS_MAX: u64 = 10_000;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
-/// The problems, the worst first. `endpoint` is the operator's URL of the serving member, or empty.
-pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str) -> Vec<Problem> {
+/// The problems, the worst first. `endpoint` is the operator's URL of the serving member, or empty. `outsiders` are
+/// the states of the operator's endpoints that are no members.
+pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[MemberState]) -> Vec<Problem> {
     let mut all = Vec::from_iter(of_quorum(&Remedies { status, endpoint, commits: false }));
     let remedies = &Remedies { status, endpoint, commits: all.is_empty() };
     all.extend(status.alarms.iter().map(|alarm| of_alarm(remedies, alarm)));
     all.extend(status.quota_warning.iter().map(|reason| {
         problem(Warning, "quota-warning", format!("the quota plugin warns: {reason}"), for_quota_plugin(remedies))
     }));
+    let mut told = Vec::new();
     for member in &status.members {
-        let problems = match &member.report {
+        let state = states::state_of(member);
+        let mut problems = match &member.report {
             Some(report) => of_report(remedies, member, report),
-            None => vec![of_silent(remedies, member)],
+            None => Vec::from_iter(of_silent(remedies, member, state.as_ref())),
         };
+        problems.extend(state.iter().flat_map(states::of_state));
         all.extend(problems.into_iter().map(|problem| Problem { member: member.name.clone(), ..problem }));
+        told.extend(state);
     }
+    for state in outsiders {
+        all.extend(states::of_state(state).map(|problem| Problem { member: state.name.clone(), ..problem }));
+    }
+    all.extend(states::of_histories(&[&told[..], outsiders].concat()));
+    // The alarm says the same, and names the member.
+    if status.alarms.iter().all(|alarm| alarm.alarm != "CORRUPT") {
+        all.extend(states::of_revisions(remedies));
+    }
+    all.extend(of_voters(remedies));
     all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
     all
 }
 
-fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
+pub(super) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
     debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
     let (code, member) = (code.to_owned(), String::new());
     Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }
 }
 
-fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
+pub(super) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
     status.members.iter().filter(|member| !member.is_learner)
 }
 
@@ -113,14 +134,7 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
     };
     let (all, silent) = (voters(status).count(), named(&|member| !member.is_reachable));
     if !has_quorum(status) {
-        let (reached, silent) = (all - silent.len(), silent.join(", "));
-        let text = format!("this member reaches {reached} of {all} voters, which is no quorum: its requests fail");
-        let advice = format!(
-            "start {silent}, or restore the network; this member can't tell whether it is only cut off itself, so change no \
-            member before {} has asked them all; only if they are lost for good, follow \"Recover from quorum loss\" in the manual",
-            remedies.at(voters(status), "kuorum status")
-        );
-        return Some(problem(Critical, "no-quorum", text, advice));
+        return Some(quorum_loss::describe(remedies));
     }
     // A member whose WAL takes no entry still answers heartbeats, so reads go on while no write commits.
     let hung = named(&|member| member.report.as_ref().is_some_and(|report| report.wal_wait_ms >= WAL_WAIT_MS_MAX));
@@ -148,6 +162,23 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
     // Followers name a dead leader until their election timeout.
     (status.members.iter().any(|member| member.report.is_some()) && !serves_reads(status))
         .then(|| problem(Critical, "stalled", "no member serves a linearizable read within a second", advice))
+}
+
+fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
+    if voters(remedies.status).count() != 2 || !remedies.commits {
+        return None;
+    }
+    let advice = match remedies.status.members.iter().find(|member| member.is_learner && member.is_reachable) {
+        Some(learner) => format!(
+            "once {} has caught up, run {}, unless --auto-join promotes it",
+            learner.name,
+            remedies.command(&format!("etcdctl member promote {:x}", learner.id))
+        ),
+        None => {
+            "add a third: start it with --auto-join, or follow \"Add and promote a learner\" in the manual".to_owned()
+        }
+    };
+    Some(problem(Warning, "two-voters", "the cluster has two voters, so it stops if either fails", advice))
 }
 
 fn for_quota_plugin(remedies: &Remedies<'_>) -> String {
@@ -206,26 +237,41 @@ fn of_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     }
 }
 
-fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus) -> Problem {
+/// `None` if the member's state says why it has no report.
+fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&MemberState>) -> Option<Problem> {
     if member.has_reports {
         let advice = "it may be overloaded; check its CPU, its memory and its log";
-        return problem(Warning, "member-stalled", "has not sent its report in time, so its state is unknown", advice);
+        return Some(problem(
+            Warning,
+            "member-stalled",
+            "has not sent its report in time, so its state is unknown",
+            advice,
+        ));
     }
     if member.is_reachable {
         let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
-        return problem(
-            Note,
-            "old-build",
-            text,
-            format!("upgrade it; {} shows the next step", remedies.command("kuorum upgrade status")),
-        );
+        let advice = format!("upgrade it; {} shows the next step", remedies.command("kuorum upgrade status"));
+        return Some(problem(Note, "old-build", text, advice));
     }
     let urls = member.peer_urls.join(",");
     if member.runs_etcd {
         let text = format!("still runs etcd at {urls}: it gets no writes, and its clients' watches hang");
-        return problem(Warning, "runs-etcd", text, "stop etcd there, and start Kuorum with the same flags");
+        return Some(problem(Warning, "runs-etcd", text, "stop etcd there, and start Kuorum with the same flags"));
     }
-    let mut advice = format!("start it, or check the network to {urls}");
+    match state.map(|state| state.phase) {
+        Some(_) if state.is_some_and(|state| state.obstacle.is_some()) => None,
+        None => Some(problem(Warning, "member-unreachable", "does not answer", for_unreachable(remedies, member))),
+        // Without a serving member, nobody has tried to reach it.
+        Some(Phase::NoLeader | Phase::Running) => (remedies.status.member_id != 0).then(|| {
+            let advice = format!("check the network to {urls}, and its log");
+            problem(Warning, "member-unreachable", "runs, but does not answer its peer", advice)
+        }),
+        Some(Phase::Starting | Phase::NoData | Phase::Corrupt | Phase::Excluded) => None,
+    }
+}
+
+fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
+    let mut advice = format!("start it, or check the network to {}", member.peer_urls.join(","));
     if member.seen_ms > 0 {
         advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
     }
@@ -235,9 +281,29 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus) -> Problem {
     {
         advice += &format!("; {} is still connected to it", other.name);
     } else if remedies.commits {
-        advice += &format!("; only if it is lost for good, remove it with {}", remedies.replace(member));
+        advice += &format!(
+            "; if its data is lost or corrupt, start it with --auto-join, or first run kuorum member rebuild with its usual \
+            flags; only if its machine is lost for good, remove it with {}",
+            remedies.replace(member)
+        );
     }
-    problem(Warning, "member-unreachable", "does not answer", advice)
+    advice
+}
+
+fn for_corruption(status: &ClusterStatusResponse) -> String {
+    let last_resort = "keep the data directory, and follow \"Recover from a lost value\" in the manual for a value, or \
+        \"Salvage a damaged member\" for a table";
+    let is_corrupt = |member: &MemberStatus| member.report.as_ref().is_some_and(|it| !it.corruption.is_empty());
+    match &status.members[..] {
+        [_] => format!("nobody else has the data, so {last_resort}"),
+        all if all.iter().all(is_corrupt) => {
+            format!("every member has corrupt data, so rebuild none; unless they repair each other, {last_resort}")
+        }
+        _ => format!(
+            "start the members that are down; it then repairs its values, or exits for a rebuild, which --auto-join or \
+            kuorum member rebuild does; if no member has a good copy, {last_resort}"
+        ),
+    }
 }
 
 fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
@@ -266,13 +332,7 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
         all.push(problem(Warning, "lag", format!("is {} entries behind", member.lag), advice));
     }
     if !report.corruption.is_empty() {
-        let advice = match status.members.len() {
-            1 => "nobody else has the data, so follow \"Recover from a lost value\" in the manual, or restore a backup",
-            _ => {
-                "start the members that are down; it then repairs its values, or exits for a rebuild; if no member has a good \
-                copy, follow \"Recover from a lost value\" in the manual"
-            }
-        };
+        let advice = for_corruption(status);
         all.push(problem(Critical, "data-corrupt", format!("has corrupt data: {}", report.corruption), advice));
     }
     // The alarm for the quota has the same figures and the same remedy.
@@ -509,7 +569,8 @@ fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_proto::kuorum::v1::{Backup, PluginStanding, PolicyStatus};
+    use kuorum_lifecycle::member_state::{Coverage, SetAsideCopy};
+    use kuorum_proto::kuorum::v1::{AppliedRevision, Backup, PluginStanding, PolicyStatus};
 
     use super::*;
 
@@ -538,7 +599,7 @@ mod tests {
         let last_backup = Some(Backup::default());
         let mut status = ClusterStatusResponse { members, now_ms, last_backup, ..Default::default() };
         change(&mut status);
-        let problems = find(&status, "");
+        let problems = find(&status, "", &[]);
         assert!(problems.iter().all(|problem| !problem.advice.is_empty()));
         let line = |it: &Problem| format!("{:?} {} {}", it.severity(), it.code, it.member).trim().to_owned();
         problems.iter().map(line).collect::<Vec<_>>().join(", ")
@@ -605,7 +666,7 @@ mod tests {
                     .for_each(|member| member.report.as_mut().unwrap().serves_reads = serves_reads);
                 hung.iter().for_each(|number| status.members[*number].report.as_mut().unwrap().wal_wait_ms = 9_000);
                 stopped.iter().for_each(|number| stop(status, *number));
-                let problems = find(status, "");
+                let problems = find(status, "", &[]);
                 assert!(problems[0].severity() < Critical || problems.iter().all(|it| !it.advice.contains("replace")));
             });
             problems.split(',').next().unwrap().to_owned()
@@ -615,6 +676,44 @@ mod tests {
         assert_eq!(first(&[1, 2], &[], true), "Warning member-unreachable n2");
         assert_eq!(first(&[], &[1], true), "Warning disk-hung n2");
         assert_eq!([first(&[], &[1, 2], true), first(&[1], &[2], true)], ["Critical stalled"; 2]);
+    }
+
+    #[test]
+    fn a_member_that_waits_is_not_called_down() {
+        let in_phase = |phase| {
+            check(|status| {
+                stop(status, 1);
+                status.members[1].state_json = MemberState { phase, ..MemberState::default() }.to_json();
+            })
+        };
+        assert_eq!([Phase::NoData, Phase::Corrupt, Phase::Excluded].map(in_phase), ["Warning member-waiting n2"; 3]);
+        assert_eq!(check(|status| status.members[1].is_learner = true), "Warning two-voters");
+    }
+
+    #[test]
+    fn a_copy_is_as_severe_as_what_the_cluster_may_lack() {
+        let with_copy = |coverage| {
+            let copy = SetAsideCopy { path: "/a".into(), reason: String::new(), revision: None, coverage };
+            let state = MemberState { phase: Phase::Running, set_aside: vec![copy], ..MemberState::default() };
+            check(|status| status.members[1].state_json = state.to_json())
+        };
+        assert_eq!(
+            [Coverage::Pending, Coverage::Unproved(String::new()), Coverage::Lacking(String::new())].map(with_copy),
+            ["Note set-aside n2", "Warning set-aside n2", "Critical set-aside n2"]
+        );
+    }
+
+    #[test]
+    fn as_many_entries_with_a_lower_revision_prove_a_divergence() {
+        let beside_revision_7_at_entry_9 = |(index, revision)| {
+            check(|status| {
+                status.members[0].report.as_mut().unwrap().applied_revision =
+                    Some(AppliedRevision { index: 9, revision: 7 });
+                second(status).applied_revision = Some(AppliedRevision { index, revision });
+            })
+        };
+        assert_eq!([(9, 7), (8, 6), (8, 7), (12, 9)].map(beside_revision_7_at_entry_9), [""; 4]);
+        assert_eq!([(9, 6), (9, 8), (12, 6), (8, 8)].map(beside_revision_7_at_entry_9), ["Critical diverged"; 4]);
     }
 
     #[test]

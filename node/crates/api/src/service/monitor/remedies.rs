@@ -36,10 +36,11 @@ impl Remedies<'_> {
             true => Some(self.endpoint.to_owned()),
             false => member.client_urls.first().cloned(),
         };
-        format!(
-            "`{command} --endpoints={}`",
-            shell_word(&members.into_iter().filter_map(url).collect::<Vec<_>>().join(","))
-        )
+        match Vec::from_iter(members.into_iter().filter_map(url)).join(",") {
+            // A member that has never served has published no URL.
+            urls if urls.is_empty() => format!("`{command}`"),
+            urls => format!("`{command} --endpoints={}`", shell_word(&urls)),
+        }
     }
 
     /// A command for the cluster, through a voter that serves.
@@ -80,8 +81,13 @@ impl Remedies<'_> {
             self.status.members.iter().flat_map(|it| it.peer_urls.iter().map(|url| format!("{}={url}", it.name)));
         let cluster = format!("--initial-cluster={}", peers.collect::<Vec<_>>().join(","));
         let words: Vec<_> = flags.iter().chain([&cluster]).map(|flag| shell_word(flag)).collect();
+        // Only the builds that tell their state set data aside.
+        let keeping = match member.state_json.is_empty() {
+            true => "copy its data directory, which may have the only copy of some writes",
+            false => "delete nothing, since a rebuild sets its data aside",
+        };
         Some(format!(
-            "stop it, run `kuorum member rebuild {}` on its machine, which deletes its data, and start it",
+            "unless --auto-join rebuilds it: stop it, {keeping}, run `kuorum member rebuild {}` on its machine, and start it",
             words.join(" ")
         ))
     }

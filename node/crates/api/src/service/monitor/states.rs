@@ -1,0 +1,119 @@
+//! The problems that follow from what members say of themselves: waits, data that was set aside, and histories that differ.
+
+use std::path::Path;
+
+use kuorum_lifecycle::advice::are_split;
+use kuorum_lifecycle::member_state::{Coverage, MemberState, Obstacle, Phase, SetAsideCopy};
+use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
+use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
+
+use super::problems::problem;
+use super::remedies::{Remedies, shell_word};
+
+const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
+
+/// `None` if the member has told no state, or one that only a later build can read.
+pub fn state_of(member: &MemberStatus) -> Option<MemberState> {
+    serde_json::from_str(&member.state_json).ok()
+}
+
+/// Adds the states that a client has got from the members. Returns those that belong to no listed member.
+pub(super) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) -> Vec<MemberState> {
+    let mut outsiders = Vec::new();
+    for state in told {
+        let id = state.data.as_ref().map(|data| data.member.0);
+        let is_named =
+            |it: &MemberStatus| it.name == state.name || state_of(it).is_some_and(|it| it.name == state.name);
+        let Some(member) = status.members.iter_mut().find(|member| Some(member.id) == id || is_named(member)) else {
+            outsiders.push(state.clone());
+            continue;
+        };
+        let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
+        match state_of(member) {
+            Some(known) if are_split(&known, state) => outsiders.push(state.clone()),
+            // A report is newer, and the serving member may know findings that a caller without a login is not told.
+            Some(known) if member.report.is_some() || known.clone().without_findings() == *state => {}
+            None if member.report.is_some() && !is_in_raft => {}
+            Some(_) | None => member.state_json = state.to_json(),
+        }
+    }
+    outsiders
+}
+
+/// The problems of one member, without its name.
+pub(super) fn of_state(state: &MemberState) -> impl Iterator<Item = Problem> {
+    of_wait(state).into_iter().chain(state.set_aside.iter().map(|copy| of_copy(&state.name, copy)))
+}
+
+fn of_wait(state: &MemberState) -> Option<Problem> {
+    let text = match state.phase {
+        Phase::NoData => "runs without data, and waits to join",
+        Phase::Corrupt => "runs with corrupt data, and waits",
+        Phase::Excluded => "runs with data that its peers do not accept, and waits",
+        Phase::Starting => "is starting",
+        Phase::NoLeader | Phase::Running if state.obstacle.is_some() => "is in conflict with a peer",
+        Phase::NoLeader | Phase::Running => return None,
+    };
+    Some(match &state.obstacle {
+        Some(Obstacle { reason, remedy }) => problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy),
+        None => problem(Warning, "member-waiting", text, "keep its data directory; its log says what it waits for"),
+    })
+}
+
+fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAsideCopy) -> Problem {
+    let (severity, verdict) = match coverage {
+        Coverage::Pending => (Note, "it is not compared with the cluster's data yet".to_owned()),
+        Coverage::Complete => (Note, "the cluster has all that can be read of it".to_owned()),
+        Coverage::Unproved(why) => (Warning, format!("it may have writes that the cluster lacks: {why}")),
+        Coverage::Lacking(what) => (Critical, format!("it has writes that the cluster lacks: {what}")),
+    };
+    let revision = revision.map_or("an unknown revision".to_owned(), |revision| format!("revision {revision}"));
+    let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
+    let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+    let advice = format!(
+        "on its machine, `kuorum snapshot salvage {} --data-dir={}` turns it into a snapshot; see \"Recover data that was set \
+        aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
+        shell_word(&format!("./{}-{copy}.db", name.replace('/', "-"))),
+        shell_word(path)
+    );
+    problem(severity, "set-aside", text, advice)
+}
+
+/// Finds two members whose data can never be merged.
+pub(super) fn of_histories(states: &[MemberState]) -> Option<Problem> {
+    let mut pairs = states.iter().enumerate().flat_map(|(at, one)| states[at + 1..].iter().map(move |it| (one, it)));
+    let (one, other) = pairs.find(|(one, other)| are_split(one, other))?;
+    let side = |state: &MemberState| {
+        let (cluster, revision) = state.data.as_ref().map(|data| (data.history.cluster, data.revision))?;
+        Some(format!("{} (cluster {cluster}) at revision {revision}", state.name))
+    };
+    let effect = match (one.phase, other.phase) {
+        (Phase::Running, Phase::Running) => "both sides take writes",
+        _ => "either may have the only copy of acknowledged writes",
+    };
+    let text = format!("{} and {} have different histories: {effect}", side(one)?, side(other)?);
+    Some(problem(
+        Critical,
+        "split-brain",
+        text,
+        format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}"),
+    ))
+}
+
+/// Finds a member that has applied as many entries as another, and has a lower revision.
+pub(super) fn of_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
+    let members = &remedies.status.members;
+    let known = || members.iter().filter_map(|member| Some((member, member.report.as_ref()?.applied_revision?)));
+    let mut pairs = known().flat_map(|one| known().map(move |other| [one, other]));
+    let pair = pairs.find(|[(_, one), (_, other)]| one.index >= other.index && one.revision < other.revision)?;
+    let [one, other] = pair.map(|(member, AppliedRevision { index, revision })| {
+        format!("{} has revision {revision} after Raft entry {index}", member.name)
+    });
+    let [save_one, save_other] =
+        pair.map(|(member, _)| remedies.at([member], &format!("etcdctl snapshot save ./member-{:x}.db", member.id)));
+    let advice = format!(
+        "either may have acknowledged writes that the other lacks, so stop the clients, save both with {save_one} and \
+        {save_other}, and {TWO_HISTORIES}"
+    );
+    Some(problem(Critical, "diverged", format!("the members' data differ: {one}, but {other}"), advice))
+}

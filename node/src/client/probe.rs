@@ -1,0 +1,107 @@
+//! Asks client URLs for the members' own states. That needs neither a login nor a quorum, and a member that waits answers too.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures::future::join_all;
+use http_body_util::Full;
+use hyper::{Request, Response, StatusCode, Uri, Version};
+use kuorum_lifecycle::member_state::{self, MemberState};
+use kuorum_net::http1;
+use kuorum_net::tls::TlsCredentials;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::connection::ClusterEndpoints;
+
+/// A member may need a second to find that its leader has no quorum.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// How many URLs are asked that only the answers name.
+const UNNAMED_MAX: usize = 32;
+
+pub(crate) struct Probe {
+    pub(crate) url: String,
+    pub(crate) answer: Answer,
+}
+
+pub(crate) enum Answer {
+    Serves(MemberState),
+    /// It leaves all other requests unanswered.
+    Waits(MemberState),
+    /// It may be paused, cut off, or wait with an older build.
+    Silent,
+    /// It is down, refuses the certificate, or does not know the request.
+    Failed,
+}
+
+impl Probe {
+    pub(crate) fn state(&self) -> Option<&MemberState> {
+        match &self.answer {
+            Answer::Serves(state) | Answer::Waits(state) => Some(state),
+            Answer::Silent | Answer::Failed => None,
+        }
+    }
+}
+
+pub(crate) async fn ask_one(members: &ClusterEndpoints, url: &str) -> Answer {
+    timeout(ANSWER_TIMEOUT, ask(members, url)).await.map_or(Answer::Silent, |answer| answer.unwrap_or(Answer::Failed))
+}
+
+pub(crate) async fn ask_all(members: &ClusterEndpoints, urls: &[String]) -> Vec<Probe> {
+    join_all(urls.iter().map(|url| async move { Probe { url: url.clone(), answer: ask_one(members, url).await } }))
+        .await
+}
+
+/// Asks the members that the answers list, and that have not been asked.
+pub(crate) async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) -> Vec<Probe> {
+    let states = Vec::from_iter(probes.iter().filter_map(Probe::state));
+    let listed = states.iter().flat_map(|state| &state.data).flat_map(|data| &data.members);
+    let unheard = listed.filter(|member| !states.iter().any(|state| state.is_of(member)));
+    let mut urls = Vec::from_iter(unheard.flat_map(|member| members.usable(&member.client_urls)));
+    urls.retain(|url| probes.iter().all(|probe| probe.url != *url));
+    urls.sort();
+    urls.dedup();
+    urls.truncate(UNNAMED_MAX);
+    ask_all(members, &urls).await
+}
+
+/// The state of each member once, since several URLs may lead to it.
+pub(crate) fn states(probes: &[Probe]) -> Vec<MemberState> {
+    let mut states: Vec<MemberState> = Vec::new();
+    let identity =
+        |it: &MemberState| (it.name.clone(), it.data.as_ref().map(|data| (data.member, data.history.clone())));
+    for state in probes.iter().filter_map(Probe::state) {
+        if states.iter().all(|known| identity(known) != identity(state)) {
+            states.push(state.clone());
+        }
+    }
+    states
+}
+
+async fn ask(members: &ClusterEndpoints, url: &str) -> Result<Answer> {
+    let response = send(members, url).await?;
+    let is_waiting = response.status() == StatusCode::SERVICE_UNAVAILABLE;
+    ensure!(is_waiting || response.status().is_success(), "{url} does not know the request");
+    let state = serde_json::from_slice(response.body())?;
+    Ok(if is_waiting { Answer::Waits(state) } else { Answer::Serves(state) })
+}
+
+async fn send(members: &ClusterEndpoints, url: &str) -> Result<Response<Bytes>> {
+    let request = Request::get(member_state::ROUTE).version(Version::HTTP_10).body(Full::default())?;
+    if let Some(path) = url.strip_prefix("unix://") {
+        return http1::exchange(UnixStream::connect(path).await?, request, ANSWER_BYTES_MAX).await;
+    }
+    let uri: Uri = url.parse()?;
+    if uri.scheme_str() != Some("https") {
+        let address = (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(80));
+        return http1::exchange(TcpStream::connect(address).await?, request, ANSWER_BYTES_MAX).await;
+    }
+    let credentials = TlsCredentials::load(&members.access.tls).map_err(anyhow::Error::msg)?;
+    // An older build would log a rejected connection if it knew none of the protocols.
+    let connector = TlsConnector::from(credentials.for_outgoing(&[member_state::PROTOCOL, b"http/1.1"]));
+    let socket = kuorum_net::channel::connect_tls(uri, connector).await?.into_inner();
+    http1::exchange(socket, request, ANSWER_BYTES_MAX).await
+}

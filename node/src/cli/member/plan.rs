@@ -1,25 +1,17 @@
-//! Chooses the next step of a replacement from the cluster's membership, or refuses. It does no I/O.
-//!
-//! The order is: add a learner, promote it, move leadership, remove the old member. An old member that is down goes first if
-//! it has the new peer URL, or if the voters that respond are too few for a larger cluster. Members refuse to add even a
-//! learner then.
-//!
-//! Nothing records an interrupted run, so its traces can look like a typo. The number of voters tells them apart: one step
-//! away from the usual odd number, it is even.
+//! Finds the members that the arguments of `member replace` name, and words the steps and refusals of
+//! [`kuorum_lifecycle::replacement`] for the operator. It does no I/O.
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use kuorum_base::logging::escaped;
+use kuorum_lifecycle::replacement::resume::{self, Mistake, Named};
+use kuorum_lifecycle::replacement::{self, Address, Obstacle, Presence, Replacement, Roster, Seat};
 use kuorum_proto::etcdserverpb::Member;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{self, MemberId};
 
 use super::new_member::NewMember;
 use crate::cli::usage::redact;
-
-/// How long ago an interrupted run may have added a voter, and how far a member's clock may be ahead.
-const ADDED_SECONDS_MAX: u64 = 24 * 60 * 60;
-const CLOCK_SKEW_SECONDS_MAX: u64 = 10 * 60;
 
 /// The cluster as one voter sees it.
 #[derive(Default)]
@@ -56,10 +48,18 @@ impl View {
         self.voters().count().is_multiple_of(2)
     }
 
-    /// Whether the quorum holds with one more voter, even if that one fails. A sole voter has no such way to grow.
-    fn can_grow(&self) -> bool {
-        let voters = self.voters().count();
-        voters == 1 || voters - self.silent_voters().count() >= quorum(voters + 1)
+    fn roster(&self) -> Roster {
+        let seat = |listed: &Member| {
+            let member = cluster::Member::unstarted(MemberId(listed.id), listed.peer_ur_ls.clone(), listed.is_learner);
+            let presence = if self.responds(listed) { Presence::Up } else { Presence::Down };
+            Seat { member: cluster::Member { name: listed.name.clone(), ..member }, presence }
+        };
+        Roster { seats: self.members.iter().map(seat).collect(), ..Roster::default() }
+    }
+
+    /// A member that the planner has named.
+    fn planned(&self, id: MemberId) -> &Member {
+        self.member(id.0).expect("the planner names only members of the roster")
     }
 }
 
@@ -86,52 +86,90 @@ impl Plan {
     pub(super) fn new(typed: &str, new: NewMember, view: &View, unix_seconds: u64) -> Result<Self> {
         let old = find_old(typed, &new, view)?;
         let plan = Self { old: old.cloned(), new, new_id: None };
-        match (old, plan.find_new(view)?) {
-            (Some(old), _) if old.is_learner => bail!(
-                "{} is a learner, and has no vote to hand over: remove it with `etcdctl member remove {:x}`, and add \
+        let new = plan.find_new(view)?;
+        // The new member has the old name, and votes.
+        if old.is_none() && new.is_some_and(|new| !new.is_learner) && typed == plan.new.name {
+            return Ok(plan);
+        }
+        let named = Named { old: old.map(|old| MemberId(old.id)), new: new.map(|new| MemberId(new.id)) };
+        match resume::check(named, &view.roster(), unix_seconds) {
+            Ok(()) => Ok(plan),
+            Err(Mistake::OldIsLearner(old)) => bail!(
+                "{} is a learner, and has no vote to hand over: remove it with `etcdctl member remove {old}`, and add \
                  another with `etcdctl member add --learner`",
-                label(old),
-                old.id
+                label(view.planned(old))
             ),
-            (Some(old), Some(new)) if !new.is_learner => ensure!(
-                view.has_even_voters() && was_just_added(new, unix_seconds),
-                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove {:x}`",
-                label(new),
-                old.id
+            Err(Mistake::NewIsVoter { old, new }) => bail!(
+                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove {old}`",
+                label(view.planned(new))
             ),
-            (Some(_), _) => {}
-            (None, Some(new)) if !new.is_learner && typed == plan.new.name => {}
-            // After the removal the voters are one short, until the promotion.
-            (None, new) => ensure!(
-                view.has_even_voters() == new.is_none_or(|new| new.is_learner),
+            Err(Mistake::OldIsUnknown) => bail!(
                 "no member has the name or ID '{}'; the members are {}",
                 redact(typed),
                 labels(view.members.iter())
             ),
         }
-        Ok(plan)
     }
 
     pub(super) fn next<'a>(&mut self, view: &'a View) -> Result<Step<'a>> {
         if let Some(id) = self.new_id.take_if(|id| view.member(*id).is_none()) {
             bail!("somebody has removed the new member {id:x}");
         }
-        let Some(new) = self.find_new(view)? else { return Ok(self.make_room(view)?.unwrap_or(Step::Add)) };
-        self.new_id = Some(new.id);
-        if new.is_learner {
-            return Ok(Step::Await(new));
-        }
-        let Some(old) = self.old_in(view) else { return Ok(Step::Done(new)) };
-        ensure!(view.responds(new), "{} stays, because the new voter {} does not respond", label(old), label(new));
-        remove(old, view)
+        self.new_id = self.find_new(view)?.map(|new| new.id);
+        self.worded(self.handover(view).next(&view.roster()), view)
     }
 
     pub(super) fn when_ready<'a>(&self, learner: &'a Member, view: &'a View) -> Result<Step<'a>> {
-        Ok(self.make_room(view)?.unwrap_or(Step::Promote(learner)))
+        self.worded(self.handover(view).when_ready(MemberId(learner.id), &view.roster()), view)
     }
 
     fn old_in<'a>(&self, view: &'a View) -> Option<&'a Member> {
         view.member(self.old.as_ref()?.id)
+    }
+
+    fn handover(&self, view: &View) -> Replacement {
+        let old = self.old_in(view);
+        let address = if old.is_some_and(|old| self.new.is_address_of(old)) { Address::Same } else { Address::Other };
+        Replacement::handover(old.map(|old| MemberId(old.id)), self.new_id.map(MemberId), address)
+    }
+
+    fn worded<'a>(&self, step: Result<replacement::Step, Obstacle>, view: &'a View) -> Result<Step<'a>> {
+        Ok(match step.map_err(|obstacle| self.refusal(obstacle, view))? {
+            replacement::Step::Add(_) => Step::Add,
+            replacement::Step::Await(learner) => Step::Await(view.planned(learner)),
+            replacement::Step::Promote(learner) => Step::Promote(view.planned(learner)),
+            replacement::Step::Remove(old) => Step::Remove(view.planned(old)),
+            replacement::Step::Done(new) => Step::Done(view.planned(new)),
+        })
+    }
+
+    fn refusal(&self, obstacle: Obstacle, view: &View) -> Error {
+        let named = |id| label(view.planned(id));
+        match obstacle {
+            Obstacle::StillRuns(old) => {
+                anyhow!("{} still runs at {}: stop it first, or choose another peer URL", named(old), self.new.peer_url)
+            }
+            Obstacle::TooFewVoters => anyhow!(
+                "another voter would put the quorum at risk, with no response from {}: start or replace that first",
+                labels(view.silent_voters())
+            ),
+            Obstacle::QuorumNeeds(old) => anyhow!(
+                "removing {} would cost the quorum, with no response from {}: start that first",
+                named(old),
+                labels(view.silent_voters().filter(|voter| voter.id != old.0))
+            ),
+            Obstacle::NewVoterDown(new) => anyhow!(
+                "{} stays, because the new voter {} does not respond",
+                labels(self.old_in(view).into_iter()),
+                named(new)
+            ),
+            Obstacle::OtherLearners(old) => anyhow!(
+                "the cluster has a learner already, {}: promote or remove it. If --max-learners allows another, run \
+                 `etcdctl member remove {old}`, then this command",
+                labels(view.learners())
+            ),
+            Obstacle::NotFound | Obstacle::OtherName(_) => unreachable!("{obstacle:?} refuses only a member's request"),
+        }
     }
 
     /// The new member, if it has been added. Refuses a name or a peer URL that belongs to a third member.
@@ -157,71 +195,20 @@ impl Plan {
         }
         Ok(found)
     }
-
-    /// Checks that the cluster can take another member. Returns the old member's removal if that has to come first.
-    fn make_room<'a>(&self, view: &'a View) -> Result<Option<Step<'a>>> {
-        let old = self.old_in(view);
-        let has_address = old.is_some_and(|old| self.new.is_address_of(old));
-        if view.can_grow() && !has_address {
-            return Ok(None);
-        }
-        match old {
-            Some(old) if !view.responds(old) => {
-                // The members' --max-learners is not known here, and a removal can't be undone.
-                let others = labels(view.learners());
-                ensure!(
-                    self.new_id.is_some() || others.is_empty(),
-                    "the cluster has a learner already, {others}: promote or remove it. If --max-learners allows another, \
-                     run `etcdctl member remove {:x}`, then this command",
-                    old.id
-                );
-                remove(old, view).map(Some)
-            }
-            Some(old) if has_address => {
-                bail!("{} still runs at {}: stop it first, or choose another peer URL", label(old), self.new.peer_url)
-            }
-            Some(_) | None => bail!(
-                "another voter would put the quorum at risk, with no response from {}: start or replace that first",
-                labels(view.silent_voters())
-            ),
-        }
-    }
 }
 
 fn find_old<'a>(typed: &str, new: &NewMember, view: &'a View) -> Result<Option<&'a Member>> {
     let id = u64::from_str_radix(typed, 16).ok();
     let mut found: Vec<&Member> =
         view.members.iter().filter(|member| member.name == typed || Some(member.id) == id).collect();
-    // A namesake at the new peer URL is the new member, unless it is the only one, and a voter that is down or a
-    // learner beside all the voters.
+    // A namesake at the new peer URL is the new member, unless it is the only one, and has not been replaced yet.
     let is_alone = found.len() == 1;
     found.retain(|member| {
         let is_namesake = member.name == typed && typed == new.name && new.is_url_of(member);
-        !is_namesake || (is_alone && if member.is_learner { !view.has_even_voters() } else { !view.responds(member) })
+        !is_namesake || (is_alone && resume::is_old_namesake(MemberId(member.id), &view.roster()))
     });
     ensure!(found.len() <= 1, "several members have that name: give the ID of one of {}", labels(found.into_iter()));
     Ok(found.pop())
-}
-
-fn remove<'a>(old: &'a Member, view: &View) -> Result<Step<'a>> {
-    let staying = || view.voters().filter(|voter| voter.id != old.id);
-    ensure!(
-        staying().filter(|voter| view.responds(voter)).count() >= quorum(staying().count()),
-        "removing {} would cost the quorum, with no response from {}: start that first",
-        label(old),
-        labels(staying().filter(|voter| !view.responds(voter)))
-    );
-    Ok(Step::Remove(old))
-}
-
-/// An added member's id derives from its peer URLs and the second in which it was added.
-fn was_just_added(member: &Member, unix_seconds: u64) -> bool {
-    let seconds = unix_seconds.saturating_sub(ADDED_SECONDS_MAX)..=unix_seconds + CLOCK_SKEW_SECONDS_MAX;
-    seconds.rev().any(|second| MemberId::when_added(&member.peer_ur_ls, second).0 == member.id)
-}
-
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
 }
 
 /// A member's name and id, safe for one terminal line.

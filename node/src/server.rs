@@ -1,6 +1,6 @@
 //! Assembles a member: opens its data directory, starts its threads, and stops them in reverse order.
 //!
-//! `kuorum_lifecycle` decides how the member gets its data, and opens it.
+//! `kuorum_lifecycle` decides how the member gets its data, opens it, heals it, and decides when the member may leave.
 //!
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
@@ -11,11 +11,9 @@
 //! - `api` starts the listeners and the I/O workers. `signals` handles OS signals and systemd.
 
 mod api;
-mod auto_join;
 mod background;
 mod backup_survey;
 mod backups;
-mod corruption;
 mod follow;
 mod founding;
 mod handles;
@@ -29,7 +27,6 @@ pub(crate) mod salvage;
 mod signals;
 mod store;
 mod trusted_keys;
-mod unreadable;
 
 use std::fs::File;
 use std::sync::Arc;
@@ -50,6 +47,7 @@ use kuorum_lifecycle::flags::{level_max, ttl_seconds_min, url_texts};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
+use kuorum_lifecycle::running::{departure, reconcile};
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
@@ -87,7 +85,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
-    options.desired_members.as_deref().map(auto_join::read_desired).transpose()?;
+    options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;
     let policies = match initial_policies::read(config, &plugins) {
         // A member that joins needs no such file. A founder reads it again.
         Err(error) if options.auto_join => {
@@ -123,14 +121,15 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     handles.links.standing.clone().start(config, options, handles.links.peers.clone())?;
-    corruption::start_scrub(config, &member.node, handles.wal.clone())?;
+    departure::start_scrub(&handles.local, handles.wal.clone())?;
     if options.auto_join {
-        auto_join::start(config, options, &member.node)?;
+        reconcile::start(options, &handles.local)?;
     }
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
         if options.auto_join {
-            auto_join::wait_until_spare(&member.node, &mut signals);
+            let record = |text| member.node.monitor.events.record("member", text);
+            reconcile::wait_until_spare(&handles.local, || signals.take().is_some(), record);
         }
         raft::transfer_leadership(&member.node);
     } else {

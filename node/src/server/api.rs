@@ -12,6 +12,7 @@ use kuorum_base::{fatal, info};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::flags::request_timeout;
+use kuorum_lifecycle::running::comparison;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
 use kuorum_state::auth::change::InvalidatedTokens;
@@ -71,9 +72,8 @@ pub(super) fn node(
         activity: service::activity::Activity::default(),
         monitor,
         member_state: handles.member_state.clone(),
-        repair: handles.repair.clone(),
+        local: Arc::clone(&handles.local),
         forced_out: handles.links.standing.history().forced_out,
-        departure: service::cluster::auto_join::Departure::default(),
         tls: handles.tls.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),
@@ -125,6 +125,7 @@ fn publish_attributes(
         member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir: data_dir_id }),
     };
     let alone = matches!(&node.members.list()[..], [only] if only.id == node.header_fields.member_id);
+    let checks = config.gates.initial_corrupt_check && !alone;
     let publish = {
         let node = Arc::clone(node);
         move || {
@@ -147,6 +148,9 @@ fn publish_attributes(
                 }
                 info!("still waiting for a leader, or replaying the WAL", state = refusal.to_string());
                 std::thread::sleep(PUBLISH_RETRY_DELAY);
+            }
+            if checks {
+                comparison::check_before_serving(&node.local, node.tls.peers.clone());
             }
             founding::raise_level(&node);
             if let Some(tokens) = node.users.token_provider.tokens() {

@@ -9,8 +9,7 @@ use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
-use kuorum_lifecycle::hashes::PeerHashClient;
-use kuorum_maintenance::background::corruption::{self, CheckIntervals};
+use kuorum_lifecycle::running::comparison::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};
 use kuorum_policy::jobs::{JobContext, compaction_plan, quota};
@@ -66,8 +65,7 @@ pub(super) fn start(
 }
 
 fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) -> std::io::Result<Scheduler> {
-    let (member, cluster, fallback) =
-        (handles.header_fields.member_id, handles.header_fields.cluster_id, handles.fallback.clone());
+    let (member, fallback) = (handles.header_fields.member_id, handles.fallback.clone());
     let context = Arc::new(JobContext {
         store: node.store.clone(),
         consensus: node.consensus.clone(),
@@ -80,7 +78,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         compacted: node.background.compacted(),
         started: handles.started,
     });
-    let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.tls.peers.clone());
+    let credentials = handles.tls.peers.clone();
     let compactions = config.gates.compact_hash_check.then_some(config.upkeep.compact_hash_check_interval);
     let intervals = CheckIntervals { compactions, full: config.upkeep.corrupt_check_interval };
     scheduler::start(async move || {
@@ -88,7 +86,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), Arc::clone(&node)),
             super::monitoring::probe_peers(&node),
-            corruption::run(context, others, intervals),
+            comparison::run(Arc::clone(&node.local), credentials, intervals),
         );
     })
 }

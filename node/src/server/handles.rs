@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kuorum_api::service::authorization::TokenProvider;
-use kuorum_api::service::repair::Repair;
 use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::memory::memory_bytes;
@@ -13,6 +12,7 @@ use kuorum_config::{Config, LimitConfig};
 use kuorum_lifecycle::dir;
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
+use kuorum_lifecycle::running::{Handles, LocalNode};
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_state::admission::{Admitter, RequestLimits, space};
@@ -58,7 +58,7 @@ pub(super) struct SharedHandles {
     pub(super) backups: backup::BackupHandle,
     /// The memory budget for buffered responses.
     pub(super) budget: Budget,
-    pub(super) repair: Repair,
+    pub(super) local: Arc<LocalNode>,
     pub(super) member_state: SharedMemberState,
 }
 
@@ -105,6 +105,18 @@ impl SharedHandles {
         let opening = RefusedOptions { applied: data.applied.index, syncs: config.member.fsync };
         let (wal, last_logged) = (data.log.reader(), data.recovered.entries.last().map(|last| last.index));
         let tap = backup::tap(&member_dir.join(dir::BACKUP), &wal, opening, data.store.revision());
+        let links = RaftLinks::new(config, data, tls.peers.clone(), member_state.clone())?;
+        let local = LocalNode::new(Handles {
+            identity: data.identity,
+            dir: data.dir.clone(),
+            store: state.store.clone(),
+            members: state.members.clone(),
+            alarms: state.alarms.clone(),
+            admitter: space.admitter.clone(),
+            consensus: links.handle.clone(),
+            peers: links.peers.clone(),
+            started,
+        });
         Ok(Self {
             started,
             member_dir,
@@ -112,7 +124,7 @@ impl SharedHandles {
             header_fields: Arc::new(HeaderFields::new(data.identity.cluster_id, data.identity.member_id)),
             fence: data.fence.clone(),
             founder_level: data.founder_level,
-            links: RaftLinks::new(config, data, tls.peers.clone(), member_state.clone())?,
+            links,
             tls,
             state,
             space,
@@ -122,7 +134,7 @@ impl SharedHandles {
             wal,
             backups: backup::BackupHandle::new(started),
             budget: Budget::new(client_buffer_bytes_max(&config.limits)),
-            repair: Repair::default(),
+            local,
             member_state,
         })
     }

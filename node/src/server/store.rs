@@ -10,6 +10,8 @@ use kuorum_base::{fatal, info};
 use kuorum_config::{Config, Options};
 use kuorum_lifecycle::dir::{Marker, MemberDir, current};
 use kuorum_lifecycle::disposal;
+use kuorum_lifecycle::running::entries::UnreadableEntries;
+use kuorum_lifecycle::running::fetch::fetch;
 use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::pending::ResultBatch;
@@ -21,7 +23,6 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::handles::SharedHandles;
-use super::unreadable::UnreadableEntries;
 use super::{join, millis};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
@@ -71,8 +72,8 @@ pub(super) fn limits(options: &Options) -> (MvccLimits, WatchLimits) {
 
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartParts) -> anyhow::Result<RunningStore> {
     let (state, links) = (&handles.state, &handles.links);
-    let repair = handles.repair.clone();
-    state.store.set_value_source(Arc::new(move |damaged| repair.fetch(damaged)));
+    let local = Arc::clone(&handles.local);
+    state.store.set_value_source(Arc::new(move |damaged| fetch(&local, damaged)));
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
     let options = watch_options(config, handles, parts.watch_limits);
@@ -97,7 +98,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
         install: install(MemberDir::of(config), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
-        corruption: Some(Box::new(UnreadableEntries::new(config, handles, parts.stop.clone())?)),
+        corruption: Some(Box::new(UnreadableEntries::new(&handles.local, links.inbox.clone(), parts.stop.clone())?)),
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,
     })?;

@@ -5,13 +5,14 @@
 //! connections or framing, so gRPC and the JSON gateway share them. Only [`errors`] maps a refusal to a gRPC code and text.
 //!
 //! - [`authorization`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
-//! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
+//! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full,
+//!   and [`corrupt_reads`] those that need corrupt data.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
 //! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`], [`member_space`], [`backup_health`] and [`repair`] are the peer RPCs.
+//! - [`peer_rpc`], [`member_space`] and [`backup_health`] are the peer RPCs. [`peer_calls`] lends them to [`kuorum_lifecycle`].
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -22,6 +23,7 @@ pub mod backup;
 mod backup_health;
 pub(crate) mod caller;
 pub mod cluster;
+mod corrupt_reads;
 pub mod election;
 pub(crate) mod encoded;
 pub mod errors;
@@ -37,13 +39,13 @@ pub mod lock;
 pub mod maintenance;
 mod member_space;
 pub mod monitor;
+mod peer_calls;
 pub mod peer_rpc;
 pub mod plugin;
 pub mod quota;
 pub mod range_encoding;
 pub(crate) mod range_stream;
 mod reads;
-pub mod repair;
 pub mod snapshot;
 pub(crate) mod stream_rights;
 mod stream_slots;
@@ -58,6 +60,7 @@ use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
 use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_lifecycle::running::LocalNode;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
@@ -78,7 +81,6 @@ use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 use self::stream_slots::StreamSlots;
 
 pub use self::cluster::MembershipRules;
-pub(crate) use self::cluster::{ReplaceError, join_as_learner, replace_member};
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
 pub use self::snapshot::Snapshots;
@@ -116,10 +118,10 @@ pub struct Node {
     pub monitor: monitor::Monitor,
     /// The state that the start has published. Its phase and figures may be out of date.
     pub member_state: SharedMemberState,
-    pub repair: repair::Repair,
+    /// Heals this member, and lets it leave.
+    pub local: Arc<LocalNode>,
     /// The members that --force-new-cluster has dropped on this one.
     pub forced_out: Vec<kuorum_state::cluster::MemberId>,
-    pub departure: cluster::auto_join::Departure,
     pub tls: MemberTls,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.

@@ -239,7 +239,7 @@ const TRACING: &[Flag] = &[
 #[rustfmt::skip]
 const FEATURES: &[Flag] = &[
     works("corrupt-check-time", Duration, "0s", "Interval of the corruption check, which compares the members' hashes of all data; 0 disables it."),
-    works("compact-hash-check-time", Duration, "1m0s", "Interval of the check that compares the members' compaction hashes, with the gate CompactHashCheck."),
+    works("compact-hash-check-time", Duration, "1m0s", "Interval of the check that compares the members' revisions and compaction hashes, with the gate CompactHashCheck."),
     works("compaction-batch-limit", Signed, "1000", "Maximum number of revisions removed in one batch of a compaction."),
     works("watch-progress-notify-interval", Duration, "10m0s", "Interval of progress notifications on an idle watch."),
     works("warning-apply-duration", Duration, "100ms", "Entries that take longer to apply are logged as slow."),

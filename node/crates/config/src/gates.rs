@@ -59,7 +59,7 @@ const NO_EFFECT: &str = "No effect in Kuorum.";
 #[rustfmt::skip]
 pub(super) const GATES: [FeatureGate; 9] = [
     // Off in etcd. It costs only a few peer RPCs a minute.
-    FeatureGate { name: "CompactHashCheck", stage: GateStage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members' hashes after compactions to detect corruption. Off by default in etcd." },
+    FeatureGate { name: "CompactHashCheck", stage: GateStage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members after compactions and reconnections to detect corruption. Off by default in etcd." },
     FeatureGate { name: "FastLeaseKeepAlive", stage: GateStage::Beta, field: |g| &mut g.fast_lease_keep_alive, about: NO_EFFECT },
     FeatureGate { name: "InitialCorruptCheck", stage: GateStage::Alpha, field: |g| &mut g.initial_corrupt_check, about: "Compare this member's hash with its peers' before it serves clients." },
     FeatureGate { name: "LeaseCheckpoint", stage: GateStage::Alpha, field: |g| &mut g.lease_checkpoint, about: "Replicate the remaining TTL of leases, so that a new leader does not reset it." },

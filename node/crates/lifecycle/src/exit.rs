@@ -22,6 +22,7 @@ use kuorum_proto::kuorum::v1::{MemberBuild, MemberReport};
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::Index;
 
+use crate::plan::Shortage;
 use crate::replacement::quorum;
 
 /// The id of the lease that is the turn, and its TTL. Its holder must have exited within that time.
@@ -110,8 +111,11 @@ pub enum Obstacle {
     Refused(String),
     Unanswered,
     Unconnected,
-    /// A rebuild would wait for disk space, as the text says.
-    NoRoom(String),
+    /// A rebuild would wait for disk space in this directory.
+    NoRoom {
+        dir: String,
+        needed_bytes: u64,
+    },
 }
 
 impl fmt::Display for Obstacle {
@@ -128,7 +132,12 @@ impl fmt::Display for Obstacle {
             }
             Self::TurnTaken => f.write_str("another corrupt member has the turn, or an alarm is raised"),
             Self::ClusterDown => f.write_str("the cluster has no quorum"),
-            Self::Refused(text) | Self::NoRoom(text) => f.write_str(text),
+            Self::Refused(text) => f.write_str(text),
+            Self::NoRoom { dir, needed_bytes } => write!(
+                f,
+                "a rebuild keeps its data and fetches another copy, which takes {} MiB of free space in {dir}; free some",
+                needed_bytes.div_ceil(1 << 20)
+            ),
             Self::Unanswered => f.write_str("the other members do not answer in time"),
             Self::Unconnected => f.write_str("it is not connected to the other members"),
         }
@@ -201,6 +210,11 @@ impl Census {
             checked => checked,
         }
     }
+}
+
+/// Keeps a member whose rebuild would only wait for disk space. It serves more by staying.
+pub fn check_room(shortage: Option<Shortage>) -> Result<(), Obstacle> {
+    shortage.map_or(Ok(()), |Shortage { dir, needed_bytes, .. }| Err(Obstacle::NoRoom { dir, needed_bytes }))
 }
 
 /// Decides whether to announce the exit.

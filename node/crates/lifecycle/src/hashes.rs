@@ -7,14 +7,13 @@ use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Url};
-use kuorum_maintenance::background::corruption::{
-    HashComparison, HashReply, PeerHashes, compare_hashes, reply_of_error,
-};
 use kuorum_net::tls::TlsCredentials;
-use kuorum_state::cluster::{ClusterId, Member, MemberId, Members};
+use kuorum_state::cluster::{ClusterId, Member, MemberId};
 use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{KvHash, ReadError};
 use serde::Deserialize;
 
+use crate::divergence::{HashReply, Verdict, compare_hashes};
 use crate::error::CorruptionError;
 use crate::open::DataDir;
 use crate::peers::http::{new_runtime, send_request};
@@ -29,17 +28,15 @@ const BEHIND_RETRIES_MAX: u32 = 20;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests hashes from the other members of this one's cluster.
-pub struct PeerHashClient {
-    members: Members,
-    member_id: MemberId,
+pub(crate) struct PeerHashClient {
     cluster: ClusterId,
     timeout: Duration,
     credentials: TlsCredentials,
 }
 
 impl PeerHashClient {
-    pub fn new(members: Members, member_id: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> Self {
-        Self { members, member_id, cluster, timeout: HASH_TIMEOUT, credentials }
+    pub(crate) fn new(cluster: ClusterId, credentials: TlsCredentials) -> Self {
+        Self { cluster, timeout: HASH_TIMEOUT, credentials }
     }
 
     /// Tries each of a member's peer URLs until one answers.
@@ -53,13 +50,11 @@ impl PeerHashClient {
         }
         Err(last)
     }
-}
 
-impl PeerHashes for PeerHashClient {
-    async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, HashReply)> {
-        let others = self.members.list().into_iter().filter(|member| member.id != self.member_id);
-        let request = async |member: Member| {
-            let response = tokio::time::timeout(self.timeout, self.request_from(&member, revision)).await;
+    /// Requests the hash up to a revision from each of these members.
+    pub(crate) async fn request_hashes(&self, members: &[Member], revision: Revision) -> Vec<(MemberId, HashReply)> {
+        let request = async |member: &Member| {
+            let response = tokio::time::timeout(self.timeout, self.request_from(member, revision)).await;
             let reply = response.context("no answer in time").and_then(|response| response).unwrap_or_else(|error| {
                 warn!(
                     "failed hash kv request",
@@ -71,7 +66,7 @@ impl PeerHashes for PeerHashClient {
             });
             (member.id, reply)
         };
-        futures::future::join_all(others.map(request)).await
+        futures::future::join_all(members.iter().map(request)).await
     }
 }
 
@@ -110,6 +105,23 @@ async fn request_at(
     bail!("it is behind")
 }
 
+/// This member's own answer to a hash request.
+pub(crate) fn reply_of(hash: Result<KvHash, ReadError>) -> HashReply {
+    match hash {
+        Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
+        // A read error may pass.
+        Err(ReadError::Storage(error)) if error.is_corruption() && !error.is_unreadable() => {
+            HashReply::Damaged(error.to_string())
+        }
+        Err(_) => HashReply::Nothing,
+    }
+}
+
+/// The finding of the initial check, in etcd's wording.
+pub(crate) fn inconsistency(member: MemberId) -> String {
+    format!("{:016x} found data inconsistency with peers", member.0)
+}
+
 /// Compares this member's hash with the others' before it serves (gate InitialCorruptCheck).
 ///
 /// # Errors
@@ -120,32 +132,27 @@ pub(crate) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
         return Ok(());
     }
     info!("starting initial corruption check", "local-member-id" = member_id.to_string(), timeout = timeout);
-    let reply = match data.store.hash(0) {
-        Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
-        Err(error) => reply_of_error(&error),
-    };
+    let reply = reply_of(data.store.hash(0));
     let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
-    let others = PeerHashClient::new(data.members.clone(), member_id, data.identity.cluster_id, credentials);
-    let others = PeerHashClient { timeout, ..others };
-    let runtime = new_runtime()?;
-    let mut all = runtime.block_on(others.request_hashes(revision));
+    let client = PeerHashClient { timeout, ..PeerHashClient::new(data.identity.cluster_id, credentials) };
+    let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
+    let mut all = new_runtime()?.block_on(client.request_hashes(&others, revision));
     all.push((member_id, reply));
-    // etcd's wording.
-    let found = || format!("{:016x} found data inconsistency with peers", member_id.0);
+    let found = || inconsistency(member_id);
     match compare_hashes(&all) {
-        HashComparison::Wrong(members) if members.contains(&member_id) => {
+        Verdict::Minority(members) if members.contains(&member_id) => {
             return Err(CorruptionError(found()).into());
         }
         // This member's data may be the right one.
-        HashComparison::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
+        Verdict::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
             bail!("{}, and no quorum has the same data: start the other members first", found())
         }
-        HashComparison::Unclear => bail!(
+        Verdict::Unclear => bail!(
             "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and add \
              the others anew",
             found()
         ),
-        HashComparison::Agree { .. } | HashComparison::Wrong(_) => {}
+        Verdict::Agree { .. } | Verdict::Minority(_) => {}
     }
     info!("initial corruption checking passed; no corruption", "local-member-id" = member_id.to_string());
     Ok(())

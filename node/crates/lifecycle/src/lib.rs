@@ -9,6 +9,8 @@
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
+//! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and leaves. [`running`]
+//!   executes that.
 
 pub mod advice;
 pub mod dir;
@@ -33,6 +35,7 @@ pub mod repair;
 pub mod replacement;
 pub mod restore;
 pub mod review;
+pub mod running;
 pub mod second_cluster;
 pub mod standing;
 pub mod start;

@@ -3,12 +3,11 @@
 //! - Threads: [`timers`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
 //!   [`disk`] (physical compaction and defragmentation), `checkpoint` (syncs the store, and checkpoints the key index) and
 //!   [`scrub`] (verifies this member's tables).
-//! - Jobs on the [`scheduler`]: [`corruption`] (compares the members' hashes), and those of [`kuorum_policy::jobs`].
+//! - Jobs on the [`scheduler`]: the comparison of the members, and those of [`kuorum_policy::jobs`].
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 
 mod checkpoint;
-pub mod corruption;
 pub mod disk;
 pub mod scheduler;
 pub mod scrub;

@@ -61,8 +61,9 @@ pub trait CorruptionHandler: Send {
     /// The entry that an earlier process has promised not to apply by itself.
     fn given_up(&self) -> Option<Index>;
 
-    /// Decides about an entry whose data can't be read. All entries before it are committed.
-    fn resolve(&mut self, index: Index, cause: &str) -> Resolution;
+    /// Decides about an entry whose data can't be read. All entries before it are committed. There is no error for the entry of
+    /// [`CorruptionHandler::given_up`] until that has been tried.
+    fn resolve(&mut self, index: Index, error: Option<&StorageError>) -> Resolution;
 
     /// Reports that this entry is committed. If it was refused, the store must be durable on return.
     fn finish(&mut self, index: Index);
@@ -80,6 +81,11 @@ pub enum Resolution {
     Refuse,
     /// The member stops, and its next start meets the entry again.
     Stop,
+}
+
+/// Says why an entry waits, given the error of [`CorruptionHandler::resolve`].
+pub fn cause_of(error: Option<&StorageError>) -> String {
+    error.map_or_else(|| "this member gave it up before a restart".to_owned(), StorageError::to_string)
 }
 
 /// Everything the apply thread works with.
@@ -134,8 +140,7 @@ impl ApplyQueue {
     pub fn new(parts: ApplyParts) -> Self {
         parts.shared.set_level(parts.applier.level());
         let given_up = parts.corruption.as_ref().and_then(|handler| handler.given_up());
-        let cause = || "this member gave it up before a restart".to_owned();
-        let unreadable = given_up.map(|index| UnreadableEntry { index, cause: cause(), resolution: None });
+        let unreadable = given_up.map(|index| UnreadableEntry { index, error: None, resolution: None });
         let apply_loop = ApplyLoop { parts, reads: Vec::new(), unreadable };
         Self { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
@@ -204,7 +209,7 @@ struct ApplyLoop {
 /// An entry whose data can't be read.
 struct UnreadableEntry {
     index: Index,
-    cause: String,
+    error: Option<StorageError>,
     /// `None` until the handler has decided.
     resolution: Option<Resolution>,
 }
@@ -217,7 +222,7 @@ impl ApplyLoop {
             && let (Some(unreadable), Some(handler)) = (&mut self.unreadable, &mut self.parts.corruption)
             && unreadable.resolution.is_none()
         {
-            unreadable.resolution = Some(handler.resolve(unreadable.index, &unreadable.cause));
+            unreadable.resolution = Some(handler.resolve(unreadable.index, unreadable.error.as_ref()));
             self.apply_readable(&mut entries);
         }
     }
@@ -320,7 +325,10 @@ impl ApplyLoop {
                 Resolution::Repeat => {}
                 Resolution::Refuse => {
                     let entry = LastApplied { index, term };
-                    return Some(Err(self.parts.applier.refuse_unreadable(entry, &unreadable.cause)));
+                    return Some(Err(self
+                        .parts
+                        .applier
+                        .refuse_unreadable(entry, &cause_of(unreadable.error.as_ref()))));
                 }
                 Resolution::Stop => return None,
             }
@@ -328,7 +336,7 @@ impl ApplyLoop {
         match self.parts.applier.apply(entry.clone(), origin) {
             Ok(result) => Some(result),
             Err(error) if self.parts.applier.is_repeatable() && self.parts.corruption.is_some() => {
-                self.unreadable = Some(UnreadableEntry { index, cause: error.to_string(), resolution: None });
+                self.unreadable = Some(UnreadableEntry { index, error: Some(error), resolution: None });
                 None
             }
             Err(error) => self.exit_on(&error),

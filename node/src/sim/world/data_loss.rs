@@ -1,10 +1,11 @@
 //! Members lose their data, and find their place again by the rules of `--auto-join`.
 
 use crossbeam_channel::Receiver;
+use kuorum_lifecycle::replacement::{Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::ProposalResult;
-use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState, next_change};
-use kuorum_state::cluster::{MemberChange, MemberId};
+use kuorum_state::cluster::auto_join::{Bootstrap, BootstrapStep, PeerState};
+use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
 use super::{SimEvent, World};
 use crate::sim::checker::Violation;
@@ -140,9 +141,22 @@ impl World {
         let (leader, urls) = (self.random.pick(&leaders), peer_urls(self.machines.all[number].founder));
         self.machines.next_id += 1;
         let process = self.running(leader).expect("it leads");
-        let is_connected = |id: MemberId| self.running(id.0).is_some() && !self.network.is_cut(leader, id.0);
-        let new = (MemberId(self.machines.next_id), &urls[..]);
-        if let Ok(change) = next_change(&process.members().list(), new, self.machines.all.len(), is_connected) {
+        let seat = |member: Member| {
+            let is_connected = self.running(member.id.0).is_some() && !self.network.is_cut(leader, member.id.0);
+            Seat { member, presence: if is_connected { Presence::Up } else { Presence::Down } }
+        };
+        let (members, id) = (process.members(), MemberId(self.machines.next_id));
+        let roster = Roster {
+            seats: members.list().into_iter().map(seat).collect(),
+            has_removals: !members.removed().is_empty(),
+        };
+        let request = Request { name: "", peer_urls: &urls, kind: RequestKind::Join };
+        let change = match Replacement::requested(&request, &roster).and_then(|replacement| replacement.next(&roster)) {
+            Ok(Step::Remove(former)) => Some(MemberChange::Remove(former)),
+            Ok(Step::Add(role)) => Some(role.change(id, urls, 1)),
+            Ok(Step::Await(_) | Step::Promote(_) | Step::Done(_)) | Err(_) => None,
+        };
+        if let Some(change) = change {
             let answer = process.propose(Admitter::membership(change.clone()), FIRST_NUMBER + self.event_count);
             self.note(format_args!("auto-join asks m{leader}: {change:?}"));
             self.machines.all[number].request = Some((change, answer));

@@ -10,13 +10,16 @@ use axum::middleware;
 use axum::routing::{any, post};
 use kuorum_lifecycle::member_state;
 use kuorum_lifecycle::peers::{HASH_KV, REMOVED, REPLACE, ReplaceRequest};
+use kuorum_lifecycle::replacement::{self, RequestKind};
+use kuorum_lifecycle::running::replace::{self, ReplaceError};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::BadRevision;
 use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
-use crate::service::{self, Node, ReplaceError, errors};
+use crate::service::cluster::checked_urls;
+use crate::service::{Node, errors};
 
 /// The size limit of a request body, which holds peer URLs or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -119,10 +122,15 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
     };
     // Spawned, so that it completes if the requester disconnects. Stopping halfway would leave one member fewer.
     let replaced = tokio::spawn(async move {
-        match as_learner {
-            true => Ok(service::join_as_learner(&node, &name, &peer_urls).await?),
-            false => service::replace_member(node, &name, &peer_urls, is_again).await,
-        }
+        let mut peer_urls = checked_urls(&peer_urls).map_err(ReplaceError::Unchanged)?;
+        peer_urls.sort();
+        let kind = match (as_learner, is_again) {
+            (true, _) => RequestKind::Join,
+            (false, true) => RequestKind::RebuildAgain,
+            (false, false) => RequestKind::Rebuild,
+        };
+        let request = replacement::Request { name: &name, peer_urls: &peer_urls, kind };
+        replace::replace(&node.local, request, node.rules.learners_max).await
     });
     match replaced.await.unwrap_or(Err(ReplaceError::MaybeRemoved(Refusal::Stopped))) {
         Ok(id) => plain_text(id.0.to_string()),

@@ -3,15 +3,14 @@
 //! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against the
 //! member list ([`kuorum_state::cluster::MemberChange`]).
 
-pub mod auto_join;
-mod replacement;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
 use kuorum_config::Url;
+use kuorum_lifecycle::replacement::quorum;
+use kuorum_lifecycle::running::CONNECTED_MIN;
 use kuorum_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -24,11 +23,6 @@ use kuorum_state::refusal::Refusal;
 use super::caller::Caller;
 use super::peer_rpc::{self, PeerMethod};
 use super::{Node, Result, errors, unexpected};
-
-pub(crate) use self::replacement::{ReplaceError, join_as_learner, replace_member};
-
-/// How long a member must have been connected to count as healthy (etcd: HealthInterval).
-const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its unapplied
 /// entries as pending.
@@ -211,22 +205,18 @@ fn keeps_quorum(members: &[cluster::Member], without: Option<MemberId>, more: us
     started + more_started >= quorum(voters.count() + more)
 }
 
-pub(super) fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
-/// Counts this member and the voters that have been connected for [`HEALTHY_AFTER`]. Learners do not count.
+/// Counts this member and the voters that have been connected for [`CONNECTED_MIN`]. Learners do not count.
 fn connected(node: &Node, members: &[cluster::Member]) -> usize {
     let is_connected = |member: &&cluster::Member| {
         !member.is_learner
             && (member.id == node.header_fields.member_id
-                || node.peers.connected_for(member.id).is_some_and(|connected| connected > HEALTHY_AFTER))
+                || node.peers.connected_for(member.id).is_some_and(|connected| connected > CONNECTED_MIN))
     };
     members.iter().filter(is_connected).count()
 }
 
 /// Validates a non-empty list of URLs.
-fn checked_urls(texts: &[String]) -> Result<Vec<String>> {
+pub(crate) fn checked_urls(texts: &[String]) -> Result<Vec<String>> {
     let urls = texts.iter().map(|text| Url::parse(text)).collect::<Result<Vec<Url>, String>>();
     let urls = urls.ok().filter(|urls| !urls.is_empty()).ok_or(Refusal::BadMemberUrls)?;
     Ok(urls.into_iter().map(|url| url.text().to_owned()).collect())

@@ -363,7 +363,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
     Ok(MemberReport {
         connected,
         unconnected,
-        corruption: node.repair.corruption(),
+        corruption: node.local.condition.corruption(),
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),
         committed: raft.committed.get(),
@@ -377,7 +377,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         is_disk_full: node.admitter.is_disk_full(),
         is_defragmenting: node.background.is_defragmenting(),
         uptime_ms,
-        serves_reads,
+        serves_reads: serves_reads && !node.local.condition.has_resigned(),
         refusing_plugins: node.loaded_plugins.refusing(),
         fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
         certificates: certificates(node),
@@ -393,8 +393,8 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         auto_compaction: node.monitor.auto_compaction.clone(),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
-        is_stopping: node.departure.is_stopping(),
-        is_leaving: node.departure.is_leaving(),
+        is_stopping: node.local.condition.is_stopping(),
+        is_leaving: node.local.condition.is_leaving(),
         state_json: own_state::in_phase(node, phase).to_json(),
         // A record that can't be read is reported as corruption.
         applied_revision: (store.applied_revision().ok())

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+use kuorum_lifecycle::running::{departure, entries, fetch};
+use kuorum_proto::kuorum::v1::{EntryRequest, EntryResponse, TurnRequest, TurnResponse, ValueRequest, ValueResponse};
 use kuorum_raft::consensus::peer_handler;
 use kuorum_raft::transport::{FrameKind, PeerStream, Peers};
 use kuorum_state::cluster::MemberId;
@@ -22,7 +24,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, repair, upgrade};
+use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -104,7 +106,7 @@ impl PeerRpcs {
     /// Serves incoming requests until the node stops. Runs on one I/O worker.
     pub(crate) async fn serve(self, node: Arc<Node>) {
         let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
-        node.repair.attach(&node);
+        node.local.attach(Arc::<Node>::downgrade(&node));
         while let Some(incoming) = incoming_rx.recv().await {
             tokio::spawn(serve_request(Arc::clone(&node), incoming));
         }
@@ -193,9 +195,9 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
         PeerMethod::BackupHealth => call_local(&node, request, backup_health::health_local).await,
         PeerMethod::Report => call_local(&node, request, monitor::report_local).await,
-        PeerMethod::Value => call_local(&node, request, repair::value_local).await,
-        PeerMethod::Entry => call_local(&node, request, repair::entries::entry_local).await,
-        PeerMethod::Turn => call_local(&node, request, repair::turns::turn_local).await,
+        PeerMethod::Value => call_local(&node, request, value_local).await,
+        PeerMethod::Entry => call_local(&node, request, entry_local).await,
+        PeerMethod::Turn => call_local(&node, request, turn_local).await,
     };
     let (code, bytes) = match response {
         Ok(bytes) => (0, bytes),
@@ -208,6 +210,18 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
     });
     // After this timeout the requester has given up too.
     tokio::time::timeout(node.request_timeout, deliver).await.ok();
+}
+
+async fn value_local(node: &Node, request: &ValueRequest) -> Result<ValueResponse> {
+    fetch::serve(&node.local, request).await
+}
+
+async fn entry_local(node: &Node, request: &EntryRequest) -> Result<EntryResponse> {
+    entries::serve(&node.local, request)
+}
+
+async fn turn_local(node: &Node, request: &TurnRequest) -> Result<TurnResponse> {
+    departure::serve(&node.local, request).await
 }
 
 /// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the

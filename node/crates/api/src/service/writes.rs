@@ -138,7 +138,7 @@ async fn propose_once(
     let permit = authorization::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
     full_disk::check_deletes(node, write)?;
-    super::repair::admission::check(node, caller, write).await?;
+    super::corrupt_reads::check(node, caller, write).await?;
     let named = permit.named(caller);
     let named = named.as_ref().unwrap_or(caller);
     let stamp = match admit_inline(node, named, write, retries, CallSite::IoWorker) {

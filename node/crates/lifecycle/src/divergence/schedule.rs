@@ -4,6 +4,7 @@
 //! compares each member once after it has connected. That reads all stores, so it is rare, and its retries are bounded.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use kuorum_state::cluster::MemberId;
 
@@ -12,12 +13,15 @@ use kuorum_state::cluster::MemberId;
 pub const SETTLED_MS_MIN: u64 = 10_000;
 /// How often a member that lags is tried for one connection. The checks after compactions still cover it.
 const ATTEMPTS_MAX: u32 = 5;
+/// After a comparison, the next waits so many times as long. It bounds the cost of a connection that comes and goes.
+const REST_FACTOR: u64 = 4;
 
 #[derive(Default)]
 pub struct Schedule {
     /// One entry for each connected member.
     connections: BTreeMap<MemberId, Connection>,
-    compared_at_ms: Option<u64>,
+    /// The times of the last comparison.
+    last_ms: Range<u64>,
 }
 
 struct Connection {
@@ -41,15 +45,19 @@ impl Schedule {
         self.connections.values().all(|connection| connection.is_settled(now_ms))
     }
 
-    /// Whether to compare now. Two comparisons are at least `pause_ms` apart.
+    /// Whether to compare now. A retry waits for `pause_ms`, and a new connection for that long at most.
     pub fn is_due(&self, pause_ms: u64, now_ms: u64) -> bool {
-        self.compared_at_ms.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) >= pause_ms)
-            && self.connections.values().any(|connection| connection.is_due(now_ms))
+        let rest_ms = (self.last_ms.end - self.last_ms.start).saturating_mul(REST_FACTOR).min(pause_ms);
+        self.connections.values().filter(|connection| connection.is_due(now_ms)).any(|connection| {
+            let wait_ms = if connection.attempts_left == ATTEMPTS_MAX { rest_ms } else { pause_ms };
+            now_ms.saturating_sub(self.last_ms.end) >= wait_ms
+        })
     }
 
-    /// Records a comparison that began at `begun_ms`, and the members whose current data it has covered.
-    pub fn record(&mut self, covered: &[MemberId], begun_ms: u64) {
-        self.compared_at_ms = Some(begun_ms);
+    /// Records the times of a comparison, and the members whose current data it has covered.
+    pub fn record(&mut self, covered: &[MemberId], times_ms: Range<u64>) {
+        let begun_ms = times_ms.start;
+        self.last_ms = times_ms;
         for (id, connection) in &mut self.connections {
             if covered.contains(id) {
                 connection.attempts_left = 0;

@@ -98,12 +98,12 @@ fn each_connection_is_compared_once_and_one_that_lags_a_few_times() {
         let is_compared = |now_ms: &u64| {
             let age_ms = now_ms.checked_sub(reconnects_at_ms).unwrap_or(*now_ms);
             schedule.observe(&BTreeMap::from([(MemberId(2), age_ms)]), *now_ms);
-            schedule.is_due(PAUSE_MS, *now_ms).then(|| schedule.record(covered, *now_ms)).is_some()
+            schedule.is_due(PAUSE_MS, *now_ms).then(|| schedule.record(covered, *now_ms..*now_ms + 5_000)).is_some()
         };
         Vec::from_iter((0..1_000_000).step_by(1_000).filter(is_compared))
     };
     assert_eq!(check(&[MemberId(2)], 0), [SETTLED_MS_MIN]);
-    assert_eq!(check(&[MemberId(2)], 20_000), [SETTLED_MS_MIN, SETTLED_MS_MIN + PAUSE_MS]);
+    assert_eq!(check(&[MemberId(2)], 20_000), [SETTLED_MS_MIN, SETTLED_MS_MIN + 5 * 5_000]);
     assert_eq!(check(&[MemberId(2)], 200_000), [SETTLED_MS_MIN, 200_000 + SETTLED_MS_MIN]);
     assert_eq!(check(&[], 0).len(), 5);
 }

@@ -8,8 +8,6 @@
 #[cfg(test)]
 mod tests;
 
-use super::{Member, MemberChange, MemberId};
-
 /// The answer of another member of `--initial-cluster` to a poll.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerState {
@@ -62,31 +60,5 @@ impl Bootstrap {
         } else {
             BootstrapStep::Wait
         }
-    }
-}
-
-/// Why a member may not join now.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum JoinObstacle {
-    /// The member at its URLs still answers.
-    Connected(MemberId),
-    NoQuorum,
-}
-
-/// The leader's next change for a member that joins: the removal of its former self, and then its addition as a learner.
-pub fn next_change(
-    members: &[Member],
-    (id, peer_urls): (MemberId, &[String]),
-    learners_max: usize,
-    is_connected: impl Fn(MemberId) -> bool,
-) -> Result<MemberChange, JoinObstacle> {
-    let voters = || members.iter().filter(|member| !member.is_learner);
-    if voters().filter(|voter| is_connected(voter.id)).count() <= voters().count() / 2 {
-        return Err(JoinObstacle::NoQuorum);
-    }
-    match members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url))) {
-        Some(former) if is_connected(former.id) => Err(JoinObstacle::Connected(former.id)),
-        Some(former) => Ok(MemberChange::Remove(former.id)),
-        None => Ok(MemberChange::Add { id, peer_urls: peer_urls.to_vec(), is_learner: true, learners_max }),
     }
 }

@@ -68,12 +68,3 @@ fn a_restart_between_two_polls_proves_nothing() {
     let steps = [1, 2, 2].map(|nonce| bootstrap.step(&[PeerState::Waiting { nonce, has_agreed: true }]));
     assert_eq!(steps, [BootstrapStep::Wait, BootstrapStep::Wait, BootstrapStep::Agree]);
 }
-
-#[test]
-fn only_a_quorum_removes_a_former_self_and_only_a_silent_one() {
-    let members = [1, 2, 3].map(|id| Member::unstarted(MemberId(id), vec![format!("http://m{id}:1")], false));
-    let next = |connected: u64| next_change(&members, (MemberId(9), &members[2].peer_urls), 1, |id| id.0 <= connected);
-    assert_eq!(next(1), Err(JoinObstacle::NoQuorum));
-    assert_eq!(next(2), Ok(MemberChange::Remove(MemberId(3))));
-    assert_eq!(next(3), Err(JoinObstacle::Connected(MemberId(3))));
-}

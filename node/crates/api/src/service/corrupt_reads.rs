@@ -23,8 +23,8 @@ struct NeededRange {
 }
 
 /// Reads what the write needs, if this member has corruption that outlasted a repair.
-pub(in crate::service) async fn check(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<()> {
-    if node.repair.is_unrepaired() { Box::pin(read_needed(node, caller, write)).await } else { Ok(()) }
+pub(super) async fn check(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<()> {
+    if node.local.condition.is_unrepaired() { Box::pin(read_needed(node, caller, write)).await } else { Ok(()) }
 }
 
 async fn read_needed(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<()> {

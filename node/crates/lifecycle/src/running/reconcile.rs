@@ -1,0 +1,172 @@
+//! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be spared.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kuorum_base::files::named;
+use kuorum_base::{info, warn};
+use kuorum_config::{Options, Url};
+use kuorum_proto::etcdserverpb::AlarmType;
+use kuorum_state::cluster::Member;
+use kuorum_state::refusal::Refusal;
+use tokio::time::timeout;
+
+use super::condition::ALARM_TEXT;
+use super::departure::{ask_to_leave, exit_for_rebuild};
+use super::local_node::{LocalNode, MemberAnswer, Session};
+use super::replace;
+use crate::exit::{Obstacle, Purpose, StopWait};
+use crate::wait_log::WaitLog;
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long a read may take on a learner that has caught up.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two attempts to stop. It is random, so that one of several members gets to go first.
+const EXIT_PAUSE_MS: std::ops::Range<u64> = 200..2_000;
+
+/// Why the members are not those of `--desired-members`.
+#[derive(Debug)]
+pub enum DesiredError {
+    File {
+        path: PathBuf,
+        reason: String,
+    },
+    /// The members at these peer URLs are not listed, and still run.
+    Unlisted {
+        path: PathBuf,
+        urls: Vec<String>,
+    },
+    Refused(Refusal),
+}
+
+impl fmt::Display for DesiredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File { path, reason } => write!(f, "--desired-members {}: {reason}", path.display()),
+            Self::Unlisted { path, urls } => {
+                write!(f, "{} does not list {}: list them, or stop them", path.display(), urls.join(", "))
+            }
+            Self::Refused(refusal) => refusal.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for DesiredError {}
+
+/// Starts the thread, which runs until the process ends.
+pub fn start(options: &Options, node: &Arc<LocalNode>) -> std::io::Result<()> {
+    let (desired, node) = (options.desired_members.clone(), Arc::clone(node));
+    let run = move || {
+        let mut log = WaitLog::default();
+        while !node.handles.members.was_removed(node.id()) {
+            follow_alarm(&node);
+            reconcile(&node, desired.as_deref(), &mut log);
+            std::thread::sleep(TICK);
+        }
+    };
+    std::thread::Builder::new().name("auto-join".into()).spawn(run).map(drop)
+}
+
+/// Exits for a rebuild if the alarm CORRUPT names only this member. With several alarms, an operator must decide who is right.
+fn follow_alarm(node: &Arc<LocalNode>) {
+    if matches!(&node.handles.alarms.list(AlarmType::Corrupt.into())[..], [only] if only.member_id == node.id().0) {
+        node.condition.raise_alarm();
+        exit_for_rebuild(node, ALARM_TEXT);
+    } else {
+        node.condition.clear_alarm();
+    }
+}
+
+fn reconcile(node: &Arc<LocalNode>, desired: Option<&Path>, log: &mut WaitLog) {
+    let (members, raft) = (&node.handles.members, node.handles.consensus.status());
+    if raft.leader.is_some() && members.get(node.id()).is_some_and(|own| own.is_learner && own.has_started()) {
+        match node.run(promote_self).unwrap_or(Err(Refusal::Stopped)) {
+            Ok(()) => info!("auto-join: this member has caught up, and is a voter now"),
+            Err(refusal) => log.say("auto-join: this member is not promoted yet", refusal.to_string()),
+        }
+    } else if let Some(path) = desired.filter(|_| raft.is_leader)
+        && let Err(error) = remove_surplus(node, path)
+    {
+        log.say("auto-join: the members are not the desired ones", error.to_string());
+    }
+}
+
+/// Has the leader promote this member, if it has caught up. Apply checks that it has prepared the plugins.
+async fn promote_self(Session { node, calls }: Session) -> Result<(), Refusal> {
+    // The leader is content with 90% of all entries ever written.
+    timeout(READ_TIMEOUT, node.handles.consensus.read_index()).await.map_err(|_| Refusal::LearnerNotReady)??;
+    calls.promote(node.id()).await
+}
+
+/// Reads the file of `--desired-members`.
+pub fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>, DesiredError> {
+    let failure = |reason: String| DesiredError::File { path: path.to_owned(), reason };
+    let text = named::read_text(path).map_err(|error| failure(error.to_string()))?;
+    let members = kuorum_config::member_list(&text).map_err(failure)?;
+    if members.is_empty() {
+        return Err(failure("it lists no member: write NAME=PEER_URL for each".to_owned()));
+    }
+    Ok(members)
+}
+
+fn remove_surplus(node: &Arc<LocalNode>, path: &Path) -> Result<(), DesiredError> {
+    let desired = read_desired(path)?;
+    let is_desired = |member: &Member| {
+        let is_at = |url: &Url| member.peer_urls.iter().any(|own| own == url.text());
+        desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_at))
+    };
+    let surplus = Vec::from_iter(node.handles.members.list().into_iter().filter(|member| !is_desired(member)));
+    if surplus.is_empty() {
+        return Ok(());
+    }
+    let urls = surplus.iter().flat_map(|member| member.peer_urls.clone()).collect();
+    let unlisted = DesiredError::Unlisted { path: path.to_owned(), urls };
+    // The file may be that of another cluster.
+    if surplus.iter().any(|member| member.id == node.id()) {
+        return Err(unlisted);
+    }
+    let removed = node.run(|session| remove_one(session, surplus)).unwrap_or(Err(Refusal::Stopped));
+    let removed = removed.map_err(DesiredError::Refused)?.ok_or(unlisted)?;
+    info!(
+        "auto-join: removed a member that is no longer desired",
+        name = removed.name,
+        "remote-peer-id" = removed.id.to_string()
+    );
+    Ok(())
+}
+
+/// Removes one of these members that is down or was told to stop, and returns it.
+async fn remove_one(Session { node, calls }: Session, surplus: Vec<Member>) -> Result<Option<Member>, Refusal> {
+    let is_down = |it: &MemberAnswer| !it.is_reachable && node.handles.peers.connected_for(it.member.id).is_none();
+    let is_stopping = |it: &MemberAnswer| it.report.as_ref().is_some_and(|report| report.is_stopping);
+    let mut answers = calls.reports().await;
+    answers.retain(|answer| surplus.contains(&answer.member) && (is_down(answer) || is_stopping(answer)));
+    // The quorum may need one that still runs.
+    let Some(MemberAnswer { member, .. }) = answers.into_iter().max_by_key(is_down) else { return Ok(None) };
+    replace::remove(&node, member.id).await.map(|()| Some(member))
+}
+
+/// Goes on serving for as long as this member's exit would cost the quorum, or until `is_forced` says so. `record` gets the
+/// text of an event when the wait begins.
+pub fn wait_until_spare(node: &Arc<LocalNode>, mut is_forced: impl FnMut() -> bool, record: impl FnOnce(String)) {
+    let (mut log, mut wait, mut record) = (WaitLog::default(), StopWait::default(), Some(record));
+    node.condition.set_stopping();
+    while !is_forced() {
+        let Some(own) = node.handles.members.get(node.id()).filter(|own| !own.is_learner) else { return };
+        let Err(obstacle) = ask_to_leave(node, Purpose::Stop) else { return };
+        if wait.gives_way(&obstacle, node.now_ms()) {
+            return;
+        }
+        if obstacle != Obstacle::ClusterDown {
+            if let Some(record) = record.take() {
+                record(format!("{} puts off its stop for the quorum; {obstacle}", own.name));
+            }
+            let message = "auto-join: the stop waits, since the quorum needs this member; a second signal forces it";
+            log.say(message, obstacle.to_string());
+        }
+        std::thread::sleep(Duration::from_millis(rand::random_range(EXIT_PAUSE_MS)));
+    }
+    warn!("auto-join: received a second signal; the cluster may lose its quorum");
+}

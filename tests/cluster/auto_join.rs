@@ -8,9 +8,9 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 
 use crate::get;
 use crate::second_cluster::wipe;
@@ -100,6 +100,27 @@ async fn no_slip_makes_members_give_up_good_data_or_found_a_second_cluster() {
     fs::write(second.data_dir().join("member/damaged"), "rot").unwrap();
     second.start();
     second.wait_for_log("is of another history");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_lost_voter_returns_beside_a_standby_also_if_it_was_removed_already() {
+    let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, &["--auto-join"], None);
+    cluster.start().await;
+    write(&cluster).await;
+    let add =
+        pb::MemberAddRequest { peer_ur_ls: vec![Member::new(&Subject::kuorum(), &[]).peer_url()], is_learner: true };
+    eventually!(cluster.client(0).cluster.member_add(add.clone()).await.is_ok(), "the standby is not added");
+    wipe(&mut cluster.members[2]);
+    cluster.members[2].start();
+    settles(&cluster, 3).await;
+
+    // A leader may fail between the two changes.
+    let remove = pb::MemberRemoveRequest { id: cluster.id(2).await };
+    wipe(&mut cluster.members[2]);
+    eventually!(cluster.client(0).cluster.member_remove(remove).await.is_ok(), "it is not removed");
+    cluster.members[2].start();
+    settles(&cluster, 3).await;
 }
 
 #[tokio::test]

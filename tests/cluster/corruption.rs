@@ -57,7 +57,7 @@ pub(crate) async fn one_differs(flags: &[&str]) -> (Cluster, tempfile::TempDir) 
     (cluster, home)
 }
 
-async fn corrupt_members(client: &mut Client) -> Vec<u64> {
+pub(crate) async fn corrupt_members(client: &mut Client) -> Vec<u64> {
     let request = pb::AlarmRequest { alarm: pb::AlarmType::Corrupt.into(), ..pb::AlarmRequest::default() };
     let alarms = client.maintenance.alarm(request).await.unwrap().into_inner().alarms;
     alarms.into_iter().map(|alarm| alarm.member_id).collect()

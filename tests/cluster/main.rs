@@ -20,6 +20,7 @@ mod auto_join;
 mod catch_up;
 mod corruption;
 mod discovery;
+mod divergence;
 mod drills;
 mod faults;
 mod follow;

@@ -46,6 +46,22 @@ ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
     return syscall(SYS_pread64, fd, buffer, count, offset);
 }";
 
+/// Fails each fsync of the store while the file `FAILING` exists.
+const FAILING_FLUSHES: &str = "#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fsync(int fd) {
+    char link[40], path[999] = {0};
+    sprintf(link, \"/proc/self/fd/%d\", fd);
+    if (!access(getenv(\"FAILING\"), F_OK) && readlink(link, path, 998) > 0 && strstr(path, \"/member/store\"))
+        return errno = EIO, -1;
+    return syscall(SYS_fsync, fd);
+}
+int fdatasync(int fd) { return fsync(fd); }";
+
 fn key(number: usize) -> Bytes {
     format!("k{number:03}").into()
 }
@@ -313,6 +329,61 @@ async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
     compact(&mut cluster.client(2)).await;
     assert_eq!(cluster.aligned().await.0, before.0 + 2);
     assert!(cluster.members.iter().all(|member| !member.data_dir().join("member/given-up").exists()));
+}
+
+/// The disks of the first `failing` members fail to read a value for some seconds, while an entry needs it.
+async fn outlasts_read_errors(members: usize, failing: usize, bytes: usize) {
+    let mut cluster = Cluster::with_only(&Subject::kuorum(), members, &[], None);
+    let home = tempfile::tempdir().unwrap();
+    let list = home.path().join("sectors");
+    preload_bad_sectors(&mut cluster, &list);
+    fill(&mut cluster, 100, bytes).await;
+    start_intact(&mut cluster).await;
+    let places = cluster.members[..failing].iter().map(|member| place(member, 50));
+    let sectors = places.flat_map(|(path, offset)| [path.metadata().unwrap().ino(), offset]);
+    fs::write(&list, Vec::from_iter(sectors.flat_map(u64::to_ne_bytes))).unwrap();
+    let mut client = cluster.client(0);
+    // Its answer may be a timeout.
+    tokio::spawn(async move { compare(&mut client, is_not_empty(50), "compared").await });
+    let waits = |member: &Member| member.log().contains("writes wait for corrupt data");
+    eventually!(cluster.members[..failing].iter().all(waits), "timeout until apply waits");
+    // Longer than a member takes to give up, or to exit, for a checksum.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    fs::remove_file(&list).unwrap();
+    for member in &cluster.members {
+        let is_applied = async || get(&mut member.client(), "compared", false).await.is_ok_and(|value| value == "set");
+        eventually!(is_applied().await, "the entry is not applied:\n{}", member.log_tail());
+    }
+    cluster.client(0).put_for_sure(kv::put("after", "")).await;
+    cluster.aligned().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn read_errors_that_pass_cost_no_entry_and_no_member() {
+    tokio::join!(
+        outlasts_read_errors(3, 3, SMALL),
+        outlasts_read_errors(3, 1, SMALL),
+        outlasts_read_errors(1, 1, LARGE)
+    );
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_failed_flush_before_giving_up_ends_the_process() {
+    let (mut cluster, home) = (Cluster::with_only(&Subject::kuorum(), 2, &[], None), tempfile::tempdir().unwrap());
+    let (library, failing) = (files::compile_library(home.path(), FAILING_FLUSHES), home.path().join("failing"));
+    cluster.members[0].preload(&library, "FAILING", &failing);
+    fill(&mut cluster, 1, LARGE).await;
+    start_intact(&mut cluster).await;
+    cluster.members.iter().for_each(|member| flip(&place(member, 0)));
+    fs::write(&failing, "").unwrap();
+    cluster.client(0).kv.put(keeping(0)).await.unwrap_err();
+    assert!(!cluster.members[0].exited_within(DONE_WITHIN).expect("it exits").success());
+    assert!(cluster.members[0].log().contains("the store failed"), "{}", cluster.members[0].log_tail());
+    fs::remove_file(&failing).unwrap();
+    cluster.members[0].start_ready().await.put_for_sure(kv::put("after", "")).await;
+    cluster.aligned().await;
 }
 
 #[tokio::test]

@@ -1,0 +1,101 @@
+//! Two machines are rolled back and go on, and the third returns with other data at the same Raft indexes.
+
+use std::fs;
+use std::time::Duration;
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, files};
+
+use crate::corruption::corrupt_members;
+
+const DONE_WITHIN: Duration = Duration::from_secs(60);
+/// A split vote gives the two histories different terms, and Raft then tells them apart by itself.
+const ATTEMPTS_MAX: usize = 5;
+
+/// The entries of one history: first puts, and then lease grants, which add no revision.
+#[derive(Clone, Copy)]
+struct Entries {
+    puts: usize,
+    grants: usize,
+}
+
+/// Writes the entries through the second member. Returns the first term and the last.
+async fn write(cluster: &Cluster, value: &str, entries: Entries) -> [u64; 2] {
+    let mut client = cluster.client(1);
+    let first = client.status().await.raft_term;
+    for number in 0..entries.puts {
+        client.put(&format!("k{number}"), value).await.unwrap();
+    }
+    for _ in 0..entries.grants {
+        client.lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 }).await.unwrap();
+    }
+    [first, client.status().await.raft_term]
+}
+
+/// A cluster whose first member is down, and has `lost` in the place of the start of `kept`. Also returns that member's id.
+async fn rolled_back(flags: &[&str], lost: Entries, kept: Entries) -> (Cluster, u64) {
+    for _ in 0..ATTEMPTS_MAX {
+        let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, flags, None);
+        cluster.start().await;
+        write(&cluster, "common", Entries { puts: 3, grants: 0 }).await;
+        cluster.aligned().await;
+        let id = cluster.id(0).await;
+        cluster.kill();
+        cluster.members[1..].iter().for_each(|member| files::copy(member.data_dir(), &member.home().join("earlier")));
+        cluster.start().await;
+        let terms = write(&cluster, "lost", lost).await;
+        cluster.aligned().await;
+        cluster.kill();
+        for member in &mut cluster.members[1..] {
+            fs::remove_dir_all(member.data_dir()).unwrap();
+            fs::rename(member.home().join("earlier"), member.data_dir()).unwrap();
+            member.start();
+        }
+        for member in &mut cluster.members[1..] {
+            member.ready().await;
+        }
+        if terms[0] == terms[1] && write(&cluster, "kept", kept).await == terms {
+            return (cluster, id);
+        }
+    }
+    panic!("the two histories never had the same term");
+}
+
+async fn is_named(cluster: &Cluster, id: u64) {
+    eventually!(corrupt_members(&mut cluster.client(1)).await == [id], "no alarm:\n{}", cluster.members[1].log_tail());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_compaction_shows_a_member_with_a_lower_revision() {
+    let (lost, kept) = (Entries { puts: 5, grants: 20 }, Entries { puts: 60, grants: 0 });
+    let (mut cluster, id) = rolled_back(&["--compact-hash-check-time=1s"], lost, kept).await;
+    cluster.client(1).kv.compact(pb::CompactionRequest { revision: 8, physical: true }).await.unwrap();
+    cluster.members[0].start();
+    is_named(&cluster, id).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_member_with_other_values_or_without_the_last_ones_is_found_by_default() {
+    // With the same revision only the hashes differ. Without the puts only the revisions do.
+    let check = async |puts| {
+        let (mut cluster, id) = rolled_back(&[], Entries { puts, grants: 10 }, Entries { puts: 5, grants: 30 }).await;
+        cluster.members[0].start();
+        is_named(&cluster, id).await;
+    };
+    tokio::join!(check(5), check(0));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_initial_check_stops_a_member_with_a_higher_revision() {
+    let (mut cluster, _) = rolled_back(&[], Entries { puts: 10, grants: 0 }, Entries { puts: 0, grants: 30 }).await;
+    let member = &mut cluster.members[0];
+    member.flags.push("--feature-gates=InitialCorruptCheck=true".to_owned());
+    member.start();
+    assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
+    assert!(member.log().contains("found data inconsistency with peers"), "{}", member.log_tail());
+}

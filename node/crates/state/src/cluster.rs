@@ -131,11 +131,6 @@ impl Member {
         Self { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
     }
 
-    /// Its name for people, or its id before its first start.
-    pub fn label(&self) -> String {
-        if self.name.is_empty() { self.id.to_string() } else { self.name.clone() }
-    }
-
     /// Whether the member has published its name, as every member does at startup.
     pub fn has_started(&self) -> bool {
         !self.name.is_empty()

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::fetch;
 use super::local_node::{LocalNode, MemberAnswer, RepairRequest, Session};
+use crate::advice::label;
 use crate::exit::{self, Answer, Census, Obstacle, Purpose, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter};
 
 /// How long an announced exit may take to be decided. The rest of the turn's TTL is for the exit itself.
@@ -125,7 +126,7 @@ async fn census(session: &Session, leaving: MemberId) -> Census {
         let answer = Answer { is_reachable, build, report, is_alarmed: handles.alarms.is_member_corrupt(member.id.0) };
         Voter {
             id: member.id,
-            name: member.label(),
+            name: label(&member),
             health: answer.health(committed),
             is_stopping: answer.is_stopping(),
         }

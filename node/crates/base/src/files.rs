@@ -47,6 +47,30 @@ pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
+/// Fills a buffer from `read`, which takes an offset into it. Sectors that the disk can't read become zeros, which then fail their
+/// checksums. Returns the offset of the first such sector.
+pub fn read_around_errors(
+    buffer: &mut [u8],
+    read: impl Fn(&mut [u8], u64) -> io::Result<()>,
+) -> io::Result<Option<u64>> {
+    const SECTOR_BYTES: usize = 4_096;
+    match read(buffer, 0) {
+        Err(error) if is_unreadable(&error) => {}
+        read => return read.map(|()| None),
+    }
+    let mut first = None;
+    for (sector, offset) in buffer.chunks_mut(SECTOR_BYTES).zip((0..).step_by(SECTOR_BYTES)) {
+        match read(sector, offset) {
+            Err(error) if is_unreadable(&error) => {
+                sector.fill(0);
+                first = first.or(Some(offset));
+            }
+            read => read?,
+        }
+    }
+    Ok(first)
+}
+
 /// Whether the error means that the disk is full, or the user's disk quota is used up.
 pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -1,0 +1,231 @@
+//! Reads the intact entries of a damaged WAL, for a salvage. It refuses nothing, and changes nothing.
+//!
+//! Unlike recovery, it goes on after a corrupt record or a missing segment, and keeps the entries before a snapshot mark. So its
+//! entries may have gaps. It holds one segment in memory at a time.
+
+mod frames;
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use kuorum_base::files;
+
+use self::frames::{Finding, Frames};
+use super::record::{self, EntryHeader, RecordKind};
+use super::segment::SegmentName;
+use super::{Disk, Index, LogEntry, LogError, Metadata, Term};
+
+/// No frame of an entry is smaller.
+const ENTRY_BYTES_MIN: u64 = 16;
+const UNREADABLE: &str = "the disk can't read it (Input/output error)";
+
+pub struct WalRemains {
+    disk: Arc<dyn Disk>,
+    names: Vec<SegmentName>,
+    /// The entries that no later one has replaced, in their order.
+    spans: Vec<Span>,
+    pub metadata: Option<Metadata>,
+    /// The highest commit index of any hard state.
+    pub commit: Index,
+    /// The index that the Raft log is known to have reached. Its entry may be lost.
+    pub reached: Index,
+    /// The first finding in each damaged segment.
+    pub damage: Vec<WalDamage>,
+    /// The reason why entries may have followed the last readable one.
+    pub lost_end: Option<WalDamage>,
+    /// The bytes of all records.
+    pub used_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WalDamage {
+    pub file: String,
+    pub offset: u64,
+    pub what: &'static str,
+}
+
+/// Consecutive entries of one term in one segment.
+struct Span {
+    /// The segment's position among the names.
+    segment: usize,
+    /// The offset of the first entry.
+    offset: usize,
+    term: Term,
+    first: Index,
+    last: Index,
+}
+
+impl WalRemains {
+    /// # Errors
+    /// Failures that say nothing about the files, such as a missing permission.
+    pub fn read(disk: Arc<dyn Disk>) -> Result<Self, LogError> {
+        let names = disk.list().map_err(|source| LogError::io("list", ".", 0, source))?;
+        let mut names: Vec<_> = names.iter().filter_map(|name| SegmentName::parse(name)).collect();
+        names.sort();
+        let mut remains = Self {
+            disk,
+            names,
+            spans: Vec::new(),
+            metadata: None,
+            commit: Index::new(0),
+            reached: Index::new(0),
+            damage: Vec::new(),
+            lost_end: None,
+            used_bytes: 0,
+        };
+        for segment in 0..remains.names.len() {
+            remains.survey(segment)?;
+        }
+        Ok(remains)
+    }
+
+    pub fn has_segments(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    /// Whether the disk has failed a read, which may succeed later.
+    pub fn has_read_errors(&self) -> bool {
+        self.damage.iter().any(|damage| damage.what == UNREADABLE)
+    }
+
+    /// The ranges of readable entries, in order. A gap lies between any two.
+    pub fn runs(&self) -> Vec<RangeInclusive<Index>> {
+        let runs = self.spans.chunk_by(|span, next| span.last.next() == next.first);
+        runs.map(|run| run[0].first..=run[run.len() - 1].last).collect()
+    }
+
+    /// The term of an entry, if it is readable.
+    pub fn term(&self, index: Index) -> Option<Term> {
+        self.span_of(index).map(|span| span.term)
+    }
+
+    /// Passes the readable entries in a range to `visit`, in order.
+    pub fn visit<E: From<LogError>>(
+        &self,
+        range: RangeInclusive<Index>,
+        visit: &mut dyn FnMut(LogEntry) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for spans in self.spans.chunk_by(|span, next| span.segment == next.segment) {
+            let wanted = spans.iter().flat_map(|span| span.first.get()..=span.last.get()).map(Index::new);
+            let mut wanted = wanted.filter(|index| range.contains(index)).peekable();
+            let (Some(_), segment) = (wanted.peek(), spans[0].segment) else { continue };
+            let (bytes, _) = self.load(segment)?;
+            for finding in Frames::new(&bytes) {
+                let Finding::Record { offset, kind: RecordKind::Entry, data } = finding else { continue };
+                let Some(EntryHeader { index, term, .. }) = frames::entry_header(data) else { continue };
+                let is_current = self.span_of(index).is_some_and(|span| offset >= span.offset && term == span.term);
+                if is_current && wanted.next_if_eq(&index).is_some() {
+                    visit(record::decode_entry(data).expect("its header was read"))?;
+                }
+            }
+            if let Some(index) = wanted.next() {
+                let reason = format!("entry {index} was readable a moment ago; try again");
+                return Err(LogError::Inconsistent { file: self.names[segment].to_string(), offset: 0, reason }.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn span_of(&self, index: Index) -> Option<&Span> {
+        self.spans.get(self.spans.partition_point(|span| span.last < index)).filter(|span| span.first <= index)
+    }
+
+    /// The bytes of a segment, and the offset of the first that the disk can't read.
+    fn load(&self, segment: usize) -> Result<(Vec<u8>, Option<u64>), LogError> {
+        let name = self.names[segment].to_string();
+        let read = self.disk.open(&name).and_then(|file| {
+            let mut bytes = vec![0; usize::try_from(file.size()?).map_err(|_| ErrorKind::FileTooLarge)?];
+            let unreadable = files::read_around_errors(&mut bytes, |part, at| file.read_at(part, at).map(drop))?;
+            Ok((bytes, unreadable))
+        });
+        match read {
+            Err(error) if files::is_unreadable(&error) => Ok((Vec::new(), Some(0))),
+            read => read.map_err(|source| LogError::io("read", &name, 0, source)),
+        }
+    }
+
+    /// Notes the entries and the damage of the next segment.
+    fn survey(&mut self, segment: usize) -> Result<(), LogError> {
+        let (name, (bytes, unreadable)) = (self.names[segment].clone(), self.load(segment)?);
+        let damage = |offset: u64, what| WalDamage { file: name.to_string(), offset, what };
+        let mut first_damage = unreadable.map(|offset| damage(offset, UNREADABLE));
+        if segment > 0 && self.names[segment - 1].sequence.checked_add(1) != Some(name.sequence) {
+            first_damage.get_or_insert(damage(0, "the segment before it is missing"));
+        }
+        (self.reached, self.lost_end) = (self.reached.max(name.first_index - 1), None);
+        let (mut frames, mut skipped_bytes) = (Frames::new(&bytes), 0);
+        for finding in frames.by_ref() {
+            match finding {
+                Finding::Skipped { offset, bytes, may_be_entry } => {
+                    let found = damage(offset as u64, "a record is corrupt");
+                    self.lost_end = self.lost_end.take().or(may_be_entry.then(|| found.clone()));
+                    first_damage.get_or_insert(found);
+                    skipped_bytes += bytes as u64;
+                }
+                Finding::Record { offset, kind: RecordKind::Entry, data } => {
+                    let header = frames::entry_header(data);
+                    let Some(EntryHeader { term, index, .. }) = header else { continue };
+                    let span = Span { segment, offset, term, first: index, last: index };
+                    if skipped_bytes == 0 || self.may_follow(&span, skipped_bytes) {
+                        self.add(span);
+                        (skipped_bytes, self.lost_end) = (0, None);
+                    }
+                }
+                Finding::Record { kind, data, .. } => self.note(kind, data),
+            }
+        }
+        let end = frames.end() as u64;
+        self.used_bytes += end;
+        // Zeros follow the records of a segment until it is closed.
+        if frames.end() == 0 {
+            self.lost_end = Some(first_damage.get_or_insert(damage(0, "the segment is empty")).clone());
+        } else if frames.end() >= bytes.len() {
+            self.lost_end.get_or_insert(damage(end, "the segment is cut short, or the next one is missing"));
+        } else if unreadable.is_some_and(|offset| offset <= end) {
+            self.lost_end.get_or_insert(damage(end, UNREADABLE));
+        }
+        self.damage.extend(first_damage);
+        Ok(())
+    }
+
+    fn note(&mut self, kind: RecordKind, data: &[u8]) {
+        match kind {
+            RecordKind::Metadata => self.metadata = self.metadata.or(record::decode_metadata(data)),
+            RecordKind::State => {
+                self.commit = self.commit.max(record::decode_state(data).unwrap_or_default().commit);
+                self.reached = self.reached.max(self.commit);
+            }
+            RecordKind::Entry | RecordKind::Crc | RecordKind::Snapshot => {}
+        }
+    }
+
+    /// Whether an entry can be the next after so many unreadable bytes. A corrupt record's value may hold the image of a WAL.
+    fn may_follow(&self, entry: &Span, skipped_bytes: u64) -> bool {
+        let (term, last) = self.spans.last().map_or_else(Default::default, |span| (span.term, span.last));
+        (entry.term, entry.first) > (term, last)
+            && entry.first <= last.max(self.reached).next() + skipped_bytes / ENTRY_BYTES_MIN
+    }
+
+    /// Adds an entry, which replaces the one at its index and all later ones.
+    fn add(&mut self, entry: Span) {
+        let replaces = self.spans.last().is_some_and(|span| span.last >= entry.first);
+        self.spans.truncate(self.spans.partition_point(|span| span.first < entry.first));
+        match self.spans.last_mut() {
+            Some(span) if replaces => span.last = span.last.min(entry.first - 1),
+            Some(span) if (span.segment, span.term, span.last.next()) == (entry.segment, entry.term, entry.first) => {
+                span.last = entry.last;
+                return;
+            }
+            Some(_) | None => {}
+        }
+        self.spans.push(entry);
+    }
+}
+
+impl fmt::Display for WalDamage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "segment {} at offset {}: {}", self.file, self.offset, self.what)
+    }
+}

@@ -4,7 +4,6 @@
 //!
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
-//! - `salvage` saves what is intact in a damaged data directory.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -23,7 +22,6 @@ mod logins;
 mod monitoring;
 mod plugins;
 mod raft;
-pub(crate) mod salvage;
 mod signals;
 mod store;
 mod trusted_keys;

@@ -7,6 +7,7 @@
 //! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`] and
 //!   [`takeover`]. [`peers`] has its requests to other members.
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
+//! - [`salvage`] reads whatever a damaged directory holds.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and leaves. [`running`]
@@ -36,6 +37,7 @@ pub mod replacement;
 pub mod restore;
 pub mod review;
 pub mod running;
+pub mod salvage;
 pub mod second_cluster;
 pub mod standing;
 pub mod start;

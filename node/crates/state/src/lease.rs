@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use crate::refusal::Refusal;
 
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
-pub(crate) const TTL_SECONDS_MAX: i64 = 9_000_000_000;
+pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes longer.
 const CONFIRMATION_FRESH_MS: u64 = 500;
 

@@ -23,6 +23,7 @@ mod limits;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod merging;
+pub(crate) mod remains;
 mod rewriting;
 mod space;
 mod table_contents;
@@ -49,6 +50,7 @@ pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
 pub(crate) use self::garbage::{Census, TableSize};
 pub use self::limits::StorageLimits;
+pub use self::remains::FileDamage;
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};

@@ -1,19 +1,19 @@
 //! Saves what is intact in the data directory of a stopped member, and lists the rest.
 
 use std::ffi::OsString;
-use std::fmt::Write as _;
 use std::io::{BufWriter, Write as _};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kuorum_backup::snapshot::HashingWriter;
-use kuorum_store::mvcc::salvage::{Unnamed, UnreadableRange};
+use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot};
+use kuorum_lifecycle::salvage::{self, Doubt, Findings, LeftOut, Restored, SalvageSource, WalReplay};
+use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
+use kuorum_store::storage::FileDamage;
 
 use super::{parse_server_flags, save};
 use crate::client::output::key_text;
 use crate::client::scratch_dir::ScratchDir;
-use crate::server::salvage::{self, Doubt, LeftOut, Salvage, WalReplay};
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct SalvageArgs {
@@ -45,37 +45,23 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
             bail!("{} holds the member's files: name a place outside of it", dir.display());
         }
     }
+    let source = SalvageSource::new(&config.member.data_dir, config.member.wal_dir.as_deref());
     save::write_file(&file, |out| {
         let scratch = ScratchDir::within(&work_dir)?;
-        let salvaged = salvage::salvage(&config, &scratch.0)?;
-        save::check_fits(&out, salvaged.snapshot.file_bytes())?;
-        let report = report(&salvaged);
-        let (revision, lost) = (salvaged.snapshot.revision, salvaged.left_out.len());
-        let has_unnamed = salvaged.is_stale
-            || salvaged.wal.fault.is_some()
-            || salvaged.ranges.iter().any(|range| range.unnamed != Unnamed::Nothing);
-        let lost = if has_unnamed { format!("at least {lost}") } else { lost.to_string() };
-        let (mut out, hash) = salvaged.snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
+        let salvaged = salvage::salvage(&source, &scratch.0)?;
+        let (findings, left_out) = (&salvaged.findings, salvaged.left_out()?);
+        let snapshot =
+            PreparedSnapshot::read_without(&salvaged.store, Some(salvaged.placeholder.clone()), &scratch.0, &|| true)?;
+        save::check_fits(&out, snapshot.file_bytes())?;
+        let mut lines: Vec<String> = left_out.iter().map(left_out_text).collect();
+        lines.extend([store_lines(findings), wal_lines(findings), settings_lines(findings)].concat());
+        let (revision, at_least) = (snapshot.revision, if findings.has_unnamed_losses() { "at least " } else { "" });
+        let (mut out, hash) = snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
         let written = out.write_all(&hash).and_then(|()| out.flush()).and_then(|()| out.get_ref().sync_all());
         written.context("the file can't be written")?;
-        Ok(format!("{report}Snapshot of revision {revision} saved at {}. Versions left out: {lost}.\n", file.display()))
-    })
-}
-
-fn report(Salvage { snapshot, left_out, ranges, is_stale, wal, .. }: &Salvage) -> String {
-    let WalReplay { entries, uncommitted, doubts, fault } = wal;
-    let mut lines: Vec<String> = left_out.iter().map(left_out_text).chain(ranges.iter().map(range_text)).collect();
-    lines.extend(
-        is_stale.then(|| "The tables are from different times. Any key may be missing or outdated.".to_owned()),
-    );
-    lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
-    lines.extend(doubts.iter().map(doubt_text));
-    lines.extend(fault.iter().map(|fault| {
-        format!("The WAL is incomplete: {fault}. Any write after revision {} is missing.", snapshot.revision)
-    }));
-    lines.iter().fold(String::new(), |mut text, line| {
-        writeln!(text, "{line}").expect("a string takes any text");
-        text
+        let (file, count) = (file.display(), left_out.len());
+        lines.push(format!("Snapshot of revision {revision} saved at {file}. Versions left out: {at_least}{count}.\n"));
+        Ok(lines.join("\n"))
     })
 }
 
@@ -84,15 +70,68 @@ fn left_out_text(LeftOut { key, revision, is_current }: &LeftOut) -> String {
     format!("Left out: key {} at revision {revision}. {effect}", key_text(key))
 }
 
-fn range_text(UnreadableRange { first, last, cause, unnamed }: &UnreadableRange) -> String {
-    let first = first.as_deref().map_or_else(|| "the first key".to_owned(), key_text);
-    let last = last.as_deref().map_or_else(|| "the last key".to_owned(), key_text);
-    let cost = match unnamed {
+fn store_lines(findings: &Findings) -> Vec<String> {
+    let cost = match findings.unnamed {
         Unnamed::Nothing => "All that it lost is listed.",
         Unnamed::OldVersions => "All current versions that it lost are listed. Older ones may be missing too.",
-        Unnamed::Keys => "More keys may be missing there, which can't be named.",
+        Unnamed::Keys => {
+            "More keys may be missing or outdated there, and deleted ones may be back. They can't be named."
+        }
     };
-    format!("A table is corrupt from {first} to {last} ({cause}). {cost}")
+    let range_text = |UnreadableRange { first, last, damage }: &UnreadableRange| {
+        let first = first.as_deref().map_or_else(|| "the first key".to_owned(), key_text);
+        let last = last.as_deref().map_or_else(|| "the last key".to_owned(), key_text);
+        format!("A table is corrupt from {first} to {last} ({}). {cost}", damage_text(damage))
+    };
+    let mut lines: Vec<String> = findings.ranges.iter().map(range_text).collect();
+    lines.extend(findings.other_damage.iter().map(|damage| format!("Damaged: {}.", damage_text(damage))));
+    lines.extend(findings.is_stale.then(|| format!("The tables are from different times. {cost}")));
+    lines.extend(findings.store.is_none().then(|| "The directory has no store. Only the WAL was read.".to_owned()));
+    let unread =
+        findings.other_stores.iter().map(|path| format!("Not read: {}, which is another store.", path.display()));
+    lines.extend(unread);
+    let Restored { count, unsure } = &findings.restored;
+    lines.extend((*count > 0).then(|| format!("Took {count} lost values from the WAL.")));
+    lines.extend(unsure.iter().map(|version| {
+        let (key, revision) = (key_text(&version.key), version.revision);
+        format!(
+            "In doubt: key {key} at revision {revision} has a value from the WAL, which may be that of a refused write."
+        )
+    }));
+    lines.extend(
+        findings.has_read_errors.then(|| "The disk has failed some reads. Another try may save more.".to_owned()),
+    );
+    lines
+}
+
+fn damage_text(FileDamage { path, offset, what, .. }: &FileDamage) -> String {
+    format!("{} at offset {offset}: {what}", path.display())
+}
+
+fn wal_lines(findings: &Findings) -> Vec<String> {
+    let WalReplay { entries, uncommitted, unchecked, doubts, gaps, .. } = &findings.replay;
+    let mut lines: Vec<String> = findings.wal_damage.iter().map(|damage| format!("Damaged: WAL {damage}.")).collect();
+    lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
+    if findings.base == Base::Newest && findings.store.is_some() {
+        lines.push(
+            "The store has lost its place in the WAL. Some writes may be missing, or were applied twice.".to_owned(),
+        );
+    }
+    lines.extend(gaps.iter().map(|gap| {
+        let (first, last, after) = (gap.entries.start(), gap.entries.end(), gap.after);
+        format!(
+            "The WAL is incomplete: entries {first} to {last} are lost, after revision {after}. Keys, leases and users that they \
+             changed are missing or outdated, and deleted ones are back. Later revisions may be off."
+        )
+    }));
+    lines.extend((*unchecked > 0).then(|| {
+        format!("In doubt: {unchecked} writes were applied without their checks, since their user, lease or policy may be lost.")
+    }));
+    lines.extend(doubts.iter().map(doubt_text));
+    lines.extend(findings.wal_fault.iter().map(|fault| {
+        format!("The WAL is incomplete: {fault}. Any write after revision {} is missing.", findings.revision)
+    }));
+    lines
 }
 
 fn doubt_text(Doubt { index, after, compared, written }: &Doubt) -> String {
@@ -100,10 +139,39 @@ fn doubt_text(Doubt { index, after, compared, written }: &Doubt) -> String {
         true => key_text(key),
         false => format!("{} to {}", key_text(key), key_text(end)),
     });
+    let cause = compared.as_ref().map_or_else(
+        || "fails, perhaps only since earlier writes are lost".to_owned(),
+        |key| format!("compares the lost value of key {}, and may have taken the wrong branch", key_text(key)),
+    );
     format!(
-        "In doubt: entry {index} compares the lost value of key {}, and may have taken the wrong branch. Revisions after {after} \
-         may be off by one. Check the keys that it writes: {}",
-        key_text(compared),
+        "In doubt: entry {index} {cause}. Revisions after {after} may be off by one. Check the keys that it writes: {}",
         written.collect::<Vec<_>>().join(", ")
     )
+}
+
+fn settings_lines(findings: &Findings) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(repairs) = &findings.lost_settings {
+        lines.push("Users, roles, leases, plugins and the quota may be missing or outdated, and deleted ones may be back. Check them.".to_owned());
+        lines.extend(
+            repairs
+                .plugins
+                .iter()
+                .map(|name| format!("Left out: plugin {}. Load it again.", key_text(name.as_bytes()))),
+        );
+        lines.extend(
+            repairs
+                .leases
+                .iter()
+                .map(|id| format!("Left out: the TTL of lease {:016x}. Its keys stay until you revoke it.", id.0)),
+        );
+    }
+    if findings.may_have_lost_auth() {
+        lines.push(
+            "WARNING: authentication is off in this snapshot, and may have been on. Add the users and enable it before clients can \
+             reach the restored cluster."
+                .to_owned(),
+        );
+    }
+    lines
 }

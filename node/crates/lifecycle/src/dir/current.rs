@@ -99,12 +99,6 @@ pub fn read(dir: &MemberDir) -> Result<StoreInUse> {
     Ok(current)
 }
 
-/// The directory's store, if it has only one. That needs no file `current`.
-pub fn only(dir: &MemberDir) -> Option<StoreInUse> {
-    let [store] = dir.stores().ok()?.try_into().ok()?;
-    Some(StoreInUse { store, mark: None })
-}
-
 /// Whether a name is that of a store's directory.
 pub fn is_store(name: &str) -> bool {
     name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
@@ -156,7 +150,6 @@ mod tests {
         assert!(read(&dir).is_err());
         fs::remove_file(dir.path().join("current")).unwrap();
         assert!(read(&dir).is_err(), "the only store may be the one in use");
-        assert_eq!(only(&dir).unwrap().store, "store-1f");
         fs::create_dir(dir.path().join("store")).unwrap();
         let found = read(&dir).unwrap();
         assert_eq!((found.store.as_str(), found.mark), ("store", None));

@@ -217,7 +217,7 @@ pub struct ValueRecord<'a> {
 }
 
 /// Decodes a version's record without a copy. `None` for a tombstone, a corrupt record, or one with a pointer.
-pub(crate) fn value_record(record: &[u8]) -> Option<ValueRecord<'_>> {
+pub fn value_record(record: &[u8]) -> Option<ValueRecord<'_>> {
     let (PutMetadata { created, version, lease }, StoredValue::Inline(value)) = stored_version(record)? else {
         return None;
     };

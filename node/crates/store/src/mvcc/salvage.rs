@@ -1,267 +1,307 @@
-//! Copies what is intact in a damaged store into a new one.
+//! Copies what remains of a damaged store into a new one. The damaged store need not open, and stays as it is.
 //!
-//! A put whose value is lost keeps its place and its metadata, and gets a stand-in value from the caller. So no older version
-//! becomes current, and Raft entries can be replayed on the new store at their own revisions.
-//!
-//! A scan ends at a corrupt block of a table. A backward scan finds where it can go on. The versions in between are looked up one
-//! by one, since other tables may have them. The changes and the index checkpoint say which versions exist there.
+//! A put whose value is lost keeps its place and its metadata, and gets a placeholder. So no older version becomes current, and
+//! Raft entries can be replayed on the new store at their own revisions. The changes and the index checkpoint say which versions
+//! a lost block had, and which keys it had deleted.
 
-use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+mod draft;
+mod versions;
+
 use std::path::Path;
 
 use bytes::Bytes;
 
+pub use self::draft::{DraftStore, LostVersion, PutSummary};
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
-use crate::mvcc::filter::CompactionFloor;
-use crate::mvcc::key_index::{KeyIndex, KeyState};
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, BAD_VERSION, ChangeRecord, PutMetadata};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::writer::StoreState;
-use crate::mvcc::{LastApplied, LoadedCheckpoint, MvccOptions, Store, StoreWriter, import, startup};
-use crate::storage::{DamagedValue, Keyspace, Record, RecordFilter, RecordScan, Storage, StorageError, StorageView};
+use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
+use crate::mvcc::{LastApplied, LoadedCheckpoint, Store, StoreWriter};
+use crate::storage::remains::{self, TreeRemains};
+use crate::storage::values::{Pointer, ValueRemains};
+use crate::storage::{FileDamage, Keyspace, Record, StorageError};
 
-/// A store that is opened without reading its versions.
+/// The verified files of a store.
 pub struct DamagedStore {
-    view: StorageView,
-    state: StoreState,
-    /// The revision of the last physical compaction.
-    removed: Revision,
-    /// The first revision from which the store has all changes.
-    retained: Revision,
-    /// The index checkpoint, if the changes continue it.
-    index: Option<KeyIndex>,
-    _storage: Storage,
+    kv: TreeRemains,
+    rev: TreeRemains,
+    sys: TreeRemains,
+    values: ValueRemains,
+    checkpoint: Option<LoadedCheckpoint>,
+    recorded: Counters,
+    earlier: Counters,
+    /// The newest readable version, and the newest put.
+    newest: Option<(ChangeId, Record)>,
+    newest_put: Option<(ChangeId, Record)>,
+    /// The revisions of the first and the last readable change.
+    changed: Option<[Revision; 2]>,
+    /// Whether `kv` or `rev` lacks the last change of the other, although `sys` has applied it.
+    lacks_versions: bool,
+    lacks_changes: bool,
 }
 
-/// Makes the stand-in for a value of this length. A value from a value file comes with its checksum.
-pub type StandIn<'a> = &'a dyn Fn(usize, Option<&DamagedValue>) -> Bytes;
+/// The state from which a new store begins.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Base {
+    /// No record at all.
+    Empty,
+    /// The flush before the oldest damaged table of `sys`.
+    Earlier,
+    /// The newest readable state record.
+    Recorded,
+    /// The newest readable version. The entry that wrote it is not recorded.
+    Newest,
+}
 
-/// Keys that a scan could not read.
+/// The records of `sys` that describe the versions.
+#[derive(Clone, Copy, Default)]
+struct Counters {
+    state: Option<StoreState>,
+    compacted: Revision,
+    /// The revision of the last physical compaction.
+    removed: Revision,
+    /// The first revision from which the store has kept all changes.
+    retained: Revision,
+}
+
+/// Keys whose versions may be lost.
 #[derive(Debug)]
 pub struct UnreadableRange {
     /// The first and the last key, both inclusive. `None` stands for the beginning and the end of the store.
     pub first: Option<Vec<u8>>,
     pub last: Option<Vec<u8>>,
-    pub cause: String,
-    /// The versions that may be missing in the range without a stand-in.
-    pub unnamed: Unnamed,
+    pub damage: FileDamage,
 }
 
+/// The versions that may be missing without a placeholder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unnamed {
     Nothing,
     /// Versions that were current at the compacted revision, and are no longer.
     OldVersions,
+    /// Any version. So a key may be missing or outdated, and a deleted one may be back.
     Keys,
 }
 
-/// A version that the store is known to have had: the metadata of a put, and the size of its record. `None` is a tombstone.
-type KnownVersion = Option<(PutMetadata, u32)>;
-
-struct IntactVersions<'a> {
-    store: &'a DamagedStore,
-    stand_in: StandIn<'a>,
-    obsolete: Box<dyn RecordFilter>,
-    /// The versions of an unreadable range, by record key. They come before the rest of the scan.
-    known: BTreeMap<Vec<u8>, KnownVersion>,
-    scan: Option<RecordScan>,
-    /// The record key after which the scan goes on.
-    passed: Vec<u8>,
-    ranges: Vec<UnreadableRange>,
-}
-
 impl DamagedStore {
-    /// Opens a store, which changes its files as any start does.
-    pub fn open(path: &Path, checkpoint: &Path) -> Result<Self, StorageError> {
-        let storage = Storage::open(path, CompactionFloor::new().filters())?;
-        let view = storage.view();
-        let (state, _) = startup::read_state(&view)?;
-        let removed = CompactionState::from_record(view.get(Keyspace::Sys, COMPACTION_RECORD)?)?.revision;
-        let retained = startup::read_retained(&view)?;
-        let is_continued =
-            |loaded: &LoadedCheckpoint| loaded.revision <= state.revision && loaded.revision.next() >= retained;
-        let index = LoadedCheckpoint::read(checkpoint).filter(is_continued).map(|loaded| loaded.index);
-        Ok(Self { view, state, removed, retained, index, _storage: storage })
-    }
-
-    /// Whether the tables of versions are older than the rest of the store.
-    pub fn is_stale(&self) -> bool {
-        matches!(startup::stale_keyspace(&self.view), Ok(Some(Keyspace::Kv)))
-    }
-
-    pub fn applied(&self) -> LastApplied {
-        self.state.applied
-    }
-
-    /// Builds a store with the same versions and `sys` records, but without changes.
+    /// Reads all tables. Any file may be missing, and so may the directory.
     ///
     /// # Errors
-    /// Those of the new store's disk, and corruption in `sys`.
-    pub fn copy_intact(
-        self,
-        (path, options): (&Path, MvccOptions),
-        stand_in: StandIn<'_>,
-    ) -> Result<(Store, StoreWriter, Vec<UnreadableRange>), StorageError> {
-        let floor = CompactionFloor::new();
-        floor.raise(self.removed.0);
-        let mut versions = IntactVersions {
-            store: &self,
-            stand_in,
-            obsolete: floor.filters()(),
-            known: BTreeMap::new(),
-            scan: Some(self.view.all(Keyspace::Kv)),
-            passed: Vec::new(),
-            ranges: Vec::new(),
+    /// Failures that say nothing about the files, such as a missing permission.
+    pub fn read(path: &Path, checkpoint: &Path) -> Result<Self, StorageError> {
+        let applied = |(name, record): &Record| {
+            StoreState::decode(record).filter(|_| name == STATE_RECORD).map(|state| state.applied.index.get())
         };
-        let mut sys = self.view.all(Keyspace::Sys);
-        let mut next = || match versions.next()? {
-            Some(record) => Ok(Some((Keyspace::Kv, record))),
-            None => Ok(sys.next().transpose()?.map(|record| (Keyspace::Sys, record))),
+        let [kv, rev, sys] = remains::read_trees(path, applied)?;
+        let recorded = Counters::read(sys.records())?;
+        let earlier = sys.earlier_records().map(Counters::read).transpose()?.unwrap_or_default();
+        let mut store = Self {
+            kv,
+            rev,
+            sys,
+            values: ValueRemains::read(path)?,
+            checkpoint: None,
+            recorded,
+            earlier,
+            newest: None,
+            newest_put: None,
+            changed: None,
+            lacks_versions: false,
+            lacks_changes: false,
         };
-        let retained = self.state.revision.next().0.to_be_bytes().to_vec();
-        let (store, writer, _) = import(path, (RETAINED_RECORD, retained), options, &mut next)?;
-        Ok((store, writer, versions.ranges))
-    }
-
-    /// The lowest record key after an unreadable block that follows `passed`. `None` if there is none.
-    fn readable_again(&self, passed: &[u8]) -> Option<Bytes> {
-        // The ranges of ever shorter prefixes, until one reaches past the block.
-        (0..=passed.len()).rev().filter(|length| passed[..*length].last() != Some(&u8::MAX)).find_map(|length| {
-            let mut end = passed[..length].to_vec();
-            end.last_mut().into_iter().for_each(|last| *last += 1);
-            let end = if length == 0 { Bound::Unbounded } else { Bound::Excluded(&end[..]) };
-            let mut lowest = None;
-            for found in self.view.scan_back(Keyspace::Kv, (after(passed), end)) {
-                let Ok((record_key, _)) = found else { return lowest };
-                lowest = Some(record_key);
-            }
-            lowest.filter(|_| length == 0)
-        })
-    }
-
-    /// The versions whose record keys satisfy `is_wanted`: the current ones of the checkpoint, and all later ones.
-    fn known_versions(
-        &self,
-        is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<BTreeMap<Vec<u8>, KnownVersion>, StorageError> {
-        let mut known = BTreeMap::new();
-        let mut add = |key: &[u8], id, version: KnownVersion| {
-            known.extend(Some((record::kv_key(key, id), version)).filter(|(record_key, _)| is_wanted(record_key)));
-        };
-        let first = record::rev_key(ChangeId { main: self.retained, sub: 0 });
-        for found in self.view.scan(Keyspace::Rev, (Bound::Included(&first), Bound::Unbounded)) {
-            let (record_key, value) = found?;
-            let (id, change) =
-                record::parse_rev_key(&record_key).zip(ChangeRecord::decode(&value)).ok_or(BAD_CHANGE)?;
-            let metadata = change.put.unwrap_or(PutMetadata { created: id.main, version: 1, lease: 0 });
-            add(&change.key, id, (!change.tombstone).then_some((metadata, change.record_bytes)));
+        store.survey()?;
+        if store.has_lost_versions() {
+            store.checkpoint = LoadedCheckpoint::read(checkpoint);
         }
-        if let Some(index) = &self.index {
-            index.visit(KeyRange::From(b""), |key, state| {
-                let KeyState { modified, created, version, lease, record_bytes } = *state;
-                add(key, modified, Some((PutMetadata { created, version, lease }, record_bytes)));
-                ControlFlow::Continue(())
-            });
-        }
-        Ok(known)
-    }
-}
-
-impl IntactVersions<'_> {
-    fn next(&mut self) -> Result<Option<Record>, StorageError> {
-        while let Some((record_key, record)) = self.next_stored()? {
-            let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
-            if id.main > self.store.state.revision || self.obsolete.should_drop(&record_key) {
-                continue;
-            }
-            let record = match self.store.view.inline(id.of(&record::unescape(prefix)), record.clone()) {
-                Err(StorageError::DamagedValue(damaged)) => {
-                    let (metadata, _) = record::stored_version(&record).ok_or(BAD_VERSION)?;
-                    let head = record::encode_head(Some(metadata));
-                    let value = (self.stand_in)(record::inline_bytes(&record) - head.len(), Some(&damaged));
-                    [&head[..], &value].concat().into()
-                }
-                read => read?,
-            };
-            return Ok(Some((record_key, record)));
-        }
-        Ok(None)
+        Ok(store)
     }
 
-    /// The next record of `kv`, which may have a pointer.
-    fn next_stored(&mut self) -> Result<Option<Record>, StorageError> {
-        loop {
-            while let Some((record_key, known)) = self.known.pop_first() {
-                let record = match self.store.view.get(Keyspace::Kv, &record_key) {
-                    Ok(Some(record)) => record,
-                    // A compaction has removed it.
-                    Ok(None) => continue,
-                    Err(error) if error.is_corruption() => self.remade(&record_key, known),
-                    Err(error) => return Err(error),
-                };
-                return Ok(Some((record_key.into(), record)));
+    /// Finds the newest records, and compares the ends of `kv` and `rev`.
+    fn survey(&mut self) -> Result<(), StorageError> {
+        let applied = self.recorded.state.map_or(Revision(i64::MAX), |state| state.revision);
+        let (mut last_version, mut last_change, mut searched) = (Revision(0), Revision(0), Vec::new());
+        for found in self.kv.records() {
+            let found = found?;
+            let (_, id) = record::split_kv_key(&found.0).ok_or(BAD_KV_KEY)?;
+            last_version = if id.main <= applied { last_version.max(id.main) } else { last_version };
+            searched.extend(Pointer::of(&found.1).filter(|pointer| self.values.needs_search(*pointer)));
+            let is_newer = |known: &Option<(ChangeId, Record)>| known.as_ref().is_none_or(|(known, _)| *known < id);
+            if is_newer(&self.newest_put) && !record::is_tombstone(&found.1) {
+                self.newest_put = Some((id, found.clone()));
             }
-            match self.scan.as_mut().and_then(Iterator::next) {
-                None => return Ok(None),
-                Some(Ok((record_key, record))) => {
-                    record_key[..].clone_into(&mut self.passed);
-                    return Ok(Some((record_key, record)));
-                }
-                Some(Err(error)) if error.is_corruption() => self.skip_range(&error)?,
-                Some(Err(error)) => return Err(error),
+            if is_newer(&self.newest) {
+                self.newest = Some((id, found));
             }
         }
-    }
-
-    /// The record of a version whose own is unreadable. A tombstone loses nothing.
-    fn remade(&self, record_key: &[u8], known: KnownVersion) -> Bytes {
-        let head = record::encode_head(known.map(|(metadata, _)| metadata));
-        let value_bytes =
-            known.map(|(_, record_bytes)| (record_bytes as usize).saturating_sub(record_key.len() + head.len()));
-        let value = value_bytes.map(|bytes| (self.stand_in)(bytes, None)).unwrap_or_default();
-        [&head[..], &value].concat().into()
-    }
-
-    /// Moves the scan past an unreadable block, and queues the versions before that place.
-    fn skip_range(&mut self, cause: &StorageError) -> Result<(), StorageError> {
-        let (store, start) = (self.store, std::mem::take(&mut self.passed));
-        let readable = store.readable_again(&start);
-        let prefix = readable.as_ref().map(|record_key| record::split_kv_key(record_key).ok_or(BAD_KV_KEY));
-        let prefix = prefix.transpose()?.map(|(prefix, _)| prefix);
-        // The newer versions of that key may be in the block, so the scan goes on with the next key.
-        let end = prefix.map(|prefix| record::after_versions(prefix.to_vec()));
-        let is_within =
-            |record_key: &[u8]| record_key > &start[..] && end.as_ref().is_none_or(|end| record_key < &end[..]);
-        let unnamed = match store.known_versions(&is_within) {
-            Ok(known) => {
-                self.known = known;
-                match (store.retained > Revision::INITIAL, &store.index) {
-                    (false, _) => Unnamed::Nothing,
-                    (true, Some(_)) => Unnamed::OldVersions,
-                    (true, None) => Unnamed::Keys,
-                }
-            }
-            // Without all changes, any version there may be outdated.
-            Err(error) if error.is_corruption() => Unnamed::Keys,
-            Err(error) => return Err(error),
-        };
-        let passed_prefix = record::split_kv_key(&start).map(|(prefix, _)| record::unescape(prefix));
-        let first = passed_prefix.or_else(|| self.ranges.last()?.last.clone());
-        self.ranges.push(UnreadableRange {
-            first,
-            last: prefix.map(record::unescape),
-            cause: cause.to_string(),
-            unnamed,
-        });
-        self.scan = end.as_ref().map(|end| store.view.scan(Keyspace::Kv, (after(end), Bound::Unbounded)));
-        self.passed = end.unwrap_or_default();
+        self.values.search(searched);
+        for found in self.rev.records() {
+            let revision = record::parse_rev_key(&found?.0).ok_or(BAD_CHANGE)?.main;
+            last_change = if revision <= applied { revision } else { last_change };
+            self.changed = Some([self.changed.map_or(revision, |[first, _]| first), revision]);
+        }
+        // A compaction may have removed the last version, or the last change.
+        let Counters { compacted, retained, .. } = self.recorded;
+        self.lacks_versions = last_change > last_version.max(compacted);
+        self.lacks_changes = last_version > last_change.max(retained);
+        if self.recorded.state.is_some()
+            && applied > last_version.max(last_change).max(compacted).max(Revision::INITIAL)
+        {
+            (self.lacks_versions, self.lacks_changes) = (true, true);
+        }
         Ok(())
     }
+
+    /// Whether versions may be missing from the tables.
+    pub fn has_lost_versions(&self) -> bool {
+        !self.kv.damage.is_empty() || self.lacks_versions
+    }
+
+    /// Whether the tables of versions are intact, and older than the rest of the store.
+    pub fn is_stale(&self) -> bool {
+        self.kv.damage.is_empty() && self.lacks_versions
+    }
+
+    /// Whether records of members, users, leases or plugins may be missing.
+    pub fn has_lost_sys_records(&self) -> bool {
+        !self.sys.damage.is_empty() || self.recorded.state.is_none()
+    }
+
+    /// The damage in all tables.
+    pub fn damage(&self) -> impl Iterator<Item = &FileDamage> {
+        [&self.kv, &self.rev, &self.sys].into_iter().flat_map(|tree| &tree.damage)
+    }
+
+    pub fn unreadable_ranges(&self) -> Vec<UnreadableRange> {
+        let key = |record_key: &Option<Bytes>| Some(record::unescape(record::split_kv_key(record_key.as_ref()?)?.0));
+        let range =
+            |gap: &FileDamage| UnreadableRange { first: key(&gap.after), last: key(&gap.before), damage: gap.clone() };
+        self.kv.damage.iter().map(range).collect()
+    }
+
+    /// The newest readable record of `sys` with this name.
+    pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let found = self.sys.records().find(|record| !matches!(record, Ok((found, _)) if found[..] < *name));
+        Ok(found.transpose()?.filter(|(found, _)| found == name).map(|(_, record)| record))
+    }
+
+    /// The last entry that a base has applied. `None` if that is not recorded.
+    pub fn applied(&self, base: Base) -> Option<LastApplied> {
+        match base {
+            Base::Empty => Some(LastApplied::default()),
+            Base::Earlier => self.earlier.state.map(|state| state.applied),
+            Base::Recorded => self.recorded.state.map(|state| state.applied),
+            Base::Newest => None,
+        }
+    }
+
+    /// The key of the newest readable put, and its summary.
+    pub fn newest_put(&self) -> Option<(Vec<u8>, PutSummary)> {
+        let (id, (record_key, record)) = self.newest_put.as_ref()?;
+        Some((record::unescape(record::split_kv_key(record_key)?.0), PutSummary::of(*id, record)?))
+    }
+
+    /// Whether a store that was brought forward from a base has arrived at all that is known here.
+    pub fn is_reached_by(&self, store: &Store) -> Result<bool, StorageError> {
+        let view = store.0.storage.view();
+        for (id, (record_key, record)) in self.newest.iter().chain(&self.newest_put) {
+            let size = |record: &[u8]| PutSummary::of(*id, record).map(|put| (put.metadata, put.value_bytes));
+            if view.get(Keyspace::Kv, record_key)?.is_none_or(|found| size(&found) != size(record)) {
+                // A compaction may have made it obsolete, and then it was not copied.
+                if id.main >= self.recorded.removed {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(store.revision() >= self.last_revision())
+    }
+
+    fn last_revision(&self) -> Revision {
+        let known = [
+            self.recorded.state.map(|state| state.revision),
+            self.newest.as_ref().map(|(id, _)| id.main),
+            // A crash may leave changes whose versions were never written.
+            self.changed.map(|[_, last]| last).filter(|_| self.recorded.state.is_none()),
+        ];
+        known.into_iter().flatten().fold(Revision::INITIAL.max(self.recorded.compacted), Revision::max)
+    }
+
+    fn counters(&self, base: Base) -> Counters {
+        let mut counters = match base {
+            Base::Empty => return Counters::default(),
+            Base::Earlier => self.earlier,
+            Base::Recorded => self.recorded,
+            Base::Newest => {
+                let state = StoreState { revision: self.last_revision(), ..StoreState::EMPTY };
+                Counters { state: Some(state), ..self.recorded }
+            }
+        };
+        if self.has_lost_sys_records() {
+            let first = self.changed.map_or(self.last_revision(), |[first, _]| first);
+            counters.retained =
+                if first > Revision::INITIAL.next() { counters.retained.max(first) } else { counters.retained };
+        }
+        counters
+    }
+
+    /// The index checkpoint, if the changes of this base continue it.
+    fn checkpoint(&self, counters: &Counters) -> Option<&LoadedCheckpoint> {
+        let revision = counters.state?.revision;
+        self.checkpoint
+            .as_ref()
+            .filter(|loaded| loaded.revision <= revision && loaded.revision.next() >= counters.retained)
+    }
+
+    pub fn unnamed(&self, base: Base) -> Unnamed {
+        let counters = self.counters(base);
+        if base == Base::Empty || !self.has_lost_versions() {
+            return Unnamed::Nothing;
+        }
+        if self.lacks_changes || !self.rev.damage.is_empty() {
+            return Unnamed::Keys;
+        }
+        match (counters.retained > Revision::INITIAL.next(), self.checkpoint(&counters)) {
+            (false, _) => Unnamed::Nothing,
+            (true, Some(_)) => Unnamed::OldVersions,
+            (true, None) => Unnamed::Keys,
+        }
+    }
+
+    fn changes(&self) -> impl Iterator<Item = Result<(ChangeId, ChangeRecord), StorageError>> {
+        self.rev.records().map(|found| {
+            let (record_key, record) = found?;
+            record::parse_rev_key(&record_key).zip(ChangeRecord::decode(&record)).ok_or(BAD_CHANGE)
+        })
+    }
 }
 
-/// The bound after a record key. The empty one comes before all.
-fn after(record_key: &[u8]) -> Bound<&[u8]> {
-    if record_key.is_empty() { Bound::Unbounded } else { Bound::Excluded(record_key) }
+impl Counters {
+    fn read(records: impl Iterator<Item = Result<Record, StorageError>>) -> Result<Self, StorageError> {
+        let mut counters = Self::default();
+        for found in records {
+            let (name, record) = found?;
+            let revision = || record.first_chunk().map_or(Revision(0), |bytes| Revision(i64::from_be_bytes(*bytes)));
+            match &name[..] {
+                STATE_RECORD => counters.state = StoreState::decode(&record),
+                COMPACTED_RECORD => counters.compacted = revision(),
+                RETAINED_RECORD => counters.retained = revision(),
+                COMPACTION_RECORD => counters.removed = CompactionState::from_record(Some(record))?.revision,
+                _ => {}
+            }
+        }
+        Ok(counters)
+    }
+}
+
+impl Store {
+    /// Fails unless a batch of this size can be flushed. On a full disk, its commit would wait for ever.
+    pub fn check_commit_space(&self, bytes: u64) -> Result<(), StorageError> {
+        self.0.storage.check_commit_space(bytes)
+    }
+}
+
+impl StoreWriter {
+    /// Leaves out the revisions that lost Raft entries may have made.
+    pub fn skip_revisions(&mut self, count: u64) {
+        self.revision = Revision(self.revision.0.saturating_add_unsigned(count)).min(Revision::LAST_FOR_WRITES);
+    }
 }

@@ -13,6 +13,8 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use bytes::Buf as _;
+use lsm_tree::{InternalValue, ValueType};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::{StorageError, corrupt_file, io_error};
@@ -83,6 +85,45 @@ pub(super) fn clear(store: &Path) -> Result<(), StorageError> {
         super::sync_dir(store)?;
     }
     newest.map_or(Ok(()), |newest| truncate(&newest, 0))
+}
+
+/// Passes each record before the first unreadable batch to `visit`, with the number of its keyspace. Changes nothing.
+///
+/// # Errors
+/// `CorruptFile` if intact batches follow the unreadable one.
+pub(super) fn read_records(store: &Path, visit: &mut dyn FnMut(u64, InternalValue)) -> Result<(), StorageError> {
+    let (journals, mut items) = (journals(store)?, Vec::new());
+    for (at, path) in journals.iter().enumerate() {
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path).map_err(io_error(path))?);
+        while let Some(JournalBatch { seqno, .. }) = read_batch(&mut file, &mut items).map_err(io_error(path))? {
+            let mut rest = &items[..];
+            while let Some((item, after)) = item_bytes(rest).and_then(|bytes| rest.split_at_checked(bytes)) {
+                decode_record(item, seqno).into_iter().for_each(|(keyspace, record)| visit(keyspace, record));
+                rest = after;
+            }
+        }
+        match read(path, &mut None).map_err(io_error(path))? {
+            JournalTail::Empty => {}
+            JournalTail::Torn { .. } if at + 1 == journals.len() => {}
+            JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } | JournalTail::OutOfOrder { offset } => {
+                return Err(corrupt_file(path, offset, "a batch can't be read"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Decodes an item of an intact batch. `None` unless it is a record.
+fn decode_record(item: &[u8], seqno: u64) -> Option<(u64, InternalValue)> {
+    let (mut header, payload) = item.strip_prefix(&[RECORD])?.split_at_checked(RECORD_BYTES)?;
+    let (kind, is_compressed) = (ValueType::try_from(header.get_u8()).ok()?, header.get_u8() != 0);
+    let (keyspace, key_bytes, value_bytes) = (header.get_u64_le(), header.get_u16_le(), header.get_u32_le());
+    let (key, stored) = payload.split_at_checked(key_bytes.into()).filter(|(key, _)| !key.is_empty())?;
+    let value = match is_compressed {
+        true => lz4_flex::block::decompress(stored, value_bytes as usize).ok()?,
+        false => stored.to_vec(),
+    };
+    Some((keyspace, InternalValue::from_components(key, value, seqno, kind)))
 }
 
 /// The journals, oldest first.

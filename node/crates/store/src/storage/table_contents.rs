@@ -24,23 +24,36 @@ pub(super) struct ListedTable {
     pub(super) id: u64,
     /// Of the whole file.
     pub(super) checksum: u128,
+    /// The number to add to the sequence numbers of its records.
+    pub(super) seqno: u64,
+    /// The number of its run. Older runs have higher ones.
+    pub(super) run: usize,
 }
 
 /// The tables in a manifest whose checksum is verified. Other table files are unfinished, and may hold anything.
 pub(super) fn listed_tables(manifest: &[u8]) -> Option<Vec<ListedTable>> {
+    intact_contents(manifest, 0)?;
     let archive = sfa::Reader::from_reader(&mut Cursor::new(manifest)).ok()?;
     let mut rest = manifest.get(usize::try_from(archive.toc().section(b"tables")?.pos()).ok()?..)?;
-    let mut tables = Vec::new();
+    let (mut tables, mut run) = (Vec::new(), 0);
     for _level in 0..rest.try_get_u8().ok()? {
         for _run in 0..rest.try_get_u8().ok()? {
             for _table in 0..rest.try_get_u32_le().ok()? {
                 let (id, _checksum_kind) = (rest.try_get_u64_le().ok()?, rest.try_get_u8().ok()?);
-                let (checksum, _seqno) = (rest.try_get_u128_le().ok()?, rest.try_get_u64_le().ok()?);
-                tables.push(ListedTable { id, checksum });
+                let (checksum, seqno) = (rest.try_get_u128_le().ok()?, rest.try_get_u64_le().ok()?);
+                tables.push(ListedTable { id, checksum, seqno, run });
             }
+            run += 1;
         }
     }
     Some(tables)
+}
+
+/// The offset at which the data blocks of a table end, if the end of the file is intact.
+pub(super) fn data_end(table: &[u8]) -> Option<u64> {
+    intact_contents(table, 0)?;
+    let archive = sfa::Reader::from_reader(&mut Cursor::new(table)).ok()?;
+    archive.toc().section(b"data").map(sfa::TocEntry::len)
 }
 
 /// Verifies the end of a listed table.

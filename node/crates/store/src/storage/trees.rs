@@ -1,7 +1,7 @@
 //! fjall's three LSM trees. They get records only by ingestion, so their journal and their memtables stay empty.
 //!
-//! This module and [`super::tables`] use the following hidden items of fjall and lsm-tree, and no other module uses any. The
-//! versions of both crates are pinned for that reason.
+//! This module, [`super::tables`] and [`super::remains`] use the following hidden items of fjall and lsm-tree, and no other uses any.
+//! The versions of both crates are pinned for that reason.
 //!
 //! | item | reason |
 //! |---|---|
@@ -14,6 +14,7 @@
 //! | `CompactionStrategy::choose` | The tables that a merge would read, and so the space that it needs. |
 //! | `Config::descriptor_table` | The open file of a table that another program has deleted. |
 //! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
+//! | `Header`, `Block`, `DataBlock` | The intact blocks of a table that does not open. |
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -16,6 +16,7 @@ mod damage;
 mod encoding;
 mod file;
 mod overlap;
+mod remains;
 mod synced;
 
 use std::fs::{self, File};
@@ -39,6 +40,7 @@ pub(crate) use self::damage::{KnownDamage, VersionName};
 use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
+pub(crate) use self::remains::{ValueRead, ValueRemains};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;
 use super::sync_dir;

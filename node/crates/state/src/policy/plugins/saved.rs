@@ -39,6 +39,26 @@ impl SavedPolicy {
         Self::from_records(records).ok_or(StorageError::CorruptRecord { what: "a record of a plugin or the quota" })
     }
 
+    /// The records to write and to remove, so that a damaged store has only whole components, and only plugins that have theirs.
+    /// Also returns the names of the plugins that this removes.
+    pub fn without_broken(export: &StoreExport) -> Result<(Vec<RecordChange>, Vec<String>), StorageError> {
+        let state =
+            RegistryState::from_records(export.sys_get(COMPONENTS_KEY)?.as_deref(), export.sys_scan(PLUGIN_PREFIX)?);
+        let mut state = state.ok_or(StorageError::CorruptRecord { what: "a plugin record" })?;
+        for component in std::mem::take(&mut state.components) {
+            let chunks = chunk_keys_of(&component).map(|key| export.sys_get(&key).map(|chunk| chunk.is_some()));
+            if !chunks.collect::<Result<Vec<_>, _>>()?.contains(&false) {
+                state.components.push(component);
+            }
+        }
+        let broken = state.revisions().filter(|(_, revision)| state.component_bytes(&revision.sha256).is_none());
+        let mut names: Vec<String> = broken.map(|(name, _)| name.to_owned()).collect();
+        names.dedup();
+        let components = PluginComponents { components: state.components }.encode_to_vec();
+        let removals = names.iter().map(|name| (plugin_key(name), None));
+        Ok((removals.chain([(COMPONENTS_KEY.to_vec(), Some(components))]).collect(), names))
+    }
+
     /// Reads all records but the chunks. `None` if one is corrupt or unknown, or if a revision lacks its component.
     pub fn from_records(records: Vec<Record>) -> Option<Self> {
         let (mut plugins, mut components, mut quota) = (Vec::new(), None, QuotaState::default());

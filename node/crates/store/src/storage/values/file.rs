@@ -192,7 +192,7 @@ impl ValueFile {
     }
 
     /// Loads the file of this name. `None` if no value file has such a name.
-    fn load(dir: &Path, name: &str) -> Result<Option<Self>, StorageError> {
+    pub(super) fn load(dir: &Path, name: &str) -> Result<Option<Self>, StorageError> {
         let path = dir.join(name);
         if let Some(start) = name.parse().ok().filter(|_| name.len() == ADDRESS_DIGITS) {
             return Ok(Some(Self::appended(dir, start, fs::metadata(&path).map_err(io_error(&path))?.len())));

@@ -1,0 +1,99 @@
+//! The reasons why a salvage saves nothing. Damaged files are not among them.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use kuorum_base::files;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::LogError;
+
+#[derive(Debug)]
+pub enum SalvageError {
+    /// The data directory has neither a store nor a WAL.
+    NoData(PathBuf),
+    EtcdData(PathBuf),
+    InUse(PathBuf),
+    /// The WAL's directory is not there.
+    NoWal(PathBuf),
+    NoSpace {
+        dir: PathBuf,
+        needed_bytes: u64,
+        free_bytes: u64,
+    },
+    Io {
+        path: PathBuf,
+        source: io::Error,
+    },
+    Store(StorageError),
+    Wal(LogError),
+}
+
+impl SalvageError {
+    pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { path: path.to_owned(), source }
+    }
+
+    pub fn is_no_space(&self) -> bool {
+        match self {
+            Self::NoSpace { .. } | Self::Store(StorageError::NoSpace { .. }) => true,
+            Self::Io { source, .. } | Self::Store(StorageError::Io { source, .. }) => files::is_no_space(source),
+            Self::NoData(_) | Self::EtcdData(_) | Self::InUse(_) | Self::NoWal(_) | Self::Store(_) | Self::Wal(_) => {
+                false
+            }
+        }
+    }
+
+    /// Whether the same files may give another result later.
+    pub fn is_transient(&self) -> bool {
+        !matches!(
+            self,
+            Self::NoData(_)
+                | Self::EtcdData(_)
+                | Self::Store(StorageError::CorruptRecord { .. } | StorageError::TooNew { .. })
+        )
+    }
+}
+
+impl From<StorageError> for SalvageError {
+    fn from(error: StorageError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl From<LogError> for SalvageError {
+    fn from(error: LogError) -> Self {
+        Self::Wal(error)
+    }
+}
+
+impl fmt::Display for SalvageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoData(dir) => {
+                write!(f, "{}: no store of Kuorum is here, and no WAL: name the member's --data-dir", dir.display())
+            }
+            Self::EtcdData(dir) => {
+                write!(f, "{}: no store of Kuorum is here, but etcd's data: restore its member/snap/db", dir.display())
+            }
+            Self::InUse(dir) => write!(f, "{}: a member runs on this data directory: stop it first", dir.display()),
+            Self::NoWal(dir) => write!(
+                f,
+                "{}: the WAL is not here, and it has the newest writes: name the member's --wal-dir, or an empty directory if the \
+                 WAL is lost",
+                dir.display()
+            ),
+            Self::NoSpace { dir, needed_bytes, free_bytes } => write!(
+                f,
+                "{}: the work takes {} MiB, and {} are free: name another --work-dir",
+                dir.display(),
+                needed_bytes.div_ceil(1 << 20),
+                free_bytes >> 20
+            ),
+            Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::Store(error) => error.fmt(f),
+            Self::Wal(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for SalvageError {}

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use kuorum::cli::{self, say};
 use kuorum::config::{self, Command, Config, ConfigError, Options, Warning};
 use kuorum::{plugin, trace};
+use kuorum_lifecycle::coverage;
 
 /// Most memory is freed by a thread other than the one that allocated it. That costs glibc a third of the time of large reads.
 /// A range of 10,000 keys takes 5.4 ms of CPU with jemalloc, 7.4 with mimalloc and 8.9 with glibc. jemalloc also holds the least.
@@ -23,6 +24,9 @@ fn run() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     if arguments.first().is_some_and(|first| first == plugin::COMPILE_ARGUMENT) {
         return plugin::compile_child(arguments.into_iter().skip(1));
+    }
+    if arguments.first().is_some_and(|first| first == coverage::LIST_ARGUMENT) {
+        return coverage::list_in_child(&arguments[1..]);
     }
     if let Some(code) = cli::run(&arguments, environment()) {
         return code;

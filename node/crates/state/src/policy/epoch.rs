@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while the epoch is 0.
-pub(crate) const RECORD_KEY: &[u8] = b"policy-epoch";
+pub const RECORD_KEY: &[u8] = b"policy-epoch";
 
 /// The epoch as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]

@@ -69,7 +69,7 @@ pub(super) fn name_table(store: &Path, error: StorageError) -> StorageError {
 fn check_listed(store: &Path, check: impl Fn(&Path, u128) -> Result<(), StorageError>) -> Result<(), StorageError> {
     let keyspaces = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace));
     for keyspace in keyspaces {
-        for ListedTable { id, checksum } in read_manifest(&keyspace)? {
+        for ListedTable { id, checksum, .. } in read_manifest(&keyspace)? {
             check(&keyspace.join(TABLES_DIR).join(id.to_string()), checksum)?;
         }
     }

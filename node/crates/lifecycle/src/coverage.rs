@@ -1,0 +1,146 @@
+//! Compares a set-aside copy with the live store. Only [`Coverage::Complete`] allows the copy's deletion.
+//!
+//! A child process salvages the copy, and lists its versions with their digests. So neither a panic nor a lack of memory there
+//! ends the member, and the replay counts in none of its metrics. The member merges that list with its own, see [`verdict`].
+
+mod listing;
+mod verdict;
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+
+use kuorum_base::clock::throttle;
+use kuorum_base::files::{disk_reserve, memory, removal};
+use kuorum_store::mvcc::{Store, StoreExport};
+use rustix::process::{Resource, Rlimit, Signal};
+
+use self::listing::Head;
+pub use self::listing::{summary, versions};
+pub use self::verdict::{Content, Settings, Summary, Version, verdict};
+use crate::member_state::Coverage;
+use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
+
+/// The hidden first argument that makes the binary list a copy.
+pub const LIST_ARGUMENT: &str = "list-set-aside";
+/// The path of the running binary. It works even after the file was replaced.
+const OWN_BINARY: &str = "/proc/self/exe";
+/// The directory of the salvaged store, below the caller's.
+const SCRATCH_DIR: &str = "comparison";
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Comparison {
+    /// The copy's revision, with its WAL. `None` if it could not be read.
+    pub revision: Option<i64>,
+    pub coverage: Coverage,
+    /// Whether a later comparison may prove more, as after a read error or on a full disk.
+    pub is_transient: bool,
+}
+
+impl Comparison {
+    fn postponed(revision: Option<i64>, reason: String) -> Self {
+        Self { revision, coverage: Coverage::Unproved(reason), is_transient: true }
+    }
+}
+
+/// Compares the data directory `copy` with the live store as it is now. Blocks, and keeps the live store's present files meanwhile.
+/// Works in a directory of its own below `work_dir`, which needs space for two copies of the store, and removes it.
+pub fn compare(copy: &Path, live: &Store, work_dir: &Path) -> Comparison {
+    let scratch = work_dir.join(SCRATCH_DIR);
+    // Taken first, since each compaction removes evidence.
+    let compared = live.export().map_err(io::Error::other).and_then(|live| {
+        remove_scratch(&scratch)?;
+        std::fs::create_dir_all(&scratch)?;
+        compare_in_child(copy, live, &scratch)
+    });
+    let compared = compared.and_then(|comparison| remove_scratch(&scratch).map(|()| comparison));
+    compared.unwrap_or_else(|error| {
+        // The next comparison tries again.
+        remove_scratch(&scratch).ok();
+        Comparison::postponed(None, format!("the comparison has failed: {error}"))
+    })
+}
+
+fn remove_scratch(scratch: &Path) -> io::Result<()> {
+    if scratch.exists() { removal::remove_dir_all(scratch) } else { Ok(()) }
+}
+
+fn compare_in_child(copy: &Path, live: StoreExport, scratch: &Path) -> io::Result<Comparison> {
+    let mut command = Command::new(OWN_BINARY);
+    command.arg0("kuorum").arg(LIST_ARGUMENT).args([copy, scratch]).arg(disk_reserve::reserved_bytes().to_string());
+    let mut child = command.env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    // The pipe is closed on return, which ends a child that still writes.
+    let compared = judge(BufReader::new(child.stdout.take().expect("it is piped")), live);
+    let status = child.wait()?;
+    let has_crashed = status.code() == Some(101) || status.signal() == Some(Signal::ABORT.as_raw());
+    if has_crashed {
+        let coverage = Coverage::Unproved(format!("the process that reads the copy has crashed ({status})"));
+        return Ok(Comparison { revision: None, coverage, is_transient: false });
+    }
+    compared
+}
+
+/// Compares a copy's listing with the live store.
+fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison> {
+    let copy = match listing::read_head(&mut listing)? {
+        Head::Listed(copy) => copy,
+        Head::Empty => return Ok(Comparison { revision: None, coverage: Coverage::Complete, is_transient: false }),
+        Head::Unread { revision, reason, is_transient } => {
+            return Ok(Comparison { revision, coverage: Coverage::Unproved(reason), is_transient });
+        }
+    };
+    // The error of a damaged value names its key.
+    let unreadable = |_| io::Error::other("the live store can't be read");
+    let (live, live_versions) =
+        (summary(&live).map_err(unreadable)?, versions(live).map(|found| found.map_err(unreadable)));
+    let copy_versions = std::iter::from_fn(|| listing::read_version(&mut listing).transpose());
+    let coverage = verdict(&copy, copy_versions, &live, live_versions)?;
+    Ok(Comparison { revision: Some(copy.revision), coverage, is_transient: false })
+}
+
+/// Runs the child of [`compare`] with the arguments after [`LIST_ARGUMENT`].
+pub fn list_in_child(arguments: &[OsString]) -> ExitCode {
+    let [copy, scratch, reserved_bytes] = arguments else { return ExitCode::FAILURE };
+    let Some(reserved_bytes) = reserved_bytes.to_str().and_then(|text| text.parse().ok()) else {
+        return ExitCode::FAILURE;
+    };
+    disk_reserve::inherit(Path::new(scratch), reserved_bytes);
+    throttle::lower_priority(throttle::NICENESS);
+    memory::prefer_oom_kill();
+    let limited = rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
+        .and_then(|()| rustix::process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }));
+    let listed = limited
+        .map_err(io::Error::from)
+        .and_then(|()| list(Path::new(copy), Path::new(scratch), BufWriter::new(io::stdout().lock())));
+    if listed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn list(copy: &Path, scratch: &Path, mut out: impl Write) -> io::Result<()> {
+    let unread =
+        |revision, reason: &str, is_transient| Head::Unread { revision, reason: reason.to_owned(), is_transient };
+    let Salvage { store, placeholder, findings } = match salvage::salvage(&SalvageSource::set_aside(copy), scratch) {
+        Ok(salvage) => salvage,
+        Err(SalvageError::NoData(_)) if copy.is_dir() => return listing::write_head(&mut out, &Head::Empty),
+        Err(error) if error.is_no_space() => {
+            return listing::write_head(&mut out, &unread(None, "the disk has no space for the comparison", true));
+        }
+        Err(error) => return listing::write_head(&mut out, &unread(None, &error.to_string(), error.is_transient())),
+    };
+    let revision = Some(findings.revision.0);
+    if findings.has_read_errors {
+        return listing::write_head(&mut out, &unread(revision, "the disk fails reads of the copy", true));
+    }
+    if !findings.other_stores.is_empty() || findings.wal_fault == Some(WalFault::Foreign) {
+        let reason = "the copy has several stores, or a WAL that does not continue its store";
+        return listing::write_head(&mut out, &unread(revision, reason, false));
+    }
+    let export = store.export().map_err(io::Error::other)?;
+    let summary = summary(&export).map_err(io::Error::other)?.with_findings(&findings);
+    listing::write_head(&mut out, &Head::Listed(summary))?;
+    for version in listing::versions_without(export, Some(placeholder)) {
+        listing::write_version(&mut out, &version.map_err(io::Error::other)?)?;
+    }
+    listing::write_end(&mut out)
+}

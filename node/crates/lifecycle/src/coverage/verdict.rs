@@ -1,0 +1,174 @@
+//! Decides whether the live store has everything that a copy holds. It reads nothing itself.
+//!
+//! Revisions, terms and indexes prove nothing, since a fork repeats them with other content. So each version of the copy must be in
+//! the live store with the same value, unless a compaction explains its absence. That alone would pass a fork that is compacted
+//! away. So the copy's newest current put, or a later write, must be found too. Whatever precedes it is then the same history.
+
+use std::collections::BTreeSet;
+use std::iter::Peekable;
+
+use kuorum_store::mvcc::revision::ChangeId;
+use serde::{Deserialize, Serialize};
+
+use crate::member_state::Coverage;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Version {
+    pub key: Vec<u8>,
+    pub id: ChangeId,
+    pub content: Content,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// The digest of the value.
+    Put(u128),
+    Deletion,
+    /// A put whose value can't be read.
+    Lost,
+}
+
+/// A store apart from its versions.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Summary {
+    pub revision: i64,
+    pub compacted: i64,
+    /// Later versions of a copy follow a lost entry, so their revisions may be off.
+    pub exact_through: i64,
+    /// Whether a copy lists all its versions above its compacted revision.
+    pub has_all_versions: bool,
+    /// The entries in a copy's WAL that it did not know to be committed.
+    pub uncommitted_entries: usize,
+    pub users: Settings,
+    pub plugins: Settings,
+}
+
+/// The users and roles, or the plugins.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Settings {
+    /// The auth revision, or the policy epoch.
+    pub generation: u64,
+    pub digests: BTreeSet<u128>,
+}
+
+/// The place of a copy's version in the live store.
+enum Finding {
+    Found,
+    /// A compaction may have removed it.
+    Compacted,
+    Lacking,
+}
+
+/// Walks through the live versions, in step with those of the copy.
+struct LiveVersions<'a, I: Iterator> {
+    versions: Peekable<I>,
+    copy: &'a Summary,
+    compacted: i64,
+    /// The last version that was passed.
+    passed: Option<Version>,
+    /// The versions that the copy would have too if it were of the same history.
+    foreign: u64,
+}
+
+/// Both lists must be in key order, with each key's newest version first.
+///
+/// # Errors
+/// The first error in either list.
+pub fn verdict<E>(
+    copy: &Summary,
+    copy_versions: impl Iterator<Item = Result<Version, E>>,
+    live: &Summary,
+    live_versions: impl Iterator<Item = Result<Version, E>>,
+) -> Result<Coverage, E> {
+    let versions = live_versions.peekable();
+    let mut live_versions = LiveVersions { versions, copy, compacted: live.compacted, passed: None, foreign: 0 };
+    let (mut lacking, mut has_writes, mut newest_found, mut newest_current) = (0_u64, false, None, None);
+    let mut last_key = None;
+    for version in copy_versions {
+        let version = version?;
+        let (finding, revision) = (live_versions.find(&version)?, Some(version.id.main));
+        let is_current = last_key.as_ref() != Some(&version.key);
+        last_key = Some(version.key);
+        match (version.content, finding) {
+            (Content::Lost, _) => continue,
+            (_, Finding::Found) => newest_found = newest_found.max(revision),
+            (_, Finding::Lacking) => lacking += 1,
+            (Content::Put(_), Finding::Compacted) if is_current => newest_current = newest_current.max(revision),
+            (Content::Put(_) | Content::Deletion, Finding::Compacted) => {}
+        }
+        has_writes = true;
+    }
+    live_versions.pass_while(|_| has_writes)?;
+    let settings = [("users or roles", &copy.users, &live.users), ("plugins", &copy.plugins, &live.plugins)];
+    let differs = |copy: &Settings, live: &Settings| !copy.digests.is_subset(&live.digests);
+    let is_ahead = |(_, copy, live): &&(&str, &Settings, &Settings)| {
+        copy.generation > live.generation || (copy.generation == live.generation && differs(copy, live))
+    };
+    let needs_proof = has_writes || settings.iter().any(|(_, copy, live)| differs(copy, live));
+    Ok(if lacking > 0 {
+        Coverage::Lacking(lacking_text(lacking, copy))
+    } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
+        Coverage::Lacking(format!("the cluster lacks changes of {what}"))
+    } else if has_writes && live_versions.foreign > 0 {
+        Coverage::Unproved(format!("the cluster has {} other writes at the copy's revisions", live_versions.foreign))
+    } else if needs_proof && (newest_found.is_none() || newest_found < newest_current) {
+        Coverage::Unproved(match has_writes {
+            true => {
+                format!("the cluster has compacted up to revision {}, past the copy's newest writes", live.compacted)
+            }
+            false => {
+                "the copy has other users or plugins, and no write that shows it to be of the same history".to_owned()
+            }
+        })
+    } else {
+        Coverage::Complete
+    })
+}
+
+fn lacking_text(count: u64, copy: &Summary) -> String {
+    let text = format!("the cluster lacks {count} of its writes");
+    match copy.uncommitted_entries {
+        0 => text,
+        entries => format!("{text}; its last {entries} entries were not marked as committed"),
+    }
+}
+
+impl<E, I: Iterator<Item = Result<Version, E>>> LiveVersions<'_, I> {
+    fn find(&mut self, wanted: &Version) -> Result<Finding, E> {
+        let (exact_through, compacted) = (self.copy.exact_through, self.compacted);
+        let is_exact = wanted.id.main.0 <= exact_through;
+        let is_newer = |live: &Version| match is_exact {
+            true => live.id > wanted.id,
+            false => {
+                live.id.main.0 > exact_through && live.content != wanted.content && wanted.content != Content::Lost
+            }
+        };
+        self.pass_while(|live| live.key < wanted.key || (live.key == wanted.key && is_newer(live)))?;
+        let next =
+            self.versions.peek().and_then(|next| next.as_ref().ok()).filter(|next| next.key == wanted.key).cloned();
+        let is_in_place = |next: &Version| if is_exact { next.id == wanted.id } else { next.id.main.0 > exact_through };
+        if let Some(next) =
+            next.as_ref().filter(|next| is_in_place(next) && (is_exact || wanted.content != Content::Lost))
+        {
+            self.passed = self.versions.next().transpose()?;
+            return Ok(if next.content == wanted.content { Finding::Found } else { Finding::Lacking });
+        }
+        let is_compacted = if is_exact { wanted.id.main.0 <= compacted } else { exact_through < compacted };
+        let is_superseded =
+            self.passed.as_ref().is_some_and(|newer| newer.key == wanted.key && newer.id.main.0 <= compacted);
+        // A compaction that has removed the wanted version has removed all older ones.
+        let has_older_put = next.is_some_and(|next| next.content != Content::Deletion);
+        Ok(if is_compacted && (is_superseded || !has_older_put) { Finding::Compacted } else { Finding::Lacking })
+    }
+
+    /// Passes versions that the copy does not have.
+    fn pass_while(&mut self, is_passed: impl Fn(&Version) -> bool) -> Result<(), E> {
+        while let Some(live) = self.versions.next_if(|live| live.as_ref().ok().is_none_or(&is_passed)) {
+            let (live, copy) = (live?, self.copy);
+            let is_shared = (copy.compacted + 1..=copy.exact_through).contains(&live.id.main.0);
+            self.foreign += u64::from(copy.has_all_versions && is_shared);
+            self.passed = Some(live);
+        }
+        Ok(())
+    }
+}

@@ -95,7 +95,10 @@ async fn victim(random: &mut Random, between: impl FnOnce(Member) -> Member) -> 
     member.kill();
     let probes: HashMap<&[u8], &Vec<u8>> = pairs.iter().map(|(key, value)| (&value[100..108], key)).collect();
     let mut places = BTreeMap::<_, Vec<_>>::new();
-    for (path, bytes) in files::contents(member.data_dir()) {
+    // The spool of the next backup has some entries too. It is not synced, and a salvage does not read it.
+    for (path, bytes) in
+        files::contents(member.data_dir()).into_iter().filter(|(path, _)| !path.starts_with("member/backup"))
+    {
         for (offset, key) in
             used(&bytes).windows(8).enumerate().filter_map(|(at, bytes)| Some((at, probes.get(bytes)?)))
         {

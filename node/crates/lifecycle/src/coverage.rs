@@ -144,3 +144,80 @@ fn list(copy: &Path, scratch: &Path, mut out: impl Write) -> io::Result<()> {
     }
     listing::write_end(&mut out)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use kuorum_proto::etcdserverpb::PutRequest;
+    use kuorum_state::apply::EntryOrigin;
+    use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+    use kuorum_state::command::{AdmissionStamp, Command};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
+    use kuorum_store::storage::Storage;
+    use kuorum_wal::{EntryKind, FileDisk, Index, Log, LogEntry, LogOptions, Metadata, Term};
+
+    use super::*;
+    use crate::recovery;
+
+    /// Makes a data directory whose WAL puts these keys, and whose store has applied the first `applied` of them.
+    fn member(dir: &Path, keys: &str, applied: usize) -> Store {
+        let (term, disk) = (Term::new(2), FileDisk::open(&dir.join("member/wal")).unwrap());
+        let entry = |(key, index): (char, u64)| {
+            let put = PutRequest {
+                key: key.to_string().into(),
+                value: format!("value of {key}").into(),
+                ..Default::default()
+            };
+            let data = Command::Put(put).encode(0, AdmissionStamp::default());
+            LogEntry { term, index: Index::new(index), kind: EntryKind::Normal, data }
+        };
+        let entries: Vec<_> = keys.chars().zip(1..).map(entry).collect();
+        let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
+        let mut log =
+            Log::create(Arc::new(disk), Metadata { node_id: 1, cluster_id: 2, data_dir: 3 }, options).unwrap();
+        entries.chunks(1).for_each(|entry| drop(log.append(entry, None, true).unwrap()));
+        let floor = CompactionFloor::new();
+        let storage = Storage::open(&dir.join("member/store"), floor.filters()).unwrap();
+        let (store, mut writer, start) =
+            mvcc::open(storage, floor, MvccOptions::new(dir.join("member/index"), 9)).unwrap();
+        let identity = MemberIdentity { cluster_id: ClusterId(2), member_id: MemberId(1) };
+        recovery::bootstrap_store((&store, &mut writer), identity, Vec::new(), start).unwrap();
+        let (mut applier, _) = recovery::applier(&store, writer, 1).unwrap();
+        entries.into_iter().take(applied).for_each(|entry| drop(applier.apply(entry, EntryOrigin::Remote).unwrap()));
+        applier.commit(LastApplied { index: Index::new(applied as u64), term }).unwrap();
+        store.persist().unwrap();
+        store
+    }
+
+    fn listed(copy: &Path) -> Vec<u8> {
+        let (scratch, mut listing) = (tempfile::tempdir().unwrap(), Vec::new());
+        list(copy, scratch.path(), &mut listing).unwrap();
+        listing
+    }
+
+    #[test]
+    fn the_store_and_the_wal_of_a_damaged_copy_are_compared() {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = dir.path().join("copy");
+        drop(member(&copy, "abcd", 2));
+        let [later, fork] = ["abcde", "abcxd"].map(|keys| member(&dir.path().join(keys), keys, 5));
+        let judged = |live: &Store| judge(&listed(&copy)[..], live.export().unwrap()).unwrap();
+        for lost in ["keyspaces/1/tables", "keyspaces/3", "."] {
+            assert_eq!(
+                judged(&later),
+                Comparison { revision: Some(5), coverage: Coverage::Complete, is_transient: false }
+            );
+            assert!(matches!(judged(&fork).coverage, Coverage::Lacking(text) if text.contains("lacks 1 of")), "{lost}");
+            fs::remove_dir_all(copy.join("member/store").join(lost).components().as_path()).unwrap();
+        }
+        let listing = listed(&copy);
+        assert!((0..listing.len()).all(|cut| judge(&listing[..cut], later.export().unwrap()).is_err()));
+        fs::remove_dir_all(copy.join("member/wal")).unwrap();
+        assert_eq!(judged(&fork).coverage, Coverage::Complete);
+        std::os::unix::fs::symlink(dir.path().join("unmounted"), copy.join("member/wal")).unwrap();
+        assert!(matches!(judged(&later), Comparison { coverage: Coverage::Unproved(_), is_transient: true, .. }));
+    }
+}

@@ -229,3 +229,80 @@ impl fmt::Display for WalDamage {
         write!(f, "segment {} at offset {}: {}", self.file, self.offset, self.what)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EntryKind, HardState, Log, LogOptions, MemDisk};
+
+    const LAST: u64 = 24;
+
+    fn entry(term: u64, index: u64) -> LogEntry {
+        let data = format!("the data of entry {index} in term {term}").into();
+        LogEntry { term: Term::new(term), index: Index::new(index), kind: EntryKind::Normal, data }
+    }
+
+    /// A WAL of several segments, in which term 2 has replaced the entries from 9 on. Also returns their names.
+    fn written() -> (MemDisk, Vec<String>) {
+        let disk = MemDisk::new();
+        let (metadata, segment_bytes) = (Metadata { node_id: 1, cluster_id: 2, data_dir: 3 }, 1_024);
+        let options = LogOptions { segment_bytes, ..LogOptions::default() };
+        let mut log = Log::create(Arc::new(disk.clone()), metadata, options).unwrap();
+        for (term, index) in (1..=10).map(|index| (1, index)).chain((9..=LAST).map(|index| (2, index))) {
+            let state = HardState { term: Term::new(term), vote: 1, commit: Index::new(index.min(8)) };
+            log.append(&[entry(term, index)], Some(&state), true).unwrap();
+        }
+        let names = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".wal")).collect();
+        (disk, names)
+    }
+
+    /// The indexes of the missing entries. All others must be right, unless their replacement is lost.
+    fn missing(disk: &MemDisk) -> (Vec<u64>, WalRemains) {
+        let (remains, mut found) = (WalRemains::read(Arc::new(disk.clone())).unwrap(), Vec::new());
+        let visited = remains.visit::<LogError>(Index::new(0)..=Index::new(u64::MAX), &mut |read| {
+            assert_eq!(read, entry(read.term.get(), read.index.get()));
+            found.push((read.term.get(), read.index.get()));
+            Ok(())
+        });
+        visited.unwrap();
+        ((1..=LAST).filter(|index| !found.contains(&(1 + u64::from(*index > 8), *index))).collect(), remains)
+    }
+
+    #[test]
+    fn a_flipped_bit_costs_an_entry_only_if_it_is_in_its_data() {
+        let (disk, names) = written();
+        let (lost, intact) = missing(&disk);
+        assert_eq!((lost, intact.damage, intact.lost_end), (vec![], vec![], None));
+        let original = disk.contents(&names[0]).unwrap();
+        for at in 0..original.len() {
+            let mut bytes = original.clone();
+            bytes[at] ^= 1 << (at % 8);
+            // The payload follows the entry's four fields, which take eight bytes.
+            let has_data = |index: u64| {
+                let data = entry(1, index).data;
+                let start = original.windows(data.len()).position(|found| found == data);
+                start.is_some_and(|start| (start - 8..start + data.len()).contains(&at))
+            };
+            disk.replace(&names[0], bytes);
+            let lost = missing(&disk).0;
+            assert!(lost.iter().all(|index| has_data(*index) || *index > 8) && lost.len() <= 1, "byte {at}: {lost:?}");
+        }
+    }
+
+    #[test]
+    fn a_lost_segment_is_a_gap_or_a_lost_end() {
+        let (disk, names) = written();
+        assert!(names.len() >= 3, "{names:?}");
+        for (name, is_removed) in names.iter().flat_map(|name| [(name, true), (name, false)]) {
+            let disk = disk.copy();
+            if is_removed {
+                disk.remove(name).unwrap();
+            } else {
+                disk.replace(name, disk.contents(name).unwrap()[..100].to_vec());
+            }
+            let (lost, remains) = missing(&disk);
+            assert!(!lost.is_empty() && lost.len() < 12, "{name}: {lost:?}");
+            assert_eq!(remains.lost_end.is_some(), lost.contains(&LAST), "{name}");
+        }
+    }
+}

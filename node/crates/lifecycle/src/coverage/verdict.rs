@@ -172,3 +172,105 @@ impl<E, I: Iterator<Item = Result<Version, E>>> LiveVersions<'_, I> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kuorum_store::mvcc::revision::Revision;
+
+    use super::*;
+
+    /// A store after writes such as `a=1`, `-a` and `a=?`, which is lost. `|` compacts. `~` is a lost entry that wrote nothing.
+    fn store(writes: &str) -> (Summary, Vec<Result<Version, Infallible>>) {
+        let (mut versions, mut revision, mut compacted, mut exact_through) = (Vec::<Version>::new(), 1, -1, None);
+        for write in writes.split_whitespace() {
+            revision += i64::from(write != "|");
+            let (key, content) = match (write, write.split_once('=')) {
+                ("|", _) => {
+                    compacted = revision;
+                    continue;
+                }
+                ("~", _) => {
+                    exact_through = Some(revision - 1);
+                    continue;
+                }
+                (_, Some((key, "?"))) => (key, Content::Lost),
+                (_, Some((key, value))) => (key, Content::Put(value.parse().unwrap())),
+                (_, None) => (&write[1..], Content::Deletion),
+            };
+            versions.push(Version { key: key.into(), id: ChangeId { main: Revision(revision), sub: 0 }, content });
+        }
+        versions.sort_by(|one, other| (&one.key, other.id).cmp(&(&other.key, one.id)));
+        versions.dedup_by(|older, newer| older.key == newer.key && newer.id.main.0 <= compacted);
+        versions.retain(|version| version.content != Content::Deletion || version.id.main.0 >= compacted);
+        let (users, plugins, exact_through) =
+            (Settings::default(), Settings::default(), exact_through.unwrap_or(revision));
+        let summary = Summary {
+            revision,
+            compacted,
+            exact_through,
+            has_all_versions: true,
+            uncommitted_entries: 0,
+            users,
+            plugins,
+        };
+        (summary, versions.into_iter().map(Ok).collect())
+    }
+
+    fn check(copy: &str, live: &str, [copy_users, live_users]: [Settings; 2]) -> &'static str {
+        let ((copy, copy_versions), (live, live_versions)) = (store(copy), store(live));
+        let (copy, live) = (Summary { users: copy_users, ..copy }, Summary { users: live_users, ..live });
+        match verdict(&copy, copy_versions.into_iter(), &live, live_versions.into_iter()).unwrap() {
+            Coverage::Complete => "complete",
+            Coverage::Lacking(_) => "lacking",
+            Coverage::Unproved(_) => "unproved",
+            Coverage::Pending => "pending",
+        }
+    }
+
+    #[test]
+    fn only_a_prefix_of_the_live_history_is_covered() {
+        for (copy, live, expected) in [
+            ("", "a=1", "complete"),
+            ("a=? b=?", "", "complete"),
+            ("a=1 b=1 -a", "a=1 b=1 -a", "complete"),
+            ("a=1 a=? b=1", "a=1 a=2 b=1 a=3", "complete"),
+            ("a=1 c=1 a=2 b=1", "a=1 c=1 a=2 b=1 a=3 -c d=1 |", "complete"),
+            ("a=1 a=2 | b=1", "a=1 a=2 b=1 a=3", "complete"),
+            ("a=1 lock=1 -lock", "a=1 lock=1 -lock b=1 |", "complete"),
+            ("a=1 ~ a=2 b=1", "a=1 a=2 b=1 a=3", "complete"),
+            // An empty cluster, and a survivor that is behind.
+            ("a=1", "", "lacking"),
+            ("a=1 b=1", "a=1", "lacking"),
+            ("a=1 -a", "a=1", "lacking"),
+            ("a=1 ~ a=2", "a=1 a=3", "lacking"),
+            // Forks that use the same revisions.
+            ("a=1 b=1", "a=1 b=2 b=1", "lacking"),
+            ("a=1 b=1", "a=1 c=1 b=1", "lacking"),
+            ("a=1 a=2", "a=1 b=1 b=2 |", "lacking"),
+            ("a=1 -a", "a=1 b=1 b=2 |", "lacking"),
+            ("a=1 b=1", "a=1 c=1 c=2 |", "unproved"),
+            ("a=1 b=1", "a=1 b=2 b=3 |", "unproved"),
+            ("a=1 b=1 beat=1", "a=1 c=1 beat=1 d=1 |", "unproved"),
+            // The same history, without evidence.
+            ("a=1", "a=1 a=2 |", "unproved"),
+        ] {
+            assert_eq!(check(copy, live, Default::default()), expected, "{copy} against {live}");
+        }
+    }
+
+    #[test]
+    fn users_are_covered_if_they_are_the_same_or_have_changed_later() {
+        let users = |generation, digests: &[u128]| Settings { generation, digests: digests.iter().copied().collect() };
+        for (writes, copy, live, expected) in [
+            ("", users(3, &[1]), users(4, &[1, 2]), "complete"),
+            ("a=1", users(3, &[1]), users(4, &[2]), "complete"),
+            ("", users(3, &[1]), users(4, &[2]), "unproved"),
+            ("a=1", users(3, &[1]), users(3, &[2]), "lacking"),
+            ("a=1", users(4, &[]), users(3, &[1]), "lacking"),
+        ] {
+            assert_eq!(check(writes, writes, [copy.clone(), live.clone()]), expected, "{copy:?} against {live:?}");
+        }
+    }
+}

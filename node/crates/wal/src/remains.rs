@@ -15,6 +15,7 @@ use kuorum_base::files;
 use self::frames::{Finding, Frames};
 use super::record::{self, EntryHeader, RecordKind};
 use super::segment::SegmentName;
+use super::synced_end::SyncedEnd;
 use super::{Disk, Index, LogEntry, LogError, Metadata, Term};
 
 /// No frame of an entry is smaller.
@@ -75,9 +76,11 @@ impl WalRemains {
             lost_end: None,
             used_bytes: 0,
         };
+        let mut end = 0;
         for segment in 0..remains.names.len() {
-            remains.survey(segment)?;
+            end = remains.survey(segment)?;
         }
+        remains.lost_end = remains.lost_end.take().or_else(|| remains.lost_synced_end(end));
         Ok(remains)
     }
 
@@ -146,8 +149,17 @@ impl WalRemains {
         }
     }
 
-    /// Notes the entries and the damage of the next segment.
-    fn survey(&mut self, segment: usize) -> Result<(), LogError> {
+    /// Finds that the WAL was synced beyond this offset of its last segment.
+    fn lost_synced_end(&self, end: u64) -> Option<WalDamage> {
+        let (synced, last) = (SyncedEnd::read(&*self.disk)?, self.names.last()?);
+        let is_current =
+            Some(synced.metadata) == self.metadata && self.spans.iter().all(|span| span.term <= synced.term);
+        let is_lost = is_current && (synced.segment.sequence, synced.end) > (last.sequence, end);
+        is_lost.then(|| WalDamage { file: last.to_string(), offset: end, what: "synced records after it are missing" })
+    }
+
+    /// Notes the entries and the damage of the next segment. Returns the offset after its records.
+    fn survey(&mut self, segment: usize) -> Result<u64, LogError> {
         let (name, (bytes, unreadable)) = (self.names[segment].clone(), self.load(segment)?);
         let damage = |offset: u64, what| WalDamage { file: name.to_string(), offset, what };
         let mut first_damage = unreadable.map(|offset| damage(offset, UNREADABLE));
@@ -187,7 +199,7 @@ impl WalRemains {
             self.lost_end.get_or_insert(damage(end, UNREADABLE));
         }
         self.damage.extend(first_damage);
-        Ok(())
+        Ok(end)
     }
 
     fn note(&mut self, kind: RecordKind, data: &[u8]) {
@@ -287,6 +299,21 @@ mod tests {
             let lost = missing(&disk).0;
             assert!(lost.iter().all(|index| has_data(*index) || *index > 8) && lost.len() <= 1, "byte {at}: {lost:?}");
         }
+    }
+
+    #[test]
+    fn erased_records_are_a_lost_end() {
+        let (disk, names) = written();
+        let newest = names.last().unwrap();
+        let mut bytes = disk.contents(newest).unwrap();
+        let is_entry = |finding: &Finding<'_>| matches!(finding, Finding::Record { kind: RecordKind::Entry, .. });
+        let Some(Finding::Record { offset, .. }) = Frames::new(&bytes).filter(is_entry).last() else {
+            panic!("no entry")
+        };
+        bytes[offset..].fill(0);
+        disk.replace(newest, bytes);
+        let (lost, remains) = missing(&disk);
+        assert_eq!((lost, remains.lost_end.is_some()), (vec![LAST], true));
     }
 
     #[test]

@@ -90,6 +90,7 @@ fn zeros_in_place_of_synced_records_are_refused_unless_a_torn_write_or_a_copy_ex
         disk.open(&name).unwrap().write_at(&filled(0, erased), end - erased).unwrap();
         if erased > 800 {
             assert_refused(&disk, &name);
+            assert!(WalRemains::read(Arc::new(disk.clone())).unwrap().lost_end.is_some(), "a salvage misses the loss");
             disk.replace(&name, disk.contents(&name).unwrap());
         }
         if !(513..=800).contains(&erased) {

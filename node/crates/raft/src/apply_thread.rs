@@ -141,7 +141,7 @@ impl ApplyQueue {
         parts.shared.set_level(parts.applier.level());
         let given_up = parts.corruption.as_ref().and_then(|handler| handler.given_up());
         let unreadable = given_up.map(|index| UnreadableEntry { index, error: None, resolution: None });
-        let apply_loop = ApplyLoop { parts, reads: Vec::new(), unreadable };
+        let apply_loop = ApplyLoop { parts, reads: Vec::new(), unreadable, stopped_at: VecDeque::new() };
         Self { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
 
@@ -197,6 +197,14 @@ impl ApplyQueue {
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty()
     }
+
+    /// Takes back a [`Resolution::Stop`], so that the next turn asks the handler again. The simulation's handler can't block.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn resume(&self) {
+        if let Some(unreadable) = &mut self.apply_loop.lock().unreadable {
+            unreadable.resolution = None;
+        }
+    }
 }
 
 struct ApplyLoop {
@@ -204,6 +212,8 @@ struct ApplyLoop {
     /// Reads whose read index is not applied yet. Bounded by the requests that may wait on the I/O workers.
     reads: Vec<(Index, Waiter)>,
     unreadable: Option<UnreadableEntry>,
+    /// The entries from a [`Resolution::Stop`] on. The raft thread bounds the unapplied entries.
+    stopped_at: VecDeque<CommittedEntry>,
 }
 
 /// An entry whose data can't be read.
@@ -215,8 +225,12 @@ struct UnreadableEntry {
 }
 
 impl ApplyLoop {
-    fn apply(&mut self, entries: Vec<CommittedEntry>) {
-        let mut entries = VecDeque::from(entries);
+    fn apply(&mut self, committed: Vec<CommittedEntry>) {
+        let mut entries = VecDeque::from(committed);
+        if !self.stopped_at.is_empty() {
+            self.stopped_at.append(&mut entries);
+            entries = std::mem::take(&mut self.stopped_at);
+        }
         self.apply_readable(&mut entries);
         while !entries.is_empty()
             && let (Some(unreadable), Some(handler)) = (&mut self.unreadable, &mut self.parts.corruption)
@@ -224,6 +238,9 @@ impl ApplyLoop {
         {
             unreadable.resolution = Some(handler.resolve(unreadable.index, unreadable.error.as_ref()));
             self.apply_readable(&mut entries);
+        }
+        if !entries.is_empty() {
+            self.stopped_at = entries;
         }
     }
 
@@ -397,6 +414,7 @@ impl ApplyLoop {
         let replaced = self.parts.applier.replace(&store, writer, switch_readers);
         replaced.unwrap_or_else(|error| self.exit_on(&error));
         self.parts.applied = applied;
+        self.stopped_at.clear();
         // The sender may not have compacted physically yet. The disk thread finds out.
         self.parts.compactions.push(store.compacted());
         self.parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);

@@ -85,6 +85,10 @@ impl<'a> WriteTxn<'a> {
 
     /// A key with its value.
     pub fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, StorageError> {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(state) = self.state(key) {
+            self.writer.store.0.storage.check_simulated_read(state.modified.main)?;
+        }
         Ok(match self.cached(key) {
             (None, _) => None,
             (Some(state), Some(value)) => Some(key_value(key.clone(), &state, value)),

@@ -2,7 +2,7 @@
 //!
 //! It behaves like the real one where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps the batches
 //! up to the last persist and a prefix of the later ones. A merge passes records to the filter in key order, at times only those
-//! of some tables. All values are inline.
+//! of some tables. All values are inline. Only the read of a value by apply can be made to fail.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,11 +14,13 @@ use parking_lot::Mutex;
 use super::batch::{self, LargeVersion};
 use super::values::KnownDamage;
 use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
+use crate::mvcc::revision::Revision;
 
 /// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_RECORDS: usize = 16;
 /// One in this many merges takes all records. The others take about half of them.
 const FULL_COMPACTION_EVERY: u64 = 3;
+const EIO: i32 = 5;
 
 type Map = BTreeMap<Bytes, Bytes>;
 /// The writes of one batch. A value of `None` removes the record.
@@ -38,6 +40,9 @@ struct MemoryState {
     journal: Vec<Writes>,
     make_filter: Option<FilterFactory>,
     merges: u64,
+    /// The revision whose value is damaged.
+    damaged: Option<Revision>,
+    has_read_errors: bool,
 }
 
 /// All keyspaces as of one commit.
@@ -57,6 +62,16 @@ impl Storage {
         memory.0.lock().make_filter = Some(make_filter);
         Self(Engine::Memory(memory.clone()))
     }
+
+    /// Fails if the simulation has made the value of this revision unreadable.
+    pub(crate) fn check_simulated_read(&self, revision: Revision) -> Result<(), StorageError> {
+        let Engine::Memory(memory) = &self.0 else { return Ok(()) };
+        let state = memory.0.lock();
+        if state.has_read_errors {
+            return Err(StorageError::Io { path: "memory".into(), source: std::io::Error::from_raw_os_error(EIO) });
+        }
+        if state.damaged == Some(revision) { Err(StorageError::CorruptRecord { what: "a value" }) } else { Ok(()) }
+    }
 }
 
 impl MemoryEngine {
@@ -74,6 +89,30 @@ impl MemoryEngine {
         self.0.lock().journal.len()
     }
 
+    /// Returns an independent and intact copy of the durable records.
+    pub fn copy(&self) -> Self {
+        let durable = self.0.lock().durable.clone();
+        let state = MemoryState { live: durable.clone().map(Arc::new), durable, ..MemoryState::default() };
+        Self(Arc::new(Mutex::new(state)), Arc::default())
+    }
+
+    pub fn durable_keys(&self, keyspace: Keyspace) -> Vec<Bytes> {
+        self.0.lock().durable[keyspace as usize].keys().cloned().collect()
+    }
+
+    pub fn damaged(&self) -> Option<Revision> {
+        self.0.lock().damaged
+    }
+
+    /// Damages the value of one revision, or repairs it.
+    pub fn set_damaged(&self, revision: Option<Revision>) {
+        self.0.lock().damaged = revision;
+    }
+
+    pub fn set_reads_fail(&self, has_read_errors: bool) {
+        self.0.lock().has_read_errors = has_read_errors;
+    }
+
     /// Stays empty, since no value is in a file.
     pub(super) fn damage(&self) -> &KnownDamage {
         &self.1
@@ -83,7 +122,7 @@ impl MemoryEngine {
         MemoryView(self.0.lock().live.clone())
     }
 
-    // This engine never fails. The results only match the other one's signatures.
+    // No write fails here. The results only match the other one's signatures.
     pub(super) fn commit(&self, mut writes: batch::Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
         writes.push_inline(large);
         let split = writes.into_iter().map(|(keyspace, write)| (keyspace, write.split()));

@@ -227,7 +227,7 @@ long-test: compile oracle ## the ignored and the black-box tests, with fresh see
 blackbox: compile oracle ## only the tests of the binary
 	$(RUN_TESTS) $(SUITES:%=--suite %)
 
-# The seeds 0..500, and fresh ones of each kind: plain, with lost data, and with the shipped limits.
+# The seeds 0..500, and fresh ones of each kind: plain, of recovery, and with the shipped limits.
 sim-test: ## simulate 800 clusters
 	$(BUILD_FAST)
 	@$(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); \
@@ -252,8 +252,8 @@ languages-test: compile ## the same plugins in Rust, JavaScript, Go and Python
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(CARGO_TEST) --test plugin -- --include-ignored languages::
 
 # More simulation seeds than the unit tests run. Stops at the first seed that violates an invariant and says
-# how to replay it. With SEEDS=1000000..1010000, members lose their data and join again. From 2000000 to 3000000 they have the
-# shipped limits.
+# how to replay it. With SEEDS=1000000..1010000, volumes are lost, unmounted, rolled back and damaged, and the members recover.
+# From 2000000 to 3000000 they have the shipped limits.
 SEEDS ?= 0..10000
 
 sim: ## simulate 10,000 clusters: SEEDS=0..500

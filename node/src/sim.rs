@@ -9,7 +9,8 @@
 //! - `environment` is the environment of a Raft round. `snapshots` has Raft snapshots in transit.
 //! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
 //! - `network` and `faults` inject faults. `world::upgrade` mixes builds, and raises the feature level.
-//!   `world::data_loss` has members that lose their data, and join again.
+//! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and damaged there, and the decisions
+//!   of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry that needs a damaged value.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
@@ -29,6 +30,7 @@ mod process;
 mod random;
 mod replies;
 mod snapshots;
+mod unreadable;
 mod watching;
 mod world;
 

@@ -197,6 +197,8 @@ impl SimClient {
             50..64 => {
                 let (key, range_end) =
                     if random.permille(100) { range(plan, random) } else { (key(plan, random), Bytes::new()) };
+                // The keys of `world::recovery` sort after those of the clients, and must stay.
+                let range_end = if plan.recovers && range_end == ALL.1 { Bytes::from_static(b"l") } else { range_end };
                 admitter.delete_range(DeleteRangeRequest { key, range_end, prev_kv: self.requests.is_multiple_of(2) })
             }
             64..80 => admitter.admit_without_plugins(WriteRequest::Txn(self.txn(checker, plan, random))),

@@ -113,7 +113,7 @@ impl World {
             }
             _ => {
                 if let Some(process) = &self.member(id).process {
-                    process.transfer_leadership();
+                    process.transfer_leadership(None);
                     process.defragment();
                 }
             }

@@ -216,7 +216,11 @@ impl History {
     fn apply(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<CommandOutcome, String> {
         self.changed = false;
         let detail = match command {
-            Command::Put(put) => {
+            Command::Put(mut put) => {
+                if put.ignore_value {
+                    let Some(kept) = self.now(&put.key) else { return Ok(CommandOutcome::Refused) };
+                    put.value = kept.value;
+                }
                 let has_lease = put.lease == 0 || self.leases.contains_key(&put.lease);
                 if !has_lease || self.is_over_limit(&put) {
                     return Ok(CommandOutcome::Refused);

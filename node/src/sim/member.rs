@@ -1,13 +1,14 @@
 //! One simulated member: a disk and a store that outlive its processes, and the running process, if any.
 //!
-//! A start follows `server/recovery`: it recovers the WAL, opens the store, reloads leases and alarms, and starts the Raft
+//! A start follows `lifecycle::recovery`: it recovers the WAL, opens the store, reloads leases and alarms, and starts the Raft
 //! driver. A crash keeps what was synced and a random part of the rest.
 
 use std::sync::Arc;
 
+use kuorum_lifecycle::recovery;
 use kuorum_raft::consensus::driver::DriverOptions;
 use kuorum_raft::consensus::promise::Promise;
-use kuorum_state::alarm::Alarms;
+use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::apply;
 use kuorum_state::cluster::{
     BOOTSTRAP_TERM, ClusterId, Fence, Level, Member as Listed, MemberId, MemberIdentity, Members,
@@ -16,30 +17,36 @@ use kuorum_state::lease::{self, Leases};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::{LastApplied, Store};
 use kuorum_store::storage::StorageError;
-use kuorum_wal::{Disk, HardState, Index, Log, LogOptions, MemDisk, Metadata, Recovered, Term};
+use kuorum_store::storage::memory::MemoryEngine;
+use kuorum_wal::{Disk, HardState, Index, Log, LogError, LogOptions, MemDisk, Metadata, Recovered, Term};
 
-use crate::server::recovery;
 use crate::sim::plan::{ELECTION_TICKS, RunParams, TICK_MS};
 use crate::sim::process::{Process, RecoveredParts};
 use crate::sim::random::Random;
 use crate::sim::snapshots::{self, StoreSlot};
+use crate::sim::unreadable::SharedGate;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0x5151);
 
 /// How many starts in a thousand first test a copy of the WAL with a flipped bit.
 const CORRUPTION_PERMILLE: u64 = 300;
 
+/// A member's WAL and store. A clone names the same files.
+#[derive(Clone)]
+pub(super) struct MemberFiles {
+    pub(super) disk: MemDisk,
+    pub(super) directory: StoreSlot,
+    pub(super) gate: SharedGate,
+}
+
 pub(super) struct SimMember {
     pub(super) id: u64,
-    disk: MemDisk,
-    directory: StoreSlot,
+    pub(super) files: MemberFiles,
     /// The fence on its disk, and the highest feature level of its build.
     pub(super) fence: Fence,
     /// The number of starts so far.
     pub(super) boots: u64,
     pub(super) process: Option<Process>,
-    /// The highest index that this member has applied in any process.
-    pub(super) applied: Index,
     promised: DurableClaims,
     /// Removed from the cluster, and gone for good.
     pub(super) is_gone: bool,
@@ -65,35 +72,85 @@ pub(super) enum ProcessEnd {
     Stopped,
 }
 
-impl SimMember {
+impl MemberFiles {
     /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty. The store
     /// gets the member's ids.
     pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> Self {
-        let (disk, directory) = (MemDisk::new(), StoreSlot::default());
-        let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
-        let log = Log::create(Arc::new(disk.clone()), metadata, log_options(plan));
-        let mut log = log.expect("a new disk accepts a WAL");
+        let files = Self::without_wal(MemoryEngine::default());
+        let mut log = files.create_wal(id, plan);
         let listed: Vec<Listed> = founders.iter().map(|id| listed(*id)).collect();
         let mut applied = LastApplied::default();
         if !listed.is_empty() {
             recovery::bootstrap_wal(&mut log, &listed).expect("a new disk takes a write");
             applied = LastApplied { index: Index::new(listed.len() as u64), term: BOOTSTRAP_TERM };
         }
-        let (store, mut writer, _) = snapshots::open(&directory, plan.mvcc_limits).expect("a new store is intact");
+        let (store, mut writer, _) =
+            snapshots::open(&files.directory, plan.mvcc_limits).expect("a new store is intact");
         let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         founded.expect("a store in memory never fails");
-        let (applied, promised) = (applied.index, DurableClaims::default());
-        Self {
-            id,
-            disk,
-            directory,
-            fence: Fence::in_memory(Level::MAX),
-            boots: 0,
-            process: None,
-            applied,
-            promised,
-            is_gone: false,
+        files
+    }
+
+    /// Creates a founding member with the records of another cluster's store. Its WAL begins after them.
+    pub(super) fn restored(id: u64, founders: &[u64], records: MemoryEngine, plan: &RunParams) -> Self {
+        let files = Self::without_wal(records);
+        let (store, mut writer, applied) =
+            snapshots::open(&files.directory, plan.mvcc_limits).expect("a backup is intact");
+        writer.sys_remove(alarm::RECORD_KEY);
+        let listed = founders.iter().map(|id| listed(*id)).collect();
+        let members = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
+        let mark = members.expect("a store in memory never fails").snapshot_mark(applied.index, applied.term);
+        let hard_state = HardState { term: applied.term, vote: 0, commit: applied.index };
+        files.create_wal(id, plan).restart_at(&mark, Some(&hard_state)).expect("a new disk takes a write");
+        files
+    }
+
+    pub(super) fn without_wal(records: MemoryEngine) -> Self {
+        Self { disk: MemDisk::new(), directory: StoreSlot::of(records), gate: SharedGate::default() }
+    }
+
+    /// An independent copy of what is durable.
+    pub(super) fn copy(&self) -> Self {
+        let gate = SharedGate::default();
+        gate.lock().given_up = self.gate.lock().given_up;
+        Self { disk: self.disk.copy(), directory: self.directory.copy(), gate }
+    }
+
+    /// Drops all that is not synced.
+    pub(super) fn lose_power(&self) {
+        self.disk.crash(0);
+        self.directory.records().crash(0);
+    }
+
+    pub(super) fn open_wal(&self, plan: &RunParams) -> Result<(Log, Recovered), LogError> {
+        let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
+        recovery::open_wal(&disk, log_options(plan), self.directory.mark().as_ref())
+    }
+
+    /// Reads what is durable, and changes nothing. `None` without a WAL.
+    pub(super) fn read_wal(&self) -> Option<Recovered> {
+        Log::read(&self.disk.copy()).ok()
+    }
+
+    fn create_wal(&self, id: u64, plan: &RunParams) -> Log {
+        let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
+        Log::create(Arc::new(self.disk.clone()), metadata, log_options(plan)).expect("a new disk accepts a WAL")
+    }
+}
+
+impl SimMember {
+    pub(super) fn new(id: u64, files: MemberFiles) -> Self {
+        let (fence, promised) = (Fence::in_memory(Level::MAX), DurableClaims::default());
+        Self { id, files, fence, boots: 0, process: None, promised, is_gone: false }
+    }
+
+    /// Selects the files for the next start. Other files than the last ones have promised nothing.
+    pub(super) fn mount(&mut self, files: MemberFiles) {
+        if !files.directory.is_same(&self.files.directory) {
+            self.promised = DurableClaims::default();
         }
+        files.disk.set_capacity(None);
+        (self.files, self.is_gone) = (files, false);
     }
 
     /// Selects the build for the next start, unless that build refuses the fence.
@@ -111,8 +168,7 @@ impl SimMember {
         if random.permille(CORRUPTION_PERMILLE) {
             self.check_corruption(random)?;
         }
-        let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        let open = || recovery::open_wal(&disk, log_options(plan), self.directory.mark().as_ref());
+        let open = || self.files.open_wal(plan);
         let opened = open().or_else(|error| {
             // A start on a full disk reports that, and the operator frees some space.
             if error.is_no_space() {
@@ -124,7 +180,7 @@ impl SimMember {
         let (log, recovered) = opened.map_err(|error| format!("m{}: the WAL does not open: {error}", self.id))?;
         self.check_promises(&recovered)?;
         let damaged = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
-        let (store, writer, applied) = snapshots::open(&self.directory, plan.mvcc_limits).map_err(damaged)?;
+        let (store, writer, applied) = snapshots::open(&self.files.directory, plan.mvcc_limits).map_err(damaged)?;
         let (members, leases, alarms, registry) = reload_state(&store, plan)?;
         if members.was_removed(MemberId(self.id)) {
             self.is_gone = true;
@@ -132,9 +188,20 @@ impl SimMember {
         }
         let mut driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
         driver.set_retained_bytes_max(plan.lacked_bytes);
-        let (directory, fence) = (self.directory.clone(), self.fence.clone());
-        let core =
-            RecoveredParts { id: self.id, log, store, directory, leases, alarms, registry, members, fence, applied };
+        let (MemberFiles { directory, gate, .. }, fence) = (self.files.clone(), self.fence.clone());
+        let core = RecoveredParts {
+            id: self.id,
+            log,
+            store,
+            directory,
+            gate,
+            leases,
+            alarms,
+            registry,
+            members,
+            fence,
+            applied,
+        };
         self.process = Some(Process::new(core, writer, driver, plan, now_ms));
         Ok(())
     }
@@ -142,46 +209,46 @@ impl SimMember {
     /// Ends the process.
     pub(super) fn end(&mut self, how: ProcessEnd, random: &mut Random) {
         let Some(mut process) = self.process.take() else { return };
-        self.applied = self.applied.max(process.applied());
         if how == ProcessEnd::Stopped {
             process.stop();
         } else {
-            process.interrupt_write(&self.disk, random);
+            process.interrupt_write(&self.files.disk, random);
         }
         drop(process);
-        let (bytes, batches) = (self.disk.unsynced_bytes(), self.directory.records().unsynced_batches());
+        let (bytes, batches) = (self.files.disk.unsynced_bytes(), self.files.directory.records().unsynced_batches());
         let (bytes_kept, batches_kept) = match how {
             ProcessEnd::Killed | ProcessEnd::Stopped => (bytes, batches),
             ProcessEnd::PowerLost => (some(random, bytes), some(random, batches)),
         };
-        self.disk.crash(bytes_kept);
-        self.directory.records().crash(batches_kept);
+        self.files.disk.crash(bytes_kept);
+        self.files.directory.records().crash(batches_kept);
     }
 
     /// Fills the disk until only `free_bytes` are left.
     pub(super) fn fill_disk(&self, free_bytes: u64) {
-        self.disk.set_capacity(Some(self.disk.used_bytes() + free_bytes));
+        self.files.disk.set_capacity(Some(self.files.disk.used_bytes() + free_bytes));
     }
 
     pub(super) fn free_disk(&self) {
-        self.disk.set_capacity(None);
+        self.files.disk.set_capacity(None);
     }
 
     /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same content as
     /// from the intact one.
     fn check_corruption(&self, random: &mut Random) -> Result<(), String> {
-        let files: Vec<(String, usize)> = self.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
+        let files: Vec<(String, usize)> =
+            self.files.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
         if files.is_empty() {
             return Ok(());
         }
         let (name, bytes) = &files[random.index(files.len())];
         let (at, bit) = (random.index(*bytes), random.below(8));
-        let damaged = self.disk.copy();
+        let damaged = self.files.disk.copy();
         let mut contents = damaged.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
         damaged.replace(name, contents);
         let expected =
-            Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
+            Log::read(&self.files.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
         match Log::read(&damaged) {
             Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));

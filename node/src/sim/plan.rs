@@ -14,6 +14,7 @@ pub(super) const CALM_MS: u64 = 25_000;
 pub(super) const CALM_MIN_MS: u64 = 3_000;
 /// How long clients and faults are active.
 const STORM_MS: u64 = 20_000;
+const RECOVERY_STORM_MS: u64 = 14_000;
 
 /// The operator's pauses, and how many steps in a thousand concern the plugin: in normal runs, and in runs that focus on
 /// policies.
@@ -23,8 +24,8 @@ const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 /// Every seed that is a multiple of this mixes builds.
 pub(super) const MIXED_EVERY: u64 = 3;
 
-/// The seeds in which members lose their data, and join again by themselves.
-pub(super) const DATA_LOSS_SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
+/// The seeds in which volumes fail, and the members recover.
+pub(super) const RECOVERY_SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
 
 /// The seeds that run with the shipped limits. All others have the small ones, which a short run reaches.
 pub(super) const SHIPPED_LIMITS_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
@@ -48,7 +49,8 @@ pub(super) struct RunParams {
     pub(super) pre_vote: bool,
     /// Whether members are added and removed.
     pub(super) changes_members: bool,
-    pub(super) loses_data: bool,
+    /// Whether this is a run of `world::recovery`.
+    pub(super) recovers: bool,
     /// Whether members run builds of different feature levels, and the level is raised. Otherwise it stays 0.
     pub(super) mixes_builds: bool,
     /// Shortest and longest pause of the operator between two steps, in microseconds.
@@ -73,13 +75,12 @@ pub(super) struct RunParams {
 impl RunParams {
     pub(super) fn draw(seed: u64, random: &mut Random) -> Self {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
-        let loses_data = DATA_LOSS_SEEDS.contains(&seed);
         let (mvcc_limits, watch_limits) = match SHIPPED_LIMITS_SEEDS.contains(&seed) {
             true => (MvccLimits::SHIPPED, WatchLimits::SHIPPED),
             false => (MvccLimits::SMALL, WatchLimits::SMALL),
         };
-        Self {
-            members: random.pick(&[if loses_data { 5 } else { 1 }, 3, 3, 3, 5, 4]),
+        let plan = Self {
+            members: random.pick(&[1, 3, 3, 3, 5, 4]),
             clients: random.pick(&[2, 3, 5]),
             watchers: random.pick(&[1, 2, 3]),
             keys: random.pick(&[2, 5, 12]),
@@ -90,8 +91,8 @@ impl RunParams {
             slow_permille: random.pick(&[0, 10, 60]),
             fault_ms: random.pick(&[1_000, 2_500, 6_000]),
             pre_vote: random.permille(700),
-            changes_members: random.permille(500) && !loses_data,
-            loses_data,
+            changes_members: random.permille(500),
+            recovers: false,
             mixes_builds: seed.is_multiple_of(MIXED_EVERY),
             operator_us,
             plugins_permille,
@@ -105,6 +106,23 @@ impl RunParams {
             lacked_bytes: random.pick(&[0, 20_000, 1 << 20]),
             mvcc_limits,
             watch_limits,
+        };
+        if RECOVERY_SEEDS.contains(&seed) { plan.for_recovery(random) } else { plan }
+    }
+
+    /// Healing takes many seconds, so the load is light. Only recovery changes the members.
+    fn for_recovery(self, random: &mut Random) -> Self {
+        Self {
+            members: random.pick(&[1, 3, 3, 3, 3, 5, 5]),
+            clients: 1,
+            watchers: 1,
+            storm_ms: RECOVERY_STORM_MS,
+            think_ms: 500,
+            fault_ms: random.pick(&[2_500, 6_000, 20_000]),
+            changes_members: false,
+            recovers: true,
+            mixes_builds: false,
+            ..self
         }
     }
 

@@ -41,6 +41,7 @@ use crate::sim::member::{CLUSTER, identity};
 use crate::sim::plan::{RunParams, TICK_MS};
 use crate::sim::random::Random;
 use crate::sim::snapshots::{self, SimInbound, SimSnapshot, StoreSlot};
+use crate::sim::unreadable::{GateHandler, SharedGate};
 
 /// Requests are small here. What matters is that the server's own checks apply the limits.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -59,6 +60,7 @@ pub(super) struct RecoveredParts {
     pub(super) log: Log,
     pub(super) store: Store,
     pub(super) directory: StoreSlot,
+    pub(super) gate: SharedGate,
     pub(super) leases: Leases,
     pub(super) alarms: Alarms,
     pub(super) registry: PluginRegistry,
@@ -77,6 +79,8 @@ pub(super) struct Process {
     queue: apply_thread::ApplyQueue,
     store: CurrentStore,
     arrivals: SimInbound,
+    gate: SharedGate,
+    pub(super) alarms: Alarms,
     pub(super) leases: Leases,
     pub(super) admitter: Admitter,
     pub(super) registry: PluginRegistry,
@@ -148,7 +152,8 @@ impl Process {
         plan: &RunParams,
         now_ms: u64,
     ) -> Self {
-        let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, fence, applied } = core;
+        let RecoveredParts { id, log, store, directory, gate, leases, alarms, registry, members, fence, applied } =
+            core;
         let current = CurrentStore::new(store.clone());
         let arrivals = SimInbound::default();
         let shared = Arc::new(SharedStatus::new(applied.index, 0));
@@ -159,7 +164,7 @@ impl Process {
         let compactions = CompactionQueue::new(store.compacted());
         let departed = Arc::new(AtomicBool::new(false));
         let queue = apply_thread::ApplyQueue::new(apply_thread::ApplyParts {
-            applier: Applier::new(writer, leases.clone(), alarms, members.clone(), registry.clone()),
+            applier: Applier::new(writer, leases.clone(), alarms.clone(), members.clone(), registry.clone()),
             delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
             feed,
@@ -171,7 +176,7 @@ impl Process {
             // Members prepare no plugins here. The operator acknowledges for all of them.
             plugins_changed: Box::new(|| ()),
             install: snapshots::install(directory, current.clone(), Arc::clone(&arrivals)),
-            corruption: None,
+            corruption: Some(Box::new(GateHandler::new(Arc::clone(&gate), current.clone(), Arc::clone(&inbox)))),
             sizes: sizes.clone(),
             slow_after: Duration::MAX,
         });
@@ -199,6 +204,8 @@ impl Process {
             queue,
             store: current,
             arrivals,
+            gate,
+            alarms,
             leases,
             admitter: Admitter::new(LIMITS, sizes, free_space, &registry),
             registry,
@@ -242,8 +249,8 @@ impl Process {
         answer
     }
 
-    pub(super) fn transfer_leadership(&self) {
-        self.offer(RaftEvent::TransferLeader { to: None, waiter: Waiter::None });
+    pub(super) fn transfer_leadership(&self, to: Option<MemberId>) {
+        self.offer(RaftEvent::TransferLeader { to, waiter: Waiter::None });
     }
 
     fn offer(&self, event: RaftEvent) {
@@ -375,7 +382,8 @@ impl Process {
     }
 
     pub(super) fn apply_is_due(&self) -> bool {
-        !self.queue.is_empty()
+        let gate = self.gate.lock();
+        gate.resolution.is_some() || (gate.failure.is_none() && !self.queue.is_empty())
     }
 
     pub(super) fn watch_is_due(&self) -> bool {
@@ -417,7 +425,12 @@ impl Process {
     // ---- the other threads
 
     pub(super) fn apply_turn(&mut self) {
+        if self.gate.lock().resolution.is_some() {
+            self.queue.resume();
+        }
         let stop = self.queue.run_turn(&mut Vec::new());
+        // A Raft snapshot may have passed the entry.
+        self.gate.lock().failure.take_if(|(index, _)| *index <= self.shared.applied());
         assert!(!stop, "nobody stops the queue of a simulated member");
     }
 

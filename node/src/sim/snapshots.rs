@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_lifecycle::disposal;
 use kuorum_raft::apply_thread::InstalledStore;
 use kuorum_state::cluster::{self, Members};
 use kuorum_store::mvcc::filter::CompactionFloor;
@@ -22,16 +23,56 @@ const ARRIVALS_MAX: usize = 2;
 /// A member's store in use, as the file `current` names it. Outlives processes.
 // A lock, since both the member and its process's apply step hold it.
 #[derive(Clone, Default)]
-pub(super) struct StoreSlot(Arc<Mutex<(MemoryEngine, Option<SnapshotMark>)>>);
+pub(super) struct StoreSlot(Arc<Mutex<Stores>>);
+
+#[derive(Default)]
+struct Stores {
+    records: MemoryEngine,
+    mark: Option<SnapshotMark>,
+    /// The world takes them after each step of apply.
+    replaced: Vec<Replaced>,
+}
+
+/// A store whose place a Raft snapshot has taken.
+pub(super) struct Replaced {
+    pub(super) records: MemoryEngine,
+    pub(super) succession: Succession,
+}
+
+/// What a Raft snapshot says about the newest write of the store that it replaces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Succession {
+    Confirmed,
+    Contradicted,
+    /// A compaction has removed the evidence.
+    Compacted,
+}
 
 impl StoreSlot {
+    pub(super) fn of(records: MemoryEngine) -> Self {
+        Self(Arc::new(Mutex::new(Stores { records, ..Stores::default() })))
+    }
+
+    /// An independent copy of what is durable.
+    pub(super) fn copy(&self) -> Self {
+        Self(Arc::new(Mutex::new(Stores { records: self.records().copy(), mark: self.mark(), replaced: Vec::new() })))
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(super) fn take_replaced(&self) -> Vec<Replaced> {
+        std::mem::take(&mut self.0.lock().replaced)
+    }
+
     pub(super) fn records(&self) -> MemoryEngine {
-        self.0.lock().0.clone()
+        self.0.lock().records.clone()
     }
 
     /// The Raft snapshot that the store was made from, if any.
     pub(super) fn mark(&self) -> Option<SnapshotMark> {
-        self.0.lock().1.clone()
+        self.0.lock().mark.clone()
     }
 }
 
@@ -100,7 +141,16 @@ pub(super) fn install(
         let arrived = arrivals.lock().extract_if(.., |arrival| arrival.mark.index == index).next();
         let SimReceivedSnapshot { mark, records, store, writer, applied } =
             arrived.expect("the snapshot that Raft accepted is kept");
-        *directory.0.lock() = (records, Some(mark));
+        let former = current.get();
+        let succession = match disposal::is_contradicted(&former, &store) {
+            true => Succession::Contradicted,
+            false if former.compacted().max(store.compacted()) >= former.revision() => Succession::Compacted,
+            false => Succession::Confirmed,
+        };
+        former.persist().expect("a store in memory is always synced");
+        let stores = &mut *directory.0.lock();
+        stores.replaced.push(Replaced { records: std::mem::replace(&mut stores.records, records), succession });
+        stores.mark = Some(mark);
         let (current, shown) = (current.clone(), store.clone());
         let switch_readers = Box::new(move || drop(current.replace(shown)));
         InstalledStore { store, writer, applied, switch_readers }

@@ -1,9 +1,12 @@
 //! Runs the simulation, and verifies that it detects injected bugs.
 
+use std::ops::Range;
+
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_base::seed;
 use kuorum_state::cluster::Level;
 
+use super::world::recovery::Tally;
 use super::*;
 
 /// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many more.
@@ -32,6 +35,21 @@ const FAILPOINTS: [(Failpoint, u64); 15] = [
     (Failpoint::LonelyElection, 20),
     (Failpoint::UnconfirmedLevel, 300),
 ];
+
+/// The recovery seeds that every change has to pass, and those that must reach all of [`REACHED`].
+const RECOVERY_SEEDS: u64 = 60;
+const REACH_SEEDS: u64 = 300;
+
+/// Each failpoint of recovery, and words of the violation that it must cause within so many seeds.
+const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
+    (Failpoint::UnprovedDeletion, "the last copy of the acknowledged write"),
+    (Failpoint::FoundingBesideBackups, "founds an empty cluster beside its backups"),
+    (Failpoint::LowerRevisionEscapes, "no member reports it"),
+    (Failpoint::ReplacementOverLearnerLimit, "can't be added again"),
+];
+const RECOVERY_FAILPOINT_SEEDS: usize = 2_000;
+
+const REACHED: [&str; 1] = ["plan: serve"];
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
@@ -81,19 +99,49 @@ fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
     }
 }
 
-#[test]
-fn members_that_lose_their_data_join_again_and_found_no_second_cluster() {
-    let joins = seed::among(plan::DATA_LOSS_SEEDS, 60).map(|seed| {
+/// Runs recovery seeds, and adds up what has happened in them.
+fn check_recovery(seeds: Range<u64>) -> Tally {
+    let (mut tally, mut violations) = (Tally::new(), Vec::new());
+    for seed in seeds {
         let mut world = World::new(seed, false);
-        assert_eq!(run_world(&mut world).violation, None, "replay it with `sim --seed {seed}`");
-        world.machines.joins
-    });
-    assert!(joins.sum::<u64>() > 60);
+        violations.extend(run_world(&mut world).violation.map(|violation| format!("seed {seed}: {violation}")));
+        world.recovery.tally.iter().for_each(|(what, count)| *tally.entry(*what).or_default() += count);
+    }
+    println!("{tally:#?}");
+    assert!(violations.is_empty(), "replay them with `sim --seed`:\n{}", violations.join("\n"));
+    tally
+}
+
+#[test]
+fn the_recovery_seeds_pass() {
+    check_recovery(seed::among(plan::RECOVERY_SEEDS, RECOVERY_SEEDS));
+}
+
+#[test]
+#[ignore = "slow"]
+fn recovery_runs_reach_every_fault_plan_and_outcome() {
+    let first = plan::RECOVERY_SEEDS.start;
+    let tally = check_recovery(first..first + REACH_SEEDS);
+    let missed = Vec::from_iter(REACHED.into_iter().filter(|what| !tally.contains_key(what)));
+    assert!(missed.is_empty(), "{REACH_SEEDS} seeds never reach {missed:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_recovery_failpoint_is_detected() {
+    for (fault, words) in RECOVERY_FAILPOINTS {
+        failpoint::set(Some(fault));
+        let mut seeds = plan::RECOVERY_SEEDS.take(RECOVERY_FAILPOINT_SEEDS);
+        let found = seeds.find_map(|seed| run(seed, false).violation.map(|violation| (seed, violation)));
+        failpoint::set(None);
+        println!("{fault:?}: {found:?}");
+        assert!(found.as_ref().is_some_and(|(_, violation)| violation.contains(words)), "{fault:?}: {found:?}");
+    }
 }
 
 #[test]
 fn a_seed_replays_to_the_byte() {
-    for seed in [8, 9] {
+    for seed in [8, 9, plan::RECOVERY_SEEDS.start + 1] {
         let (first, second) = (run(seed, true).trace, run(seed, true).trace);
         assert!(first.lines().count() > 500, "{} lines", first.lines().count());
         assert!(first == second, "seed {seed} runs in two ways");

@@ -5,7 +5,7 @@
 //! concurrently.
 
 mod convergence;
-mod data_loss;
+pub(super) mod recovery;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use crate::sim::checker::{AppliedState, Checker, Violation};
 use crate::sim::client::{SimClient, TargetMember};
 use crate::sim::environment::RoundEffects;
 use crate::sim::faults::FaultEnd;
-use crate::sim::member::{ProcessEnd, SimMember, listed};
+use crate::sim::member::{MemberFiles, ProcessEnd, SimMember, listed};
 use crate::sim::network::Network;
 use crate::sim::operator::Operator;
 use crate::sim::plan::{CALM_MIN_MS, CALM_MS, ELECTION_TICKS, RunParams, TICK_MS};
@@ -99,8 +99,7 @@ pub(super) enum SimEvent {
     Client(usize),
     Watcher(usize),
     Operator,
-    /// A step of `--auto-join` on one machine.
-    AutoJoin,
+    Recovery(recovery::RecoveryEvent),
     Upgrade(Option<upgrade::Finalizing>),
     Fault(FaultEnd),
     NextFault,
@@ -134,7 +133,7 @@ pub(super) struct World {
     clients: Vec<SimClient>,
     watchers: Vec<WatchClient>,
     operator: Operator,
-    pub(super) machines: data_loss::Machines,
+    pub(super) recovery: recovery::Recovery,
     pub(super) checker: Checker,
     /// Whether faults and client requests have ended.
     is_calm: bool,
@@ -166,8 +165,8 @@ impl World {
         let plan = RunParams::draw(seed, &mut random);
         let ids: Vec<u64> = (1..=plan.members).collect();
         Self {
-            members: ids.iter().map(|id| (*id, SimMember::new(*id, &ids, &plan))).collect(),
-            machines: data_loss::Machines::new(&ids, seed),
+            members: ids.iter().map(|id| (*id, SimMember::new(*id, MemberFiles::new(*id, &ids, &plan)))).collect(),
+            recovery: recovery::Recovery::default(),
             operator: Operator::new(plan.members),
             clients: (1..=plan.clients as u64).map(SimClient::new).collect(),
             watchers: (0..plan.watchers).map(|_| WatchClient::new(&plan, &mut random)).collect(),
@@ -207,15 +206,19 @@ impl World {
             self.schedule(1_000_000, SimEvent::Watcher(watcher));
         }
         self.schedule(2_000_000, SimEvent::NextFault);
-        self.schedule(3_000_000, SimEvent::Operator);
+        if self.plan.recovers {
+            self.begin_recovery();
+        } else {
+            self.schedule(3_000_000, SimEvent::Operator);
+        }
         if self.plan.mixes_builds {
             self.schedule(3_000_000, SimEvent::Upgrade(None));
         }
-        if self.plan.loses_data {
-            self.schedule(500_000, SimEvent::AutoJoin);
-        }
         self.run_until(self.plan.storm_ms)?;
         self.calm()?;
+        if self.plan.recovers {
+            return self.heal();
+        }
         // Run until the cluster has converged, and for at least `CALM_MIN_MS`.
         let end_ms = self.plan.storm_ms + CALM_MS;
         let mut until_ms = self.plan.storm_ms + CALM_MIN_MS;
@@ -223,7 +226,6 @@ impl World {
             self.run_until(until_ms)?;
             match self.check_calm() {
                 Err(_) if until_ms < end_ms => until_ms += CALM_MIN_MS,
-                Err(_) if self.is_quorum_lost_for_good() => return Ok(()),
                 Err(violation) => return Err(violation),
                 Ok(()) => return self.check_lonely(until_ms + LONELY_AFTER_MS),
             }
@@ -272,9 +274,9 @@ impl World {
                 self.wake_pending(id)
             }
             SimEvent::Gone { .. } => Ok(()),
-            SimEvent::Client(number) => self.client_turn(number),
-            SimEvent::Watcher(number) => self.watcher_turn(number),
-            SimEvent::AutoJoin => self.auto_join_turn(),
+            SimEvent::Client(number) => self.check_ordinary(|world| world.client_turn(number)),
+            SimEvent::Watcher(number) => self.check_ordinary(|world| world.watcher_turn(number)),
+            SimEvent::Recovery(event) => self.recovery_turn(event),
             SimEvent::Operator => self.operator_turn(),
             SimEvent::Upgrade(finalizing) => self.upgrade_turn(finalizing),
             SimEvent::Fault(fault) => self.end_fault(fault),
@@ -335,7 +337,12 @@ impl World {
         if member.boots == boot { member.process.as_mut() } else { None }
     }
 
+    /// In a recovery run only the member's machine starts it.
     pub(super) fn start(&mut self, id: u64) -> Result<(), Violation> {
+        if self.plan.recovers { Ok(()) } else { self.launch(id) }
+    }
+
+    fn launch(&mut self, id: u64) -> Result<(), Violation> {
         self.choose_build(id);
         let now_ms = self.now_ms();
         let member = self.members.get_mut(&id).expect("whoever starts a member has seen it");
@@ -410,6 +417,7 @@ impl World {
                     let until_us = now_us + DEPART_US;
                     self.schedule(DEPART_POLL_US, SimEvent::Fault(FaultEnd::Depart { id, boot, until_us }));
                 }
+                self.retire_stores(id)?;
                 self.check_applied(id)?;
             }
             SimThread::Watch => process.watch_turn(now_ms),
@@ -449,15 +457,26 @@ impl World {
     /// Handles the effects of a Raft round.
     fn handle_effects(&mut self, id: u64, done: RoundEffects) -> Result<(), Violation> {
         if let Some(why) = done.dead {
-            return Err(format!("m{id} must not go on: {why}"));
+            return self.contradicted(id, &why);
         }
         for promise in done.promises {
             self.member(id).promise(promise);
         }
-        for entry in &done.committed {
+        self.check_ordinary(|world| world.check_round(id, &done.committed))?;
+        for (frame, payload) in done.frames {
+            self.send(id, frame, &payload);
+        }
+        if let Some((order, rows)) = done.rows {
+            self.send_snapshot(id, order, rows);
+        }
+        Ok(())
+    }
+
+    fn check_round(&mut self, id: u64, committed: &[LogEntry]) -> Result<(), Violation> {
+        for entry in committed {
             let is_new = entry.index > self.checker.history.last_index();
             self.checker.committed(id, entry, self.now_us)?;
-            if is_new {
+            if is_new && !self.plan.recovers {
                 self.start_joining(entry);
             }
             if self.trace.is_some() {
@@ -473,18 +492,12 @@ impl World {
         if let Some(process) = &self.member(id).process {
             process.check_membership().map_err(|what| format!("m{id}: {what}"))?;
         }
-        for (frame, payload) in done.frames {
-            self.send(id, frame, &payload);
-        }
-        if let Some((order, rows)) = done.rows {
-            self.send_snapshot(id, order, rows);
-        }
         Ok(())
     }
 
     fn send(&mut self, from: u64, frame: FrameRoute, payload: &[u8]) {
         let FrameRoute { to: MemberId(to), kind, is_urgent, .. } = frame;
-        if !self.members.contains_key(&to) || !self.levels_allow(from, to) {
+        if !self.members.contains_key(&to) || !self.is_admitted(from, to) || !self.levels_allow(from, to) {
             return;
         }
         let arrivals = self.network.send((from, to), kind, self.now_us, &self.plan, &mut self.random);
@@ -513,6 +526,7 @@ impl World {
         let boot = self.member(from).boots;
         let breaks = self.network.is_cut(from, to)
             || self.random.permille(SNAPSHOT_LOST_PERMILLE)
+            || !self.is_admitted(from, to)
             || !self.levels_allow(from, to);
         let in_us = self.random.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
         match self.members.get(&to).map(|member| member.boots).filter(|_| !breaks) {
@@ -569,7 +583,7 @@ impl World {
         }
         for number in 0..self.clients.len() {
             if self.clients[number].waits_for(id) {
-                self.poll_client(number, id)?;
+                self.check_ordinary(|world| world.poll_client(number, id))?;
             }
         }
         if self.operator.waits_for() == Some(id) {
@@ -584,26 +598,27 @@ impl World {
             && let Ok(MemberChange::Add { id, .. }) = MemberChange::decode(&entry.data)
             && !self.members.contains_key(&id.0)
         {
-            self.members.insert(id.0, SimMember::new(id.0, &[], &self.plan));
-            // With --auto-join it exists only once its machine has learned the id.
-            self.member(id.0).is_gone = self.plan.loses_data;
+            self.members.insert(id.0, SimMember::new(id.0, MemberFiles::new(id.0, &[], &self.plan)));
             let in_us = self.random.between(JOIN_US.0, JOIN_US.1);
             self.schedule(in_us, SimEvent::Fault(FaultEnd::Start(id.0)));
         }
     }
 
-    /// A member that has learned of its removal stops for good.
+    /// A member that has learned of its removal stops for good. In a recovery run its machine goes on.
     pub(super) fn depart(&mut self, id: u64) {
         self.end(id, ProcessEnd::Stopped);
-        self.member(id).is_gone = true;
+        self.member(id).is_gone = !self.plan.recovers;
     }
 
     pub(super) fn check_applied(&mut self, id: u64) -> Result<(), Violation> {
+        self.check_ordinary(|world| world.check_state(id))
+    }
+
+    fn check_state(&mut self, id: u64) -> Result<(), Violation> {
         let member = self.member(id);
         let boot = member.boots;
         let Some(process) = &member.process else { return Ok(()) };
         let (index, store) = (process.applied(), process.store());
-        member.applied = member.applied.max(index);
         let (revision, compacted) = (store.revision().0, store.compacted().0);
         self.note(format_args!("m{id} has applied {index}, revision {revision}"));
         let applied = AppliedState { member: id, boot, index, revision, compacted };

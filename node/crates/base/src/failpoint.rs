@@ -36,6 +36,14 @@ pub enum Failpoint {
     LonelyElection,
     /// Apply raises the feature level although a member has not confirmed it.
     UnconfirmedLevel,
+    /// Data that was set aside is deleted although the cluster lacks some of it.
+    UnprovedDeletion,
+    /// Members without data found an empty cluster beside its backups.
+    FoundingBesideBackups,
+    /// Members are compared only by their hashes at the newest revision, which one that lacks writes never reaches.
+    LowerRevisionEscapes,
+    /// A member that takes the place of a removed one counts against the learner limit.
+    ReplacementOverLearnerLimit,
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -1,5 +1,6 @@
 //! Decides whether data that a member no longer serves may be deleted. The server and the simulation share these functions.
 
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::history::{HistoryLimit, Wanted};
 
@@ -34,6 +35,7 @@ pub fn decide(Evidence { copy, cluster, coverage, is_alarm_raised }: Evidence<'_
     match coverage {
         _ if is_alarm_raised => Disposal::CompareAgain,
         Coverage::Pending => Disposal::CompareAgain,
+        _ if is_enabled(Failpoint::UnprovedDeletion) => Disposal::Delete(Covered(())),
         Coverage::Complete if is_of_other_history => {
             Disposal::Keep(Coverage::Unproved("it comes from another founding or restore than the cluster".to_owned()))
         }

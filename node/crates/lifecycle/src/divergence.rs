@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::MemberId;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
@@ -80,7 +81,7 @@ pub fn compare_positions(positions: &[Position], members: usize) -> Verdict {
             |other: &&Position| other.member != own.member && (own.contradicts(other) || other.contradicts(own));
         opponents.entry(own.member).or_default().extend(positions.iter().filter(differs).map(|other| other.member));
     }
-    if opponents.values().all(BTreeSet::is_empty) {
+    if opponents.values().all(BTreeSet::is_empty) || is_enabled(Failpoint::LowerRevisionEscapes) {
         return Verdict::Agree { all: opponents.len() == members };
     }
     let minority = BTreeSet::from_iter(opponents.keys().copied().filter(|id| opponents[id].len() >= quorum(members)));
@@ -94,6 +95,9 @@ pub fn compare_positions(positions: &[Position], members: usize) -> Verdict {
 /// The revisions at which to compare hashes, the newest first: the last that all members have which have applied `caught_up`, and
 /// the last that the lagging ones have too. `positions` has one for each member.
 pub fn common_revisions(positions: &[Position], caught_up: Index) -> Vec<Revision> {
+    if is_enabled(Failpoint::LowerRevisionEscapes) {
+        return Vec::from_iter(positions.iter().map(|position| position.revision).max());
+    }
     let compacted = positions.iter().filter_map(|position| position.compacted).max().unwrap_or(Revision::INITIAL);
     let usable = || positions.iter().filter(|it| it.revision > Revision::INITIAL && it.revision >= compacted);
     let current = usable().filter(|position| position.applied_min >= caught_up).map(|position| position.revision).min();

@@ -15,10 +15,13 @@
 //! with the directory. It goes on waiting until all have agreed, because they need its answers.
 
 mod blocker;
+#[cfg(test)]
+mod founding_tests;
 mod situation;
 #[cfg(test)]
 mod tests;
 
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 pub use self::blocker::Blocker;
@@ -206,6 +209,7 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
         return if may_found { found(flags, &running) } else { ask_for_place(peers, &running, None) };
     }
     match situation.backups {
+        _ if is_enabled(Failpoint::FoundingBesideBackups) => {}
         Backups::Own(summary) => return Plan::Wait(Blocker::OwnBackups { summary: summary.clone() }),
         Backups::Unreadable(reason) => return Plan::Wait(Blocker::UnreadableBackups { reason: reason.clone() }),
         Backups::None => {}

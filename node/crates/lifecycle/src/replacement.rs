@@ -15,6 +15,7 @@ pub mod resume;
 #[cfg(test)]
 mod tests;
 
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
 /// The learner limit in the entry of a replacement. It fits the `usize` of every platform.
@@ -126,7 +127,8 @@ pub enum Obstacle {
 impl Role {
     /// The addition of a member in this role. `learners_max` is the proposing member's flag.
     pub fn change(self, id: MemberId, peer_urls: Vec<String>, learners_max: usize) -> MemberChange {
-        let learners_max = if self == Self::ReturningLearner { NO_LEARNER_LIMIT } else { learners_max };
+        let is_exempt = self == Self::ReturningLearner && !is_enabled(Failpoint::ReplacementOverLearnerLimit);
+        let learners_max = if is_exempt { NO_LEARNER_LIMIT } else { learners_max };
         MemberChange::Add { id, peer_urls, is_learner: self != Self::Voter, learners_max }
     }
 }

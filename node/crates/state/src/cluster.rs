@@ -4,7 +4,6 @@
 //! list, and readers get copies. The ids are computed exactly like etcd's, so that a data directory or a backup keeps
 //! its identity on either side.
 
-pub mod auto_join;
 mod change;
 mod fence;
 mod level;

@@ -35,9 +35,6 @@ impl World {
         if self.leader().is_none() {
             return Err(format!("nobody leads after {CALM_MS} ms of calm"));
         }
-        if !self.machines.all_have_data() {
-            return Err(format!("a member without data has not joined after {CALM_MS} ms of calm"));
-        }
         let last = self.checker.history.last_index();
         let members: Vec<u64> = self.current_members().into_iter().map(|member| member.id.0).collect();
         for id in members.iter().copied() {

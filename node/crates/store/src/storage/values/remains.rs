@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,8 @@ pub(crate) struct ValueRemains {
     files: Vec<ValueFile>,
     /// The position in `files` and the offset of each value that was found without an index.
     found: BTreeMap<Pointer, (usize, u64)>,
+    /// Whether the disk fails reads of a copy, whose index may name any value.
+    has_unreadable_copy: bool,
 }
 
 pub(crate) enum ValueRead {
@@ -39,7 +41,16 @@ impl ValueRemains {
             let name = entry.map_err(io_error(&dir))?.file_name();
             files.extend(ValueFile::load(&dir, name.to_str().unwrap_or_default())?);
         }
-        Ok(Self { dir, files, found: BTreeMap::new() })
+        let mut has_unreadable_copy = false;
+        for file in files.iter_mut().filter(|file| file.is_damaged()) {
+            match File::open(&file.path).and_then(|mut opened| io::copy(&mut opened, &mut io::sink())) {
+                Err(error) if files::is_unreadable(&error) => has_unreadable_copy = true,
+                Err(error) => return Err(io_error(&file.path)(error)),
+                // A read error may have passed meanwhile.
+                Ok(_) => file.load_again().into_iter().for_each(|again| *file = again),
+            }
+        }
+        Ok(Self { dir, files, found: BTreeMap::new(), has_unreadable_copy })
     }
 
     /// Whether a value can only be in a copy whose index is corrupt.
@@ -69,7 +80,9 @@ impl ValueRemains {
         let found = self.found.get(&pointer).map(|(position, offset)| (&self.files[*position], *offset));
         let claims = self.files.iter().filter_map(|file| Some((file, file.offset_of(pointer)?)));
         let missing = StorageError::MissingValue { path: self.dir.clone(), address: pointer.address };
-        let mut read = ValueRead::Corrupt(DamagedValue::new(name, pointer, &missing));
+        let missing = DamagedValue::new(name, pointer, &missing);
+        let mut read =
+            if self.has_unreadable_copy { ValueRead::Unreadable(missing) } else { ValueRead::Corrupt(missing) };
         for (file, offset) in found.into_iter().chain(claims) {
             let damaged = |what| DamagedValue::new(name, pointer, &corrupt_file(&file.path, offset, what));
             read = match read_stored(file, offset, pointer) {
@@ -88,7 +101,7 @@ impl ValueRemains {
     }
 }
 
-fn read_stored(file: &ValueFile, offset: u64, pointer: Pointer) -> std::io::Result<Bytes> {
+fn read_stored(file: &ValueFile, offset: u64, pointer: Pointer) -> io::Result<Bytes> {
     let mut stored = vec![0; pointer.stored_bytes as usize];
     File::open(&file.path)?.read_exact_at(&mut stored, offset).map(|()| stored.into())
 }

@@ -46,6 +46,7 @@ use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
 use kuorum_lifecycle::running::{departure, reconcile};
+use kuorum_lifecycle::review::Review;
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
@@ -118,11 +119,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let member = RunningMember::start(config, &handles, MemberParts { data, watch_limits, plugin_settings: plugins })?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
-    handles.links.standing.clone().start(config, options, handles.links.peers.clone())?;
-    departure::start_scrub(&handles.local, handles.wal.clone())?;
-    if options.auto_join {
-        reconcile::start(options, &handles.local)?;
-    }
+    start_healing(config, options, &handles)?;
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
         if options.auto_join {
@@ -162,6 +159,26 @@ fn open(
             listeners.while_unavailable(state, (&|| signpost.answer(), &|from| signpost.record_call(from.ip())), work)
         },
     })
+}
+
+/// Starts the threads that notice and mend what is wrong with this member. They run until the process ends.
+fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) -> Result<()> {
+    let (state, links) = (&handles.state, &handles.links);
+    links.standing.clone().start(config, options, links.peers.clone())?;
+    departure::start_scrub(&handles.local, handles.wal.clone())?;
+    let review = Review {
+        dir: MemberDir::of(config),
+        store: state.store.clone(),
+        consensus: links.handle.clone(),
+        alarms: state.alarms.clone(),
+        standing: links.standing.clone(),
+        state: handles.member_state.clone(),
+    };
+    review.start()?;
+    if options.auto_join {
+        reconcile::start(options, &handles.local)?;
+    }
+    Ok(())
 }
 
 /// Logs etcd's startup line, with the effective configuration.

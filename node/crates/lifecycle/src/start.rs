@@ -98,7 +98,8 @@ impl Start<'_> {
     fn run(&mut self) -> Result<Opened> {
         let dir = MemberDir::of(self.parts.config);
         self.first_start = dir.make_for_first_start()?;
-        review::publish(&dir, self.parts.state);
+        // The inspection reports a directory that can't be read.
+        review::publish(&dir, self.parts.state).ok();
         loop {
             // Members with --auto-join poll each other, so one without usable data answers from the outset.
             let inspection = self.inspect()?;

@@ -29,6 +29,7 @@ pub(super) const PREFIX: &str = "set-aside";
 const UNFINISHED: &str = "set-aside.new";
 /// The name of a copy while it is deleted.
 pub(super) const DELETED: &str = "set-aside.deleted";
+const WORK: &str = "set-aside.work";
 const RECORD: &str = "record.json";
 /// The space of a new WAL's first segment, as in etcd.
 const NEW_WAL_BYTES: u64 = 64_000_000;
@@ -45,11 +46,13 @@ pub struct CopyRecord {
     pub history: Option<History>,
     pub revision: Option<i64>,
     pub coverage: Coverage,
+    /// Whether another comparison could prove no more.
+    pub is_final: bool,
 }
 
 impl CopyRecord {
     pub fn new(reason: &str, history: Option<History>) -> Self {
-        Self { reason: reason.to_owned(), history, revision: None, coverage: Coverage::Pending }
+        Self { reason: reason.to_owned(), history, revision: None, coverage: Coverage::Pending, is_final: false }
     }
 }
 
@@ -68,6 +71,11 @@ impl MemberDir {
             SetAside { path, record: record.unwrap_or_else(|| CopyRecord::new("its record is lost", None)) }
         };
         Ok(names(&self.path)?.into_iter().filter(|name| is_copy(name)).map(read).collect())
+    }
+
+    /// The directory for the work files of a comparison.
+    pub(crate) fn review_dir(&self) -> PathBuf {
+        self.path.join(WORK)
     }
 
     /// Whether a rebuild lacks the room to keep the data, and to fetch as much again.

@@ -16,7 +16,6 @@ use self::frames::{Finding, Frames};
 use super::record::{self, EntryHeader, RecordKind};
 use super::segment::SegmentName;
 use super::synced_end::SyncedEnd;
-use super::synced_end::SyncedEnd;
 use super::{Disk, Index, LogEntry, LogError, Metadata, Term};
 
 /// No frame of an entry is smaller.
@@ -198,10 +197,6 @@ impl WalRemains {
             self.lost_end.get_or_insert(damage(end, "the segment is cut short, or the next one is missing"));
         } else if unreadable.is_some_and(|offset| offset <= end) {
             self.lost_end.get_or_insert(damage(end, UNREADABLE));
-        } else if SyncedEnd::read(&*self.disk)
-            .is_some_and(|synced| Some(synced.metadata) == self.metadata && synced.segment == name && end < synced.end)
-        {
-            self.lost_end.get_or_insert(damage(end, "the records that were synced after it are erased"));
         }
         self.damage.extend(first_damage);
         Ok(end)

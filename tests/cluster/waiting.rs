@@ -76,6 +76,13 @@ async fn a_lost_majority_is_explained_without_a_login_and_after_a_restart() {
     let copy =
         format!("2. keep a copy of the data of n2; on its machine: `cp -a {}", cluster.members[1].data_dir().display());
     assert!(table.code == 1 && table.out.contains(&copy) && table.out.contains("LAST INDEX"), "{}", table.out);
+
+    let force = lost["steps"][2].as_str().unwrap().split('`').nth(1).unwrap();
+    cluster.members[1].kill();
+    cluster.members[1].flags.extend(force.split(' ').map(str::to_owned));
+    cluster.members[1].start();
+    let has_healed = |status: &Value| states(status) == json!(["running", "running", "running"]);
+    assert!(status_when(&root, &all, has_healed)["members"][0]["revision"].as_u64() > Some(1_000_000_000));
 }
 
 #[tokio::test]

@@ -53,7 +53,7 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             names.join(", ")
         ),
         Advice::BringBack { absent, otherwise } => format!(
-            "{}; only if they are lost for good, {}",
+            "{}; only if that data is lost for good, {}",
             bring_back(remedies, absent, &format!("may have later writes than {}", otherwise.name)),
             continue_with(otherwise)
         ),
@@ -67,7 +67,7 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             )
         }
         Advice::Salvage(_) | Advice::Restore if !untold.is_empty() => format!(
-            "{}; only if they are lost for good, follow \"Recover from quorum loss\" in the manual",
+            "{}; only if that data is lost for good, follow \"Recover from quorum loss\" in the manual",
             bring_back(remedies, &untold, "may have the only intact data")
         ),
         Advice::Salvage(names) => format!(
@@ -92,7 +92,7 @@ fn bring_back(remedies: &Remedies<'_>, absent: &[String], claim: &str) -> String
         down => format!("start {down}, or restore the network; "),
     };
     format!(
-        "{start}the last index of {} is unknown, and they {claim}; they may also serve behind a partition, so change no member \
+        "{start}{} told no last index, and {claim}, or serve behind a partition, so change no member \
         before {} has asked them all",
         absent.join(", "),
         remedies.at(voters(status), "kuorum status")

@@ -36,8 +36,6 @@ pub struct WalRemains {
     pub damage: Vec<WalDamage>,
     /// The reason why entries may have followed the last readable one.
     pub lost_end: Option<WalDamage>,
-    /// The bytes of all records.
-    pub used_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -74,7 +72,6 @@ impl WalRemains {
             reached: Index::new(0),
             damage: Vec::new(),
             lost_end: None,
-            used_bytes: 0,
         };
         let mut end = 0;
         for segment in 0..remains.names.len() {
@@ -189,7 +186,6 @@ impl WalRemains {
             }
         }
         let end = frames.end() as u64;
-        self.used_bytes += end;
         // Zeros follow the records of a segment until it is closed.
         if frames.end() == 0 {
             self.lost_end = Some(first_damage.get_or_insert(damage(0, "the segment is empty")).clone());

@@ -31,7 +31,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 
 /// Answers a caller of any cluster, since it may ask to tell histories apart.
 async fn state(State(node): State<Arc<Node>>) -> Response<Body> {
-    typed(JSON, service::monitor::own_state::confirmed(&node).await.to_json())
+    typed(JSON, crate::service::monitor::own_state::confirmed(&node).await.to_json())
 }
 
 #[derive(Deserialize)]

@@ -250,7 +250,7 @@ impl World {
     fn machine_turn(&mut self, number: usize) -> Result<(), Violation> {
         self.schedule_within(TURN_US, RecoveryEvent::Machine(number));
         let now_ms = self.now_ms();
-        match self.machine(number).stage {
+        match self.recovery.machines[number].stage {
             Stage::Down { until_ms } if now_ms < until_ms => Ok(()),
             Stage::Down { .. } => {
                 let start = Start::new(self.random.next());

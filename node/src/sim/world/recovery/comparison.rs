@@ -48,7 +48,7 @@ impl World {
         let verdict = by_hashes.and(by_positions);
         let comparison = &mut self.machine(number).serving.comparison;
         if is_due {
-            comparison.schedule.record(if verdict.agrees() { &covered[..] } else { &[] }, now_ms);
+            comparison.schedule.record(if verdict.agrees() { &covered[..] } else { &[] }, now_ms..now_ms);
         }
         match first {
             Some(first) => return self.raise_alarms(number, &divergence::alarmed_members(&first, &verdict)),

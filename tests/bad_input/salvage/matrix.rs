@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::login::{self, Call};
@@ -51,6 +52,11 @@ fn used(bytes: &[u8]) -> &[u8] {
     let pages = bytes.chunks(zeros.len()).rposition(|page| page != &zeros[..page.len()]).map_or(0, |last| last + 1);
     let bytes = &bytes[..bytes.len().min(pages * zeros.len())];
     &bytes[..bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
+}
+
+/// The time of each file's last change.
+fn stamps(dir: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    files::below(dir).into_iter().map(|path| (path.clone(), fs::metadata(path).unwrap().modified().unwrap())).collect()
 }
 
 /// Adds small, large and leased keys, and overwrites and deletes some of the round before.
@@ -105,6 +111,10 @@ async fn victim(random: &mut Random, between: impl FnOnce(Member) -> Member) -> 
             places.entry(key.to_vec()).or_default().push((path.clone(), offset));
         }
     }
+    for (_, places) in places.iter_mut().filter(|(key, _)| key.starts_with(b"round4")) {
+        // A value file does not name the keys of its values, and no table has these yet.
+        places.retain(|(path, _)| !path.starts_with("member/store/values"));
+    }
     assert_eq!(places.len(), pairs.len(), "every value is on disk");
     Victim { member, pairs, places }
 }
@@ -135,10 +145,10 @@ async fn trial(Victim { member, pairs, places }: &Victim, file: &Path, harm: Har
         }
     }
     .unwrap();
-    let before = files::contents(member.data_dir());
+    let before = stamps(member.data_dir());
     let printed = salvage(member);
     let context = format!("{} {harm:?}: {printed:?}", file.display());
-    assert!(printed.code == 0 && before == files::contents(member.data_dir()), "{context}");
+    assert!(printed.code == 0 && before == stamps(member.data_dir()), "{context}");
     let ((found, is_protected), said) = (saved(member).await, &printed.out);
     assert!(is_protected || said.contains("WARNING: authentication is off"), "{context}");
     let is_in_wal = |(path, _): &(PathBuf, usize)| path.starts_with("member/wal");

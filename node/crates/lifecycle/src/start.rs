@@ -138,7 +138,15 @@ impl Start<'_> {
             self.first_start = None;
         }
         self.signpost.describe(&inspection.directory);
-        self.parts.state.update(|state| state.data.clone_from(&inspection.summary));
+        let (phase, is_intact) =
+            (waiting_phase(&inspection.directory), matches!(inspection.directory, Directory::Intact(_)));
+        self.parts.state.update(|state| {
+            state.data.clone_from(&inspection.summary);
+            // Without a quorum, the first request to the peers already takes seconds.
+            if !is_intact && state.phase != phase {
+                (state.phase, state.obstacle) = (phase, None);
+            }
+        });
         Ok(inspection)
     }
 
@@ -246,11 +254,7 @@ impl Start<'_> {
         if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
             self.log.say_with_remedy(blocker.headline(), &obstacle);
         }
-        let phase = match inspection.directory {
-            Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
-            Directory::Intact(_) | Directory::Removed(_) | Directory::SecondCluster { .. } => Phase::Excluded,
-            Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,
-        };
+        let phase = waiting_phase(&inspection.directory);
         self.parts.state.update(|state| (state.phase, state.obstacle) = (phase, Some(obstacle)));
         let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
         std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });
@@ -308,6 +312,14 @@ impl Start<'_> {
             _ => {}
         }
         Ok(())
+    }
+}
+
+fn waiting_phase(directory: &Directory) -> Phase {
+    match directory {
+        Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
+        Directory::Intact(_) | Directory::Removed(_) | Directory::SecondCluster { .. } => Phase::Excluded,
+        Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,
     }
 }
 

@@ -157,7 +157,11 @@ async fn stranger() {
 }
 
 async fn revisions() {
-    let mut site = Site::of(waiting::with_one_revision_bumped().await).start().await;
+    let (mut cluster, _home) = corruption::one_differs(&[waiting::NO_HASH_CHECK]).await;
+    cluster.kill();
+    cluster.members.iter_mut().for_each(|member| member.flags.retain(|flag| !flag.starts_with("--restore-from")));
+    let mut site = Site::of(cluster).start().await;
+    waiting::write_only_on_the_odd_one(&site.cluster).await;
     let problem = site.sees(&["diverged"]).await;
     site.follows(&problem);
     let odd = &mut site.cluster.members[2];

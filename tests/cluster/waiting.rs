@@ -4,6 +4,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kuorum_tests::certificates::{Authority, Secured};
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
@@ -15,9 +17,12 @@ use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
+use crate::corruption;
 use crate::second_cluster::wipe;
 
 const SEEN_WITHIN: Duration = Duration::from_secs(90);
+/// Keeps the alarm CORRUPT from coming first.
+pub(crate) const NO_HASH_CHECK: &str = "--feature-gates=CompactHashCheck=false";
 
 fn endpoints<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     format!("--endpoints={}", Vec::from_iter(members.into_iter().map(Member::client_url)).join(","))
@@ -165,25 +170,16 @@ async fn two_foundings_with_one_cluster_id_are_critical() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn other_revisions_at_one_raft_index_are_critical() {
-    let mut cluster = with_one_revision_bumped().await;
-    cluster.start().await;
+    let (cluster, _home) = corruption::one_differs(&[NO_HASH_CHECK]).await;
+    write_only_on_the_odd_one(&cluster).await;
     let status = status_when(&[], &endpoints(&cluster.members), |status| problem(status, "diverged").is_some());
-    assert!(status["health"] == "critical" && says(&status["problems"], "n3 has revision 1002"), "{status}");
+    assert!(status["health"] == "critical" && says(&status["problems"], "n3 has revision 5"), "{status}");
 }
 
-/// Three members that are restored from one snapshot, the last with `--bump-revision`. They do not run yet.
-pub(crate) async fn with_one_revision_bumped() -> Cluster {
-    let source = Member::started(&Subject::kuorum(), &[]).await;
-    source.client().put_for_sure(kv::put("k", "v")).await;
-    let file = source.home().join("saved.db").display().to_string();
-    assert_eq!(run_with(&[], &["snapshot", "save", &file, &endpoints([&source])]).code, 0);
-    let cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
-    for (member, bump) in cluster.members.iter().zip([&[][..], &[], &["--bump-revision=1000", "--mark-compacted"]]) {
-        let peers = member.flags.iter().find(|flag| flag.starts_with("--initial-cluster=")).unwrap();
-        let (dir, url) = (member.data_dir().to_str().unwrap(), member.peer_url());
-        let place = ["--name", &member.name, "--data-dir", dir, "--initial-advertise-peer-urls", &url, peers];
-        let printed = run_with(&[], &[&["snapshot", "restore", &file][..], &place, bump].concat());
-        assert_eq!(printed.code, 0, "{}", printed.err);
-    }
-    cluster
+/// Sends a transaction that succeeds only on the last member of [`corruption::one_differs`].
+pub(crate) async fn write_only_on_the_odd_one(cluster: &Cluster) {
+    let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value("wrong".into())));
+    let compare = vec![pb::Compare { key: "b".into(), target, target_union, ..Default::default() }];
+    let txn = pb::TxnRequest { compare, ..kv::txn([pb::request_op::Request::RequestPut(kv::put("odd", "v"))]) };
+    assert!(!cluster.client(0).kv.txn(txn).await.unwrap().into_inner().succeeded);
 }

@@ -311,6 +311,7 @@ level_4() {
   mkdir backups
   start "$binary" --backup-dir backups
   write_early
+  kuorum backup now
   kuorum plugin load "$golden/c-guard.wasm" --as renamed --wait 600
   kuorum plugin activate renamed
   if kuorum plugin load "$golden/admission-guard.wasm" --config-json '{"unknown":1}' --wait 600; then false; fi
@@ -323,8 +324,9 @@ level_4() {
   local inspect=(/policy_epoch /plugin/{current,previous,candidate}/{revision,mode,config,sha256})
   local steps=("$(ask_data)" 'put long 1025' "kuorum plugin inspect "{renamed,admission-guard,script}" --output json -> ${inspect[*]}")
   stop KILL
-  # Without the member's own notes, only the catalog knows of the backups.
-  rm -r data/member/backup backups/*
+  # Without the member's own notes, only the catalog knows that all but the first backup are missing.
+  local entries=(backups/*)
+  rm -r data/member/backup "${entries[@]:1}"
   pack level-4 data backups
   transcript level-4 'unpack level-4' 'start --backup-dir backups' "${steps[@]}" 'kuorum backup now' \
     'kuorum backup list --output json -> /targetLost'
@@ -379,13 +381,14 @@ interrupted_join() {
   local clients='--listen-client-urls http://127.0.0.1:23793 --advertise-client-urls http://127.0.0.1:23793'
   interrupt open,openat 1 data/member/wal/0.tmp "$joiner $clients"
   grep member data/member/rebuilding
-  pack interrupted-join-added data
-  interrupt rename,renameat,renameat2 1 data/member/current.tmp "$joiner $clients"
-  pack interrupted-join-received data
   stop KILL
-  pack join-peer n0
+  pack interrupted-join-added data n0
+  launch 23791 "$first"
+  interrupt rename,renameat,renameat2 1 data/member/current.tmp "$joiner $clients"
+  stop KILL
+  pack interrupted-join-received data n0
   for stage in added received; do
-    transcript "interrupted-join-$stage" 'unpack join-peer' "unpack interrupted-join-$stage" "peer $first" "start $joiner" "$steps"
+    transcript "interrupted-join-$stage" "unpack interrupted-join-$stage" "peer $first" "start $joiner" "$steps"
   done
 }
 
@@ -418,7 +421,7 @@ interrupted_rebuild() {
   transcript interrupted-rebuild-requested 'unpack interrupted-rebuild-requested' "${others[@]}" 'await-peers' \
     "kuorum member rebuild $own" "start $own" "$steps"
   transcript interrupted-rebuild-auto-join 'unpack interrupted-rebuild-requested' "${others[@]/%/ --auto-join}" \
-    "start $own --auto-join" "$steps"
+    'await-peers' "start $own --auto-join" "$steps"
 
   three_members
   interrupt unlink,unlinkat 1 '' "member rebuild $own"

@@ -99,3 +99,26 @@ async fn the_initial_check_stops_a_member_with_a_higher_revision() {
     assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
     assert!(member.log().contains("found data inconsistency with peers"), "{}", member.log_tail());
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_follower_that_was_rolled_back_under_the_same_leader_heals_with_auto_join() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+    let number = cluster.follower().await;
+    let (id, earlier) = (cluster.id(number).await, cluster.members[number].home().join("earlier"));
+    cluster.members[number].kill();
+    files::copy(cluster.members[number].data_dir(), &earlier);
+    cluster.members[number].start_ready().await.put("forgotten", "1").await.unwrap();
+    cluster.aligned().await;
+    let member = &mut cluster.members[number];
+    member.kill();
+    fs::remove_dir_all(member.data_dir()).unwrap();
+    fs::rename(earlier, member.data_dir()).unwrap();
+    member.start();
+    // A new leader knows of no acknowledgement, and the member then catches up without an exit.
+    if member.ready_within(DONE_WITHIN).await.is_err() {
+        member.start_ready().await;
+        assert_ne!(cluster.id(number).await, id);
+    }
+    cluster.aligned().await;
+}

@@ -29,6 +29,7 @@ pub(super) struct RoundEffects {
     /// A Raft snapshot to send.
     pub(super) rows: Option<(SendSnapshot, SimSnapshot)>,
     pub(super) dead: Option<String>,
+    pub(super) has_lost_entries: bool,
 }
 
 pub(super) struct SimEnvironment {
@@ -220,6 +221,10 @@ impl RaftIo for SimEnvironment {
 
     fn before_apply(&mut self, committed: &[CommittedEntry]) {
         self.done.committed.extend(committed.iter().map(|committed| committed.entry.clone()));
+    }
+
+    fn entries_are_lost(&mut self) {
+        self.done.has_lost_entries = true;
     }
 
     fn fatal(&mut self, why: String) {

@@ -456,6 +456,9 @@ impl World {
 
     /// Handles the effects of a Raft round.
     fn handle_effects(&mut self, id: u64, done: RoundEffects) -> Result<(), Violation> {
+        if done.has_lost_entries {
+            self.mark_lost_entries(id);
+        }
         if let Some(why) = done.dead {
             return self.contradicted(id, &why);
         }

@@ -231,6 +231,13 @@ impl World {
         }
     }
 
+    /// Has a member whose log lacks acknowledged entries rebuilt at its next start, if it heals by itself.
+    pub(super) fn mark_lost_entries(&mut self, id: u64) {
+        if let Some(number) = self.machine_of(id).filter(|_| self.recovery.mode != Mode::ByHand) {
+            self.serving_data(number).is_corrupt = true;
+        }
+    }
+
     /// Handles a member that exits since the leader contradicts its log.
     pub(super) fn contradicted(&mut self, id: u64, why: &str) -> Result<(), Violation> {
         let number = self.machine_of(id).filter(|_| self.recovery.lineage != Lineage::Single);

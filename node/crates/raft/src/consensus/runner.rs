@@ -53,6 +53,8 @@ pub struct RunnerParts {
     pub free_space: FreeSpace,
     /// Signalled when the store should be synced so that the Raft log can be compacted.
     pub sync_requests: Sender<()>,
+    /// Called before the member exits because its log lacks entries that it has acknowledged.
+    pub on_lost_entries: Box<dyn Fn() + Send>,
 }
 
 /// The two running threads.
@@ -89,6 +91,7 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
         tick,
         free_space,
         sync_requests,
+        on_lost_entries,
     } = parts;
     let wal_reads = start_wal_reader(log.reader(), Arc::clone(&inbox))?;
     let (writer, stopping) = (WalWriter::new(log, free_space), Arc::new(AtomicBool::new(false)));
@@ -108,6 +111,7 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
         heartbeats: BTreeMap::new(),
         peer_metrics: BTreeMap::new(),
         monitor: HeartbeatMonitor::new(tick),
+        on_lost_entries,
     };
     let parts = RoundParts { driver, inbox: Arc::clone(&inbox), apply, delivery, shared, sync_requests, tick, io };
     let round = RaftRound::new(parts);
@@ -221,6 +225,7 @@ struct ServerIo {
     /// thousands of heartbeats a second.
     peer_metrics: BTreeMap<u64, metrics::PeerMetrics>,
     monitor: HeartbeatMonitor,
+    on_lost_entries: Box<dyn Fn() + Send>,
 }
 
 /// Detects late heartbeats. Followers campaign when a leader is silent for too long.
@@ -313,6 +318,10 @@ impl RaftIo for ServerIo {
             term = status.term.get(),
             "local-member-is-leader" = status.is_leader
         );
+    }
+
+    fn entries_are_lost(&mut self) {
+        (self.on_lost_entries)();
     }
 
     fn fatal(&mut self, why: String) {

@@ -101,6 +101,7 @@ impl RaftDriver {
                 message.from, message.commit
             )
         });
+        self.effects.has_lost_entries = self.effects.fatal.is_some();
         false
     }
 

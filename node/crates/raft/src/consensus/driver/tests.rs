@@ -792,7 +792,7 @@ fn a_member_that_lost_its_log_exits_if_the_contradiction_persists() {
     }
     let (fatal, _) = complaints(&mut harness, heartbeat(7, 2));
     let why = fatal.unwrap();
-    assert!(why.contains(what) && why.contains("If a restart does not fix it, remove this member"), "{why}");
+    assert!(why.contains(what) && why.contains("If a restart does not fix it, run `kuorum member rebuild`"), "{why}");
     let of_the_past = complaints(&mut harness, heartbeat(6, 2));
     assert_eq!(of_the_past, (None, Vec::new()));
 }

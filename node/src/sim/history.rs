@@ -216,18 +216,10 @@ impl History {
     fn apply(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<CommandOutcome, String> {
         self.changed = false;
         let detail = match command {
-            Command::Put(mut put) => {
-                if put.ignore_value {
-                    let Some(kept) = self.now(&put.key) else { return Ok(CommandOutcome::Refused) };
-                    put.value = kept.value;
-                }
-                let has_lease = put.lease == 0 || self.leases.contains_key(&put.lease);
-                if !has_lease || self.is_over_limit(&put) {
-                    return Ok(CommandOutcome::Refused);
-                }
-                self.put(put.key, put.value, put.lease);
-                0
-            }
+            Command::Put(put) => match self.try_put(put) {
+                Some(()) => 0,
+                None => return Ok(CommandOutcome::Refused),
+            },
             Command::DeleteRange(delete) => self.delete(&delete.key, &delete.range_end),
             Command::Txn(txn) => match self.txn(txn) {
                 Some(holds) => holds,
@@ -289,6 +281,15 @@ impl History {
         };
         self.revision += i64::from(self.changed);
         Ok(CommandOutcome::Done { revision: self.revision, detail })
+    }
+
+    /// `None` if the put is refused.
+    fn try_put(&mut self, mut put: PutRequest) -> Option<()> {
+        if put.ignore_value {
+            put.value = self.now(&put.key)?.value;
+        }
+        let has_lease = put.lease == 0 || self.leases.contains_key(&put.lease);
+        (has_lease && !self.is_over_limit(&put)).then(|| self.put(put.key, put.value, put.lease))
     }
 
     fn raise_level(&mut self, command: &LevelCommand) -> CommandOutcome {

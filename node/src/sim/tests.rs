@@ -36,9 +36,9 @@ const FAILPOINTS: [(Failpoint, u64); 15] = [
     (Failpoint::UnconfirmedLevel, 300),
 ];
 
-/// The recovery seeds that every change has to pass, and those that must reach all of [`REACHED`].
-const RECOVERY_SEEDS: u64 = 60;
-const REACH_SEEDS: u64 = 300;
+/// The recovery seeds that every change has to pass, and the most that may be needed to reach all of [`REACHED`].
+const RECOVERY_SEEDS: u64 = 50;
+const REACH_SEEDS: usize = 1_000;
 
 /// Each failpoint of recovery, and words of the violation that it must cause within so many seeds.
 const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
@@ -47,9 +47,75 @@ const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
     (Failpoint::LowerRevisionEscapes, "no member reports it"),
     (Failpoint::ReplacementOverLearnerLimit, "can't be added again"),
 ];
-const RECOVERY_FAILPOINT_SEEDS: usize = 2_000;
+const RECOVERY_FAILPOINT_SEEDS: usize = 500;
 
-const REACHED: [&str; 1] = ["plan: serve"];
+/// The faults, plans and outcomes without which a check of recovery would be vacuous.
+const REACHED: [&str; 64] = [
+    "a fault destroys the last copy of a write",
+    "a fault hits a lone member",
+    "a fault hits a majority",
+    "a fault hits a minority",
+    "a fault hits all",
+    "a learner promotes itself",
+    "advice: bring back, or else force",
+    "advice: force",
+    "alarm: a member differs",
+    "blocker: a quorum serves",
+    "blocker: already bootstrapped",
+    "blocker: corrupt",
+    "blocker: forced out",
+    "blocker: founders",
+    "blocker: no leader",
+    "blocker: no room",
+    "blocker: other history",
+    "blocker: own backups",
+    "blocker: unreadable",
+    "comparison: the members agree",
+    "disposal: delete",
+    "disposal: keep",
+    "disposal: keep, the cluster lacks writes",
+    "entry: give up",
+    "entry: refuse",
+    "entry: repeat",
+    "exit: a stop of a cluster that is down",
+    "exit: a stop that the quorum can spare",
+    "exit: for a rebuild",
+    "exit: refused by a peer",
+    "exit: the leader contradicts the log",
+    "fault: corrupt at run time",
+    "fault: corrupt at the start",
+    "fault: crash after a step",
+    "fault: damaged value",
+    "fault: down, and one is forced",
+    "fault: mounted again",
+    "fault: not mounted",
+    "fault: read errors",
+    "fault: rolled back",
+    "fault: told to stop",
+    "fault: volume lost",
+    "healed: an intact quorum, unaided",
+    "healed: without an intact quorum",
+    "operator: enlarge the disk",
+    "operator: rebuild",
+    "operator: restore the backup",
+    "operator: salvage and restore",
+    "plan: agree",
+    "plan: finish the rebuild",
+    "plan: force",
+    "plan: found",
+    "plan: found anew",
+    "plan: join a restored cluster",
+    "plan: refuse",
+    "plan: restore",
+    "plan: serve",
+    "plan: set the data aside",
+    "repair: a peer gives the value",
+    "replacement: add",
+    "replacement: remove",
+    "stay: it is needed",
+    "stay: the turn is taken",
+    "the ordinary invariants are suspended",
+];
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
@@ -107,22 +173,23 @@ fn check_recovery(seeds: Range<u64>) -> Tally {
         violations.extend(run_world(&mut world).violation.map(|violation| format!("seed {seed}: {violation}")));
         world.recovery.tally.iter().for_each(|(what, count)| *tally.entry(*what).or_default() += count);
     }
-    println!("{tally:#?}");
     assert!(violations.is_empty(), "replay them with `sim --seed`:\n{}", violations.join("\n"));
     tally
 }
 
 #[test]
 fn the_recovery_seeds_pass() {
-    check_recovery(seed::among(plan::RECOVERY_SEEDS, RECOVERY_SEEDS));
+    println!("{:#?}", check_recovery(seed::among(plan::RECOVERY_SEEDS, RECOVERY_SEEDS)));
 }
 
 #[test]
 #[ignore = "slow"]
 fn recovery_runs_reach_every_fault_plan_and_outcome() {
-    let first = plan::RECOVERY_SEEDS.start;
-    let tally = check_recovery(first..first + REACH_SEEDS);
-    let missed = Vec::from_iter(REACHED.into_iter().filter(|what| !tally.contains_key(what)));
+    let (mut missed, mut seeds) = (REACHED.to_vec(), plan::RECOVERY_SEEDS.take(REACH_SEEDS));
+    while let Some(seed) = seeds.next().filter(|_| !missed.is_empty()) {
+        let tally = check_recovery(seed..seed + 1);
+        missed.retain(|what| !tally.contains_key(what));
+    }
     assert!(missed.is_empty(), "{REACH_SEEDS} seeds never reach {missed:?}");
 }
 

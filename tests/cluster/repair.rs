@@ -46,21 +46,24 @@ ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
     return syscall(SYS_pread64, fd, buffer, count, offset);
 }";
 
-/// Fails each fsync of the store while the file `FAILING` exists.
-const FAILING_FLUSHES: &str = "#include <errno.h>
+/// Fails each read of the store while the directory `FAILING` has a file `reads`, and each fsync while it has `flushes`.
+const FAILING_STORE: &str = r#"#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
 #include <unistd.h>
-int fsync(int fd) {
-    char link[40], path[999] = {0};
-    sprintf(link, \"/proc/self/fd/%d\", fd);
-    if (!access(getenv(\"FAILING\"), F_OK) && readlink(link, path, 998) > 0 && strstr(path, \"/member/store\"))
-        return errno = EIO, -1;
-    return syscall(SYS_fsync, fd);
+static int fails(int fd, const char *kind) {
+    char flag[999], link[40], path[999] = {0};
+    snprintf(flag, sizeof flag, "%s/%s", getenv("FAILING"), kind);
+    sprintf(link, "/proc/self/fd/%d", fd);
+    return !access(flag, F_OK) && readlink(link, path, 998) > 0 && strstr(path, "/member/store");
 }
-int fdatasync(int fd) { return fsync(fd); }";
+ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
+    return fails(fd, "reads") ? (errno = EIO, -1) : syscall(SYS_pread64, fd, buffer, count, offset);
+}
+int fsync(int fd) { return fails(fd, "flushes") ? (errno = EIO, -1) : syscall(SYS_fsync, fd); }
+int fdatasync(int fd) { return fsync(fd); }"#;
 
 fn key(number: usize) -> Bytes {
     format!("k{number:03}").into()
@@ -335,13 +338,11 @@ async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
 async fn outlasts_read_errors(members: usize, failing: usize, bytes: usize) {
     let mut cluster = Cluster::with_only(&Subject::kuorum(), members, &[], None);
     let home = tempfile::tempdir().unwrap();
-    let list = home.path().join("sectors");
-    preload_bad_sectors(&mut cluster, &list);
+    let (library, reads) = (files::compile_library(home.path(), FAILING_STORE), home.path().join("reads"));
+    cluster.members[..failing].iter_mut().for_each(|member| member.preload(&library, "FAILING", home.path()));
     fill(&mut cluster, 100, bytes).await;
     start_intact(&mut cluster).await;
-    let places = cluster.members[..failing].iter().map(|member| place(member, 50));
-    let sectors = places.flat_map(|(path, offset)| [path.metadata().unwrap().ino(), offset]);
-    fs::write(&list, Vec::from_iter(sectors.flat_map(u64::to_ne_bytes))).unwrap();
+    fs::write(&reads, "").unwrap();
     let mut client = cluster.client(0);
     // Its answer may be a timeout.
     tokio::spawn(async move { compare(&mut client, is_not_empty(50), "compared").await });
@@ -349,7 +350,7 @@ async fn outlasts_read_errors(members: usize, failing: usize, bytes: usize) {
     eventually!(cluster.members[..failing].iter().all(waits), "timeout until apply waits");
     // Longer than a member takes to give up, or to exit, for a checksum.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    fs::remove_file(&list).unwrap();
+    fs::remove_file(&reads).unwrap();
     for member in &cluster.members {
         let is_applied = async || get(&mut member.client(), "compared", false).await.is_ok_and(|value| value == "set");
         eventually!(is_applied().await, "the entry is not applied:\n{}", member.log_tail());
@@ -372,8 +373,8 @@ async fn read_errors_that_pass_cost_no_entry_and_no_member() {
 #[ignore = "slow"]
 async fn a_failed_flush_before_giving_up_ends_the_process() {
     let (mut cluster, home) = (Cluster::with_only(&Subject::kuorum(), 2, &[], None), tempfile::tempdir().unwrap());
-    let (library, failing) = (files::compile_library(home.path(), FAILING_FLUSHES), home.path().join("failing"));
-    cluster.members[0].preload(&library, "FAILING", &failing);
+    let (library, failing) = (files::compile_library(home.path(), FAILING_STORE), home.path().join("flushes"));
+    cluster.members[0].preload(&library, "FAILING", home.path());
     fill(&mut cluster, 1, LARGE).await;
     start_intact(&mut cluster).await;
     cluster.members.iter().for_each(|member| flip(&place(member, 0)));

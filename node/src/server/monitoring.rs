@@ -14,6 +14,7 @@ use kuorum_api::service::monitor::events::EventLog;
 use kuorum_api::service::monitor::{Monitor, Sighting};
 use kuorum_base::warn;
 use kuorum_config::{AutoCompaction, Config, Url};
+use kuorum_lifecycle::advice;
 use kuorum_lifecycle::member_state::{self, MemberState, Phase};
 use kuorum_lifecycle::peers::http::send_request;
 use kuorum_proto::kuorum::v1::{ClusterEvent, ClusterEvents};
@@ -134,7 +135,12 @@ async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
         StatusCode::SERVICE_UNAVAILABLE => {
             let phase =
                 if response.body().starts_with(b"its data is corrupt") { Phase::Corrupt } else { Phase::NoData };
-            MemberState { name: member.name.clone(), phase, ..MemberState::default() }
+            MemberState {
+                name: advice::label(member),
+                peer_urls: member.peer_urls.clone(),
+                phase,
+                ..MemberState::default()
+            }
         }
         _ => {
             // Only etcd has the endpoint with which its peers probe it.

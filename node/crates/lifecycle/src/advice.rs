@@ -216,6 +216,13 @@ mod tests {
     }
 
     #[test]
+    fn a_member_whose_name_is_not_applied_yet_is_known_by_its_peer_url() {
+        let (mut first, peer_urls) = (holder(1, 2, 2, 5), vec!["http://n2:2380".to_owned()]);
+        first.data.as_mut().unwrap().members[1] = Member::unstarted(MemberId(2), peer_urls.clone(), false);
+        assert_eq!(check(&[first, MemberState { peer_urls, ..waiting(2, Phase::NoData) }]), "force n1, salvage []");
+    }
+
+    #[test]
     fn removed_and_blank_members_are_no_survivors() {
         let forced = changed(holder(1, 2, 3, 5), |history| history.removed = vec![MemberId(3)]);
         assert_eq!(check(&[forced, waiting(2, Phase::NoData), holder(3, 3, 9, 9)]), "force n1, salvage []");

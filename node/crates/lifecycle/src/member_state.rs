@@ -27,6 +27,9 @@ pub struct MemberState {
     /// The absolute path of the data directory, and that of `--wal-dir` if it lies outside.
     #[serde(default)]
     pub paths: Vec<String>,
+    /// The advertised ones. A member list lacks the name of a member until the entry that publishes it is applied.
+    #[serde(default)]
+    pub peer_urls: Vec<String>,
 }
 
 impl MemberState {
@@ -34,9 +37,15 @@ impl MemberState {
         serde_json::to_string(self).expect("numbers and texts are always JSON")
     }
 
-    /// Whether this is the state of a listed member. One without data knows only its name.
+    /// Whether this is the state of a listed member. One without data knows no id.
     pub fn is_of(&self, member: &Member) -> bool {
-        self.data.as_ref().is_some_and(|data| data.member == member.id) || self.name == member.name
+        self.data.as_ref().is_some_and(|data| data.member == member.id)
+            || self.name == member.name
+            || self.has_url_of(&member.peer_urls)
+    }
+
+    pub fn has_url_of(&self, peer_urls: &[String]) -> bool {
+        self.peer_urls.iter().any(|url| peer_urls.contains(url))
     }
 
     /// The state for a caller who has not logged in. A finding about corrupt data may quote keys.
@@ -130,7 +139,13 @@ impl SharedMemberState {
         let text = |dir: &Path| path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
         let outside = Some(wal_dir.as_path()).filter(|dir| !dir.starts_with(data_dir));
         let paths = std::iter::once(data_dir).chain(outside).map(text).collect();
-        Self(Arc::new(Mutex::new(MemberState { name: config.member.name.clone(), paths, ..MemberState::default() })))
+        let peer_urls = config.cluster.advertise_peer_urls.iter().map(|url| url.text().to_owned()).collect();
+        Self(Arc::new(Mutex::new(MemberState {
+            name: config.member.name.clone(),
+            paths,
+            peer_urls,
+            ..MemberState::default()
+        })))
     }
 
     pub fn get(&self) -> MemberState {

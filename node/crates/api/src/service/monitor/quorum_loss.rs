@@ -76,7 +76,7 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             names.join(", ")
         ),
         Advice::Restore => format!(
-            "no member that answers has data; name all members in --endpoints, and start those that are down, since one with \
+            "no member that answers has data; name all members in --endpoints, and get back those that did not answer, since one with \
             data is newer than any backup; {MOUNT}; only if all data is lost, follow \"Restore the cluster from backups\" in \
             the manual"
         ),

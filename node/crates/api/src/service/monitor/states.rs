@@ -22,12 +22,14 @@ pub(super) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) ->
     let mut outsiders = Vec::new();
     for state in told {
         let id = state.data.as_ref().map(|data| data.member.0);
-        let is_named =
-            |it: &MemberStatus| it.name == state.name || state_of(it).is_some_and(|it| it.name == state.name);
+        let is_named = |it: &MemberStatus| it.name == state.name || state.has_url_of(&it.peer_urls);
         let Some(member) = status.members.iter_mut().find(|member| Some(member.id) == id || is_named(member)) else {
             outsiders.push(state.clone());
             continue;
         };
+        if member.name == format!("{:x}", member.id) {
+            member.name.clone_from(&state.name);
+        }
         let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
         match state_of(member) {
             Some(known) if are_split(&known, state) => outsiders.push(state.clone()),

@@ -147,7 +147,7 @@ impl BackupHandle {
 
     pub(super) fn awaits_consent(&self) -> bool {
         let status = self.status.lock();
-        status.held > 0 || status.loss.is_some()
+        status.held > 0 || status.loss.is_some() || status.earlier_history.is_some()
     }
 
     /// Returns the previous count.

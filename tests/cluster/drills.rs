@@ -12,6 +12,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::block_on;
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::member::Member;
 use kuorum_tests::network::{Condition, Network};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::random::Random;
@@ -137,22 +138,17 @@ async fn two_voters() {
     site.recovers().await;
 }
 
-/// Another cluster runs at the URLs of a member.
+/// Another cluster answers at the peer URL of a member.
 async fn stranger() {
     let mut site = Site::started(3, &[]).await;
-    let member = &mut site.cluster.members[2];
-    member.kill();
-    let (usual, dir) = (member.flags.clone(), member.home().join("stranger"));
-    member.flags.push("--name=stranger".to_owned());
-    member
-        .flags
-        .extend([format!("--initial-cluster=stranger={}", member.peer_url()), format!("--data-dir={}", dir.display())]);
-    member.start();
+    site.cluster.members[2].kill();
+    let mut stranger = Member::new(&Subject::kuorum(), &[]);
+    // Under the member's own URL it would take itself for that member, and exit.
+    (stranger.advertised_peer_port, stranger.peer_port) = (Some(stranger.peer_port), site.cluster.members[2].peer_port);
+    stranger.start();
     says(&site.sees(&["split-brain", "member-unreachable"]).await, "both sides take writes");
-    let member = &mut site.cluster.members[2];
-    member.kill();
-    member.flags = usual;
-    member.start();
+    stranger.kill();
+    site.cluster.members[2].start();
     site.recovers().await;
 }
 
@@ -389,7 +385,7 @@ async fn expiry() {
 async fn forgotten_etcd() {
     let mut site = Site::of(Cluster::new(&Subject::etcd(), 3, &[])).start().await;
     site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
-    let switch = |members: &mut [kuorum_tests::member::Member]| {
+    let switch = |members: &mut [Member]| {
         members.iter_mut().for_each(|member| member.kill());
         for member in members {
             member.subject = Subject::kuorum();

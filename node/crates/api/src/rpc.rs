@@ -35,6 +35,7 @@ mod listener;
 mod lobby;
 mod outbound;
 mod partial;
+mod peek;
 mod reply;
 mod request_body;
 mod state_request;

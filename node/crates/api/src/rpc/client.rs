@@ -14,7 +14,7 @@ use kuorum_base::warn;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id};
 
-use super::listen::ListenerRole;
+use super::listener::ListenerRole;
 use crate::service::caller::Caller;
 
 /// The HTTP/2 flow control window of a connection.

@@ -35,7 +35,7 @@ use super::error::RpcError;
 use super::establish::{Established, HttpSocket, establish};
 use super::gateway::UpgradeTask;
 use super::inbound::InboundSocket;
-use super::listen::{ListenEndpoint, ListenerRole};
+use super::listener::{ListenEndpoint, ListenerRole};
 use super::reply::{self, OpenReply, ReplyBody, ResponseFuture};
 use super::request_body::{CountedBody, IncomingBody};
 use super::{console, gateway, grpc, http2, state_request};

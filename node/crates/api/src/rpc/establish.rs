@@ -21,7 +21,7 @@ use kuorum_lifecycle::member_state;
 use kuorum_net::tls::{ClientCertificate, TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -30,7 +30,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::client::ClientState;
 use super::inbound::PREFACE;
-use super::listen::{ListenEndpoint, ListenerRole};
+use super::listener::{ListenEndpoint, ListenerRole};
+use super::peek::{TLS_HANDSHAKE, begins_with};
 use super::state_request;
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
@@ -39,8 +40,6 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// tlsHandshakeTimeout).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first byte of every TLS connection.
-pub(super) const TLS_HANDSHAKE: u8 = 22;
 /// Log lines about rejected connections, per I/O worker and second.
 const LOG_LINES_MAX: u32 = 20;
 
@@ -108,43 +107,6 @@ fn version(role: ListenerRole, has_preface: bool) -> Version {
 /// Converts the socket to blocking mode, for a dedicated thread. `None` if the connection is closed.
 fn blocking(socket: TcpStream) -> Option<std::net::TcpStream> {
     socket.into_std().ok().filter(|socket| socket.set_nonblocking(false).is_ok())
-}
-
-/// Peeks whether the connection begins with these bytes. Waits while only a prefix of them has arrived.
-pub(super) async fn begins_with(socket: &TcpStream, prefix: &[u8]) -> io::Result<bool> {
-    let decide = |head: &[u8]| (head.len() == prefix.len() || !prefix.starts_with(head)).then(|| head == prefix);
-    peek_until(socket, prefix.len(), decide).await
-}
-
-/// Peeks at the first bytes until they decide a question. False if no more can come before that.
-pub(super) async fn peek_until(
-    socket: &TcpStream,
-    bytes_max: usize,
-    decide: impl Fn(&[u8]) -> Option<bool>,
-) -> io::Result<bool> {
-    let mut head = vec![0; bytes_max];
-    loop {
-        let ready = socket.ready(Interest::READABLE).await?;
-        let count = socket.peek(&mut head).await?;
-        match decide(&head[..count]) {
-            Some(answer) => return Ok(answer),
-            None if count == 0 || count == bytes_max || ready.is_read_closed() => return Ok(false),
-            None => await_new_bytes(socket),
-        }
-    }
-}
-
-/// Waits until the client has closed the connection, and reads nothing.
-pub(super) async fn peek_until_closed(socket: &TcpStream) {
-    while socket.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
-        await_new_bytes(socket);
-    }
-}
-
-/// Peeked bytes keep the socket readable. This clears tokio's readiness, so that the next wait is for new bytes.
-fn await_new_bytes(socket: &TcpStream) {
-    let nothing_new = socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
-    debug_assert!(nothing_new.is_err(), "the closure reads nothing");
 }
 
 /// The details that are logged about a rejected client.

@@ -271,7 +271,7 @@ mod tests {
     use kuorum_base::budget::Budget;
     use tokio::io::AsyncReadExt as _;
 
-    use super::super::listen::ListenerRole;
+    use super::super::listener::ListenerRole;
     use super::*;
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

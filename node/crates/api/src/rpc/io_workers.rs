@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use kuorum_base::{files, info, metrics, warn};
+use kuorum_base::{files, info, metrics};
 use kuorum_raft::consensus::pending::Mailboxes;
 use kuorum_state::command::TXN_STACK_BYTES;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -26,9 +26,9 @@ use super::client::{CHECK_INTERVAL, CallCounter, ClientState, WorkerConnections}
 use super::connection::AcceptedSocket;
 use super::connection_slots::ConnectionSlots;
 use super::context::{ApiContext, RpcOptions, becomes_true};
-use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
-use super::listener::Listener;
-use super::lobby::Lobby;
+use super::listen::BoundListeners;
+use super::listener::{ListenEndpoint, Listener, ListenerRole};
+use super::lobby::{Lobby, next_socket};
 use super::partial::PartialRequests;
 use super::{connection, gateway};
 use crate::audit::AuditLog;
@@ -39,8 +39,6 @@ const SOCKETS_QUEUED_MAX: usize = 1024;
 /// The grace period for calls in flight at shutdown. etcd waits up to seven seconds, but a member should exit within a second
 /// and a half, including its leadership transfer.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-/// Pause after a failed accept, which nearly always means that file descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Consecutive checks without a leader after which streams that require one are ended (etcd: maxNoLeaderCnt).
 const LEADERLESS_CHECKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
@@ -74,7 +72,8 @@ pub fn serve(
     mailboxes: Mailboxes,
     options: &RpcOptions,
 ) -> io::Result<(ApiServer, ClientOpener)> {
-    let lobby = bound.lobby.take().map_or_else(|| Lobby::open(&bound, &node.member_state), Ok)?;
+    let lobby =
+        bound.lobby.take().map_or_else(|| Lobby::open(&bound.runtime, &bound.listeners, &node.member_state), Ok)?;
     lobby.follow(&node);
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
@@ -216,25 +215,6 @@ async fn accept(listener: Arc<Listener>, endpoint: ListenEndpoint, queues: Vec<S
     for queue in queues.iter().cycle() {
         if queue.send(next_socket(&listener, &endpoint, &slots).await).await.is_err() {
             return;
-        }
-    }
-}
-
-/// Accepts a connection, and takes a slot for it.
-pub(super) async fn next_socket(
-    listener: &Listener,
-    endpoint: &ListenEndpoint,
-    slots: &ConnectionSlots,
-) -> AcceptedSocket {
-    loop {
-        match listener.accept().await {
-            Ok((socket, address)) => {
-                return AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot: slots.take().await };
-            }
-            Err(error) => {
-                warn!("a connection could not be accepted", error = error.to_string());
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
         }
     }
 }

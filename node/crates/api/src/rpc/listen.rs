@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_config::{ListenConfig, Scheme, Url};
-use kuorum_net::tls::{MemberTls, TlsCredentials};
+use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_net::tls::MemberTls;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
 
-use super::listener::Listener;
+use super::listener::{ListenEndpoint, Listener, ListenerRole};
 use super::lobby::Lobby;
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
@@ -23,41 +24,23 @@ const BACKLOG: u32 = 1024;
 const BIND_ATTEMPTS_MAX: usize = 101;
 const BIND_PAUSE: Duration = Duration::from_millis(10);
 
-/// The kind of caller that a listener serves.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ListenerRole {
-    /// gRPC and HTTP endpoints on one port, told apart by the protocol.
-    Client,
-    /// Only gRPC, when the HTTP endpoints have their own port.
-    Grpc,
-    /// Only the HTTP endpoints for clients.
-    ClientHttp,
-    /// Only metrics and health.
-    Metrics,
-    /// The peer transport, and the HTTP endpoints for peers.
-    Peer,
-}
-
-impl ListenerRole {
-    pub(super) fn serves_clients(self) -> bool {
-        matches!(self, Self::Client | Self::Grpc | Self::ClientHttp)
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct ListenEndpoint {
-    pub(super) role: ListenerRole,
-    pub(super) allows_plain: bool,
-    /// The TLS credentials. `None` if the listener is plaintext only.
-    pub(super) credentials: Option<TlsCredentials>,
-}
-
 /// Listeners that are bound but do not serve yet.
 pub struct BoundListeners {
     pub(super) lobby: Option<Lobby>,
     /// The runtime that the listeners are registered with; it accepts for all of them.
     pub(super) runtime: Arc<Runtime>,
     pub(super) listeners: Vec<(Arc<Listener>, ListenEndpoint)>,
+}
+
+impl BoundListeners {
+    /// Lets the client URLs tell this state from now on. [`super::serve`] does that otherwise.
+    ///
+    /// # Errors
+    /// If the OS can't start a thread.
+    pub fn telling(mut self, state: &SharedMemberState) -> io::Result<Self> {
+        self.lobby = Some(Lobby::open(&self.runtime, &self.listeners, state)?);
+        Ok(self)
+    }
 }
 
 /// A failure to bind. It uses Go's wording, which operators search for.

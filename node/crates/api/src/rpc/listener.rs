@@ -8,12 +8,42 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kuorum_net::tls::TlsCredentials;
 use rustix::fs::{FileType, lstat, unlink};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
 /// The idle time and interval of TCP keepalive, as Go sets them for etcd.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The kind of caller that a listener serves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ListenerRole {
+    /// gRPC and HTTP endpoints on one port, told apart by the protocol.
+    Client,
+    /// Only gRPC, when the HTTP endpoints have their own port.
+    Grpc,
+    /// Only the HTTP endpoints for clients.
+    ClientHttp,
+    /// Only metrics and health.
+    Metrics,
+    /// The peer transport, and the HTTP endpoints for peers.
+    Peer,
+}
+
+impl ListenerRole {
+    pub(super) fn serves_clients(self) -> bool {
+        matches!(self, Self::Client | Self::Grpc | Self::ClientHttp)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct ListenEndpoint {
+    pub(super) role: ListenerRole,
+    pub(super) allows_plain: bool,
+    /// The TLS credentials. `None` if the listener is plaintext only.
+    pub(super) credentials: Option<TlsCredentials>,
+}
 
 pub(super) enum Listener {
     Tcp(TcpListener),

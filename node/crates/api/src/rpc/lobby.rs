@@ -8,25 +8,31 @@ use std::future::ready;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use hyper::StatusCode;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::FileLimits;
+use kuorum_base::warn;
 use kuorum_lifecycle::member_state::{MemberState, Phase, SharedMemberState};
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::client::ClientState;
 use super::connection::AcceptedSocket;
 use super::connection_slots::ConnectionSlots;
 use super::context::becomes_true;
-use super::establish::{Established, establish, peek_until_closed};
-use super::io_workers::next_socket;
-use super::listen::{BoundListeners, ListenEndpoint};
+use super::establish::{Established, establish};
+use super::listener::{ListenEndpoint, Listener};
+use super::peek::peek_until_closed;
 use super::state_request;
 use crate::service::Node;
 use crate::service::monitor::own_state;
+
+/// Pause after a failed accept, which nearly always means that file descriptors have run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A handle to the lobby's thread. Dropping it closes the held connections.
 pub(super) struct Lobby {
@@ -45,24 +51,17 @@ struct Reception {
     closing: watch::Receiver<bool>,
 }
 
-impl BoundListeners {
-    /// Lets the client URLs tell this state from now on. [`super::serve`] does that otherwise.
-    ///
-    /// # Errors
-    /// If the OS can't start a thread.
-    pub fn telling(mut self, state: &SharedMemberState) -> io::Result<Self> {
-        self.lobby = Some(Lobby::open(&self, state)?);
-        Ok(self)
-    }
-}
-
 impl Lobby {
-    pub(super) fn open(bound: &BoundListeners, state: &SharedMemberState) -> io::Result<Self> {
-        let listeners = Vec::from_iter(bound.listeners.iter().filter(|(_, it)| it.role.serves_clients()).cloned());
+    pub(super) fn open(
+        runtime: &Arc<Runtime>,
+        listeners: &[(Arc<Listener>, ListenEndpoint)],
+        state: &SharedMemberState,
+    ) -> io::Result<Self> {
+        let listeners = Vec::from_iter(listeners.iter().filter(|(_, it)| it.role.serves_clients()).cloned());
         let (slots, node) = (ConnectionSlots::new(FileLimits::of_this_process().clients), Arc::default());
         let (closing, is_closing) = watch::channel(false);
         let reception = Reception { published: state.clone(), node: Arc::clone(&node), closing: is_closing };
-        let (runtime, own_slots) = (Arc::clone(&bound.runtime), slots.clone());
+        let (runtime, own_slots) = (Arc::clone(runtime), slots.clone());
         // It spawns no task, so it can end while the thread that waits for it drives the runtime.
         let run = move || {
             let slots = &own_slots;
@@ -135,5 +134,24 @@ impl Reception {
         let Some(node) = self.node.get() else { return self.published.get() };
         let knows_leader = node.consensus.status().leader.is_some();
         own_state::in_phase(node, if knows_leader { Phase::Starting } else { Phase::NoLeader })
+    }
+}
+
+/// Accepts a connection, and takes a slot for it.
+pub(super) async fn next_socket(
+    listener: &Listener,
+    endpoint: &ListenEndpoint,
+    slots: &ConnectionSlots,
+) -> AcceptedSocket {
+    loop {
+        match listener.accept().await {
+            Ok((socket, address)) => {
+                return AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot: slots.take().await };
+            }
+            Err(error) => {
+                warn!("a connection could not be accepted", error = error.to_string());
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
     }
 }

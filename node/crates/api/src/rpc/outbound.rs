@@ -158,7 +158,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::rpc::listen::ListenerRole;
+    use crate::rpc::listener::ListenerRole;
 
     #[tokio::test]
     async fn all_is_sent_in_order_and_counts_only_while_the_socket_is_full() {

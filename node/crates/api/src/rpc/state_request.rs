@@ -16,10 +16,11 @@ use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_lifecycle::member_state::{self, MemberState};
 use rustls::server::Acceptor;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::establish::{HttpSocket, TLS_HANDSHAKE, begins_with, peek_until};
+use super::peek::{TLS_HANDSHAKE, begins_with, peek_until};
 
 /// How long the first bytes may take, and how long the request and its answer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,7 +57,7 @@ async fn offers_protocol(socket: &TcpStream) -> io::Result<bool> {
 }
 
 /// Answers, and closes the connection. The status is 200 if the member serves clients, and 503 if they still wait.
-pub(super) async fn answer(socket: HttpSocket, status: StatusCode, state: MemberState) {
+pub(super) async fn answer(socket: impl AsyncRead + AsyncWrite + Unpin, status: StatusCode, state: MemberState) {
     let state = state.without_findings();
     let respond = service_fn(|_| {
         let mut response = response(&state);

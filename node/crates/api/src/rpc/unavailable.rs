@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use super::client::ClientState;
 use super::establish::{Established, establish};
-use super::listen::{BoundListeners, ListenEndpoint, ListenerRole};
+use super::listen::BoundListeners;
+use super::listener::{ListenEndpoint, ListenerRole};
 use super::state_request;
 
 /// The open connections of one listener, and how long each may last.

@@ -117,7 +117,7 @@ async fn a_follower_that_was_rolled_back_under_the_same_leader_heals_with_auto_j
     member.start();
     // A new leader knows of no acknowledgement, and the member then catches up without an exit.
     if member.ready_within(DONE_WITHIN).await.is_err() {
-        member.start_ready().await;
+        member.restart().await;
         assert_ne!(cluster.id(number).await, id);
     }
     cluster.aligned().await;

@@ -310,7 +310,10 @@ impl ApplyLoop {
         if bytes >= MEASURED_BYTES_MIN {
             self.parts.sizes.set_allocated_bytes(self.parts.applier.store().sizes().allocated_bytes);
         }
-        self.finish_unreadable();
+        // A failed attempt has nothing to protect, and a flush would meet the same read error.
+        if entries > 0 {
+            self.finish_unreadable();
+        }
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());

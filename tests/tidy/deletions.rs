@@ -19,6 +19,9 @@ const OWNERS: &[&str] = &[
     "backup/snapshot",
     // Backups, by their retention rule, and the work files of a backup.
     "backup/backup",
+    // Unix sockets, and the files that a plugin has been granted.
+    "api/rpc/listener",
+    "plugin-host/external/directory",
     // Logs, caches, reports and scratch directories.
     "base/logging/rotation",
     "api/audit/writer",

@@ -39,7 +39,7 @@ pub(super) struct Replaced {
     pub(super) succession: Succession,
 }
 
-/// What a Raft snapshot says about the newest write of the store that it replaces.
+/// The relation of a Raft snapshot to the newest write of the store that it replaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Succession {
     Confirmed,

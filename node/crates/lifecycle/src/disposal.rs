@@ -11,7 +11,7 @@ use crate::member_state::Coverage;
 #[derive(PartialEq, Eq, Debug)]
 pub struct Covered(());
 
-/// What is known once a copy has been compared with this member's store.
+/// The facts that are known once a copy has been compared with this member's store.
 pub struct Evidence<'a> {
     /// `None` if the copy's history can't be read.
     pub copy: Option<&'a History>,

@@ -45,7 +45,7 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> FileError + '_ {
     move |cause| FileError { path: path.to_owned(), cause }
 }
 
-/// What an error says about the data.
+/// The fault of the data that an error shows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DataFault {
     Corrupt,

@@ -53,7 +53,8 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
 /// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as dropped: an
 /// unknown one would be accepted as a peer, and could bring the old cluster's log.
 pub fn add_logged_members(member_id: MemberId, members: &Members, recovered: &Recovered, applied: LastApplied) {
-    let logged = recovered.entries.iter().filter(|entry| entry.index > applied.index && entry.kind != EntryKind::Normal);
+    let logged =
+        recovered.entries.iter().filter(|entry| entry.index > applied.index && entry.kind != EntryKind::Normal);
     for change in logged.filter_map(|entry| MemberChange::decode(&entry.data).ok()) {
         if !matches!(change, MemberChange::Remove(id) if id == member_id) {
             // Apply would refuse the same changes.

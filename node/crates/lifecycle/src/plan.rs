@@ -73,7 +73,7 @@ pub enum RebuildRequest {
     InPlace,
 }
 
-/// What the peers say about a member that has data.
+/// The place of a member that has data, by its peers' answers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Standing {
     /// Nobody disputes its place.

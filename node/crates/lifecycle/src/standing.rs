@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How often a member that has a leader asks the peers that are not connected.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a member knows of its own place when a peer refuses its connection.
+/// A member's own place when a peer refuses its connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     /// Whether a quorum has ever recorded its data directory.
@@ -68,7 +68,7 @@ struct Shared {
     members: Members,
     consensus: RaftHandle,
     state: SharedMemberState,
-    /// As it was last saved. A lock, since the apply thread and the thread of this module update it.
+    /// The history that was saved last. A lock, since the apply thread and the thread of this module update it.
     history: Mutex<History>,
     is_disputed: AtomicBool,
     removal_reports: AtomicU32,

@@ -125,7 +125,7 @@ struct Machine {
     volume: Volume,
     /// The real volume, while an empty directory is in its place.
     unmounted: Option<Volume>,
-    /// What a rollback returns to. It is no part of the cluster, and so no copy of a write.
+    /// The state that a rollback returns to. It is no part of the cluster, and so no copy of a write.
     earlier: Option<Volume>,
     is_full: bool,
     read_errors_until_ms: u64,
@@ -151,7 +151,7 @@ enum Stage {
     Serving,
 }
 
-/// What the operator does on a machine.
+/// An action of the operator on a machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Order {
     /// Start with `--force-new-cluster`.

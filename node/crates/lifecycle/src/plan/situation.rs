@@ -149,7 +149,7 @@ pub enum FounderSlot {
     Started,
 }
 
-/// What the backup target holds of the cluster that the flags would found.
+/// The backups of the cluster that the flags would found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Backups {
     None,

@@ -33,7 +33,7 @@ const BYTES_PER_SECOND: u64 = 64 << 20;
 pub struct Findings {
     /// The error of a table or a WAL segment that is corrupt, missing or unreadable.
     pub table: Option<String>,
-    /// That error, if only a rebuild helps. A read error must have lasted, and has just occurred again.
+    /// The table's error, if only a rebuild helps. A read error must have lasted, and has just occurred again.
     pub rebuild_reason: Option<String>,
     pub values: Vec<DamagedValue>,
     /// Why the last repair has left values damaged.

@@ -87,7 +87,7 @@ impl<'a> WriteTxn<'a> {
     pub fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, StorageError> {
         #[cfg(any(test, feature = "testing"))]
         if let Some(state) = self.state(key) {
-            self.writer.store.0.storage.check_simulated_read(state.modified.main)?;
+            self.writer.store.0.storage.check_simulated_read(state.modified.main.0)?;
         }
         Ok(match self.cached(key) {
             (None, _) => None,

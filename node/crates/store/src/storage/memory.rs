@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use super::batch::{self, LargeVersion};
 use super::values::KnownDamage;
 use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
-use crate::mvcc::revision::Revision;
 
 /// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_RECORDS: usize = 16;
@@ -41,7 +40,7 @@ struct MemoryState {
     make_filter: Option<FilterFactory>,
     merges: u64,
     /// The revision whose value is damaged.
-    damaged: Option<Revision>,
+    damaged: Option<i64>,
     has_read_errors: bool,
 }
 
@@ -64,7 +63,7 @@ impl Storage {
     }
 
     /// Fails if the simulation has made the value of this revision unreadable.
-    pub(crate) fn check_simulated_read(&self, revision: Revision) -> Result<(), StorageError> {
+    pub(crate) fn check_simulated_read(&self, revision: i64) -> Result<(), StorageError> {
         let Engine::Memory(memory) = &self.0 else { return Ok(()) };
         let state = memory.0.lock();
         if state.has_read_errors {
@@ -100,12 +99,12 @@ impl MemoryEngine {
         self.0.lock().durable[keyspace as usize].keys().cloned().collect()
     }
 
-    pub fn damaged(&self) -> Option<Revision> {
+    pub fn damaged(&self) -> Option<i64> {
         self.0.lock().damaged
     }
 
     /// Damages the value of one revision, or repairs it.
-    pub fn set_damaged(&self, revision: Option<Revision>) {
+    pub fn set_damaged(&self, revision: Option<i64>) {
         self.0.lock().damaged = revision;
     }
 

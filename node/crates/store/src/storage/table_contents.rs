@@ -22,7 +22,7 @@ const TAIL_BYTES: u64 = 4 << 10;
 /// A table in a manifest.
 pub(super) struct ListedTable {
     pub(super) id: u64,
-    /// Of the whole file.
+    /// The checksum of the whole file.
     pub(super) checksum: u128,
     /// The number to add to the sequence numbers of its records.
     pub(super) seqno: u64,

@@ -59,7 +59,7 @@ impl World {
         *looks = 0;
     }
 
-    /// What a machine answers to `kuorum status`. One whose process exits at its start answers nothing.
+    /// The answer of a machine to `kuorum status`. One whose process exits at its start answers nothing.
     fn member_state(&self, number: usize) -> Option<MemberState> {
         let (machine, data) = (&self.recovery.machines[number], self.data_at(number));
         let phase = match data {
@@ -94,7 +94,7 @@ impl World {
         !full.is_empty()
     }
 
-    /// Of several clusters, the operator keeps the one with the highest revision. That may be the wrong one.
+    /// The operator keeps the cluster with the highest revision. That may be the wrong one.
     fn chosen_leader(&self) -> Option<usize> {
         let leaders = self.numbers().filter_map(|number| Some((number, self.process_at(number)?)));
         let leaders = leaders.filter(|(_, process)| process.leader_term().is_some());

@@ -19,7 +19,7 @@ const CONNECTED_MS_MIN: u64 = 1_000;
 
 /// A request that a member works on.
 pub(super) struct Asking {
-    /// That member's machine, and its boot number.
+    /// The member's machine, and its boot number.
     server: usize,
     boot: (MemberId, u64),
     kind: RequestKind,

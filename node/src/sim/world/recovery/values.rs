@@ -32,18 +32,18 @@ impl World {
 
     pub(super) fn damage_value(&mut self, number: usize) {
         let version = self.current_version(number);
-        self.serving_data(number).files.directory.records().set_damaged(version);
+        self.serving_data(number).files.directory.records().set_damaged(version.map(|revision| revision.0));
         self.recovery.has_damaged_values = true;
     }
 
     pub(super) fn damaged_version(&self, number: usize) -> Option<Revision> {
-        self.data_at(number)?.files.directory.records().damaged()
+        self.data_at(number)?.files.directory.records().damaged().map(Revision)
     }
 
     pub(super) fn values_turn(&mut self, number: usize) -> Result<(), Violation> {
         let (records, now_ms) = (self.serving_data(number).files.directory.records(), self.now_ms());
         records.set_reads_fail(now_ms < self.machine(number).read_errors_until_ms);
-        if let Some(version) = records.damaged()
+        if let Some(version) = records.damaged().map(Revision)
             && (self.current_version(number) != Some(version) || self.fetch(number, version))
         {
             records.set_damaged(None);

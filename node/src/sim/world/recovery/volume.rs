@@ -60,7 +60,7 @@ pub(super) struct Salvaged {
 }
 
 impl Volume {
-    /// What a snapshot of the disk holds: all that is synced.
+    /// A snapshot of the disk: all that is synced.
     pub(super) fn copy(&self) -> Self {
         let data = |data: &Data| Data {
             files: data.files.copy(),

@@ -75,7 +75,7 @@ pub(super) struct Extent {
 #[derive(Clone, Default)]
 pub(crate) struct ValueFiles(pub(super) Arc<[Arc<ValueFile>]>);
 
-/// What a start finds in the directory.
+/// The files that a start finds in the directory.
 #[derive(Default)]
 pub(super) struct LoadedFiles {
     pub(super) files: ValueFiles,

@@ -97,7 +97,7 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
 /// Whether the plan depends on what the backup target holds.
 pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bool {
     matches!(directory, Directory::Empty { .. })
-        && flags.joins_by_itself()
+        && flags.auto_join
         && !flags.restores
         && !flags.joins_existing
         && peers.iter().all(|peer| peer.member().is_none())
@@ -208,11 +208,8 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
         let may_found = has_agreed && is_awaited && !flags.joins_existing;
         return if may_found { found(flags, &running) } else { ask_for_place(peers, &running, None) };
     }
-    match situation.backups {
-        _ if is_enabled(Failpoint::FoundingBesideBackups) => {}
-        Backups::Own(summary) => return Plan::Wait(Blocker::OwnBackups { summary: summary.clone() }),
-        Backups::Unreadable(reason) => return Plan::Wait(Blocker::UnreadableBackups { reason: reason.clone() }),
-        Backups::None => {}
+    if let Some(blocker) = beside_backups(situation.backups) {
+        return Plan::Wait(blocker);
     }
     let have_agreed = peers.iter().all(|peer| matches!(peer.answer, PeerAnswer::Waiting { has_agreed: true, .. }));
     if has_agreed && have_agreed {
@@ -227,6 +224,16 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
     Plan::Wait(Blocker::Founders { answers: answers(silent), caller: caller.map(str::to_owned) })
 }
 
+/// The reason to found no empty cluster.
+fn beside_backups(backups: &Backups) -> Option<Blocker> {
+    match backups {
+        _ if is_enabled(Failpoint::FoundingBesideBackups) => None,
+        Backups::Own(summary) => Some(Blocker::OwnBackups { summary: summary.clone() }),
+        Backups::Unreadable(reason) => Some(Blocker::UnreadableBackups { reason: reason.clone() }),
+        Backups::None => None,
+    }
+}
+
 /// An empty directory without `--auto-join`, as in etcd. If no member answers, the cluster does not exist, or is starting too.
 fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
@@ -235,6 +242,10 @@ fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
     }
     if flags.joins_existing {
         return Plan::JoinAsAdded;
+    }
+    // A --force-new-cluster that was left in the flags does not ask for an empty cluster.
+    if let Some(blocker) = beside_backups(situation.backups) {
+        return Plan::Wait(blocker);
     }
     let answering = situation.peers.iter().filter_map(|peer| Some((peer.url.as_str(), peer.cluster()?)));
     let running: Vec<Running<'_>> = answering.filter(|_| flags.founder_count > 1).collect();

@@ -133,6 +133,9 @@ fn no_empty_cluster_is_founded_beside_its_backups() {
         let planned = plan_with(&Directory::Empty { has_agreed }, &AUTO, &all_wait, &backups, None);
         assert!(matches!(planned, Plan::Wait(Blocker::OwnBackups { .. })));
     }
+    let forced = Flags { force_new: true, founder_count: 1, ..AUTO };
+    assert!(needs_backups(&EMPTY, &forced, &[]));
+    assert!(matches!(plan_with(&EMPTY, &forced, &[], &backups, None), Plan::Wait(Blocker::OwnBackups { .. })));
     assert!(
         needs_backups(&EMPTY, &AUTO, &peers(&all_wait))
             && !needs_backups(&EMPTY, &Flags { restores: true, ..AUTO }, &[])

@@ -81,7 +81,7 @@ impl History {
         if self.directories.iter().any(has_twin) { Relation::Other } else { Relation::Unknown }
     }
 
-    fn remember(&mut self, directory: DirectoryId) {
+    pub(crate) fn remember(&mut self, directory: DirectoryId) {
         if self.directories.contains(&directory) {
             return;
         }

@@ -20,6 +20,7 @@ use kuorum_raft::snapshot_transfer;
 use kuorum_state::cluster::{
     self, BOOTSTRAP_TERM, ClusterId, Fence, Level, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
 };
+use kuorum_state::command::Command;
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
@@ -29,7 +30,7 @@ use crate::dir::current::{self, StoreInUse};
 use crate::dir::{self, Marker, MemberDir, fence, known_peers};
 use crate::error::{CorruptionError, FileError};
 use crate::flags::{identity_from_flags, level_max, log_options, members_from_flags, url_texts};
-use crate::history::History;
+use crate::history::{DirectoryId, History};
 use crate::member_state::DataSummary;
 use crate::peers::members::is_known_here;
 use crate::recovery;
@@ -114,7 +115,27 @@ impl DataDir {
     }
 
     pub fn history(&self) -> History {
-        known_peers::history(&self.dir, self.identity.cluster_id, self.id, &self.members)
+        let mut history = known_peers::history(&self.dir, self.identity.cluster_id, self.id, &self.members);
+        let own = DirectoryId { member: self.identity.member_id, random: self.id };
+        if self.id != 0 && !history.directories.contains(&own) && self.has_logged_publication() {
+            history.remember(own);
+        }
+        history
+    }
+
+    /// Whether a committed entry in the WAL publishes this directory's id. After a crash, the store may not have it yet.
+    fn has_logged_publication(&self) -> bool {
+        let mut id = Vec::new();
+        prost::encoding::encode_varint(self.id, &mut id);
+        let committed =
+            self.recovered.entries.iter().take_while(|entry| entry.index <= self.recovered.hard_state.commit);
+        // Only an entry with these bytes is worth decoding.
+        committed.filter(|entry| entry.data.windows(id.len()).any(|bytes| bytes == id)).any(|entry| {
+            let Ok((_, Command::MemberAttributes(request))) = Command::decode(entry.kind, entry.data.clone()) else {
+                return false;
+            };
+            request.member_attributes.is_some_and(|attributes| attributes.data_dir == self.id)
+        })
     }
 
     pub fn summary(&self) -> DataSummary {

@@ -113,7 +113,10 @@ pub fn label(member: &Member) -> String {
 /// The members whose data counts, the best first.
 fn holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
     let opens = states.iter().copied().filter(|state| !matches!(state.phase, Phase::NoData | Phase::Corrupt));
-    let all = Vec::from_iter(opens.filter_map(|state| Some(Holder { state, data: state.data.as_ref()? })));
+    // A member that has just joined has an empty log.
+    let holder =
+        |state: &'a MemberState| Some(Holder { state, data: state.data.as_ref().filter(|data| data.last_index > 0)? });
+    let all = Vec::from_iter(opens.filter_map(holder));
     let is_superseded = |own: &DataSummary, other: &DataSummary| {
         // It has lost its data, and has begun again under its old id.
         let is_blank = own.last_term <= BOOTSTRAP_TERM.get()
@@ -250,5 +253,11 @@ mod tests {
         let joined = changed(holder(3, 3, 3, 5), |history| history.removed = vec![MemberId(2)]);
         assert!(are_split(&running(holder(2, 3, 2, 5)), &forced) && !are_split(&holder(2, 3, 2, 5), &forced));
         assert!(are_split(&forced, &refounded(holder(3, 3, 2, 5))) && !are_split(&forced, &running(joined)));
+    }
+
+    #[test]
+    fn a_member_with_an_empty_log_is_no_survivor() {
+        let states = [holder(1, 3, 0, 0), waiting(2, Phase::Corrupt), waiting(3, Phase::Corrupt)];
+        assert_eq!(advise(&states), Advice::Salvage(vec!["n2".to_owned(), "n3".to_owned()]));
     }
 }

@@ -144,7 +144,8 @@ impl RaftDriver {
         let known = slot(&mut self.contradictions).take_if(|known| (known.leader, known.term) == (leader, term));
         let since_ticks = known.map_or(self.now_ticks, |known| known.since_ticks);
         *slot(&mut self.contradictions) = Some(Contradiction { leader, term, since_ticks });
-        if self.node.raft.prs().get(leader.0).is_none() {
+        // A stranger must not stop this member. But one with an empty log knows no member, and has nothing to lose.
+        if self.node.raft.prs().get(leader.0).is_none() && self.node.raft.raft_log.last_index() > 0 {
             return self.warn_dropped(what);
         }
         // The leader is alive. A wrong local log is no reason to campaign.

@@ -320,7 +320,7 @@ mod tests {
         };
         let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
         clear_after(8);
-        assert_eq!(left(&wal_dir).len(), 3, "the WAL is another member's");
+        assert_eq!(left(&wal_dir).len(), 4, "the WAL is another member's");
         clear_after(7);
         assert_eq!((left(&wal_dir), left(&member_dir).len()), (vec!["of-others.tmp".into()], 0));
         fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
 use kuorum_api::rpc;
-use kuorum_base::{fatal, info};
+use kuorum_base::{fatal, info, warn};
 use kuorum_config::{Config, Options};
 use kuorum_lifecycle::dir::{Marker, MemberDir, current};
 use kuorum_lifecycle::disposal;
+use kuorum_lifecycle::error::FileError;
 use kuorum_lifecycle::running::entries::UnreadableEntries;
 use kuorum_lifecycle::running::fetch::fetch;
 use kuorum_maintenance::background::{DiskHandle, disk};
@@ -164,7 +165,7 @@ fn install(
         };
         let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = received;
         let is_diverged = disposal::is_contradicted(&current.get(), &store);
-        let marked = if is_diverged { member_dir.write(Marker::Diverged, &name) } else { Ok(()) };
+        let marked = if is_diverged { keep(&member_dir, &name, &current.get()) } else { Ok(()) };
         if let Err(error) = marked.and_then(|()| current::switch(&member_dir, &new_name, &mark)) {
             fatal!(
                 "member/current can't be written; a restart requests the Raft snapshot again",
@@ -173,14 +174,32 @@ fn install(
         }
         let old_name = std::mem::replace(&mut name, new_name);
         let (current, member_dir, new_store) = (current.clone(), member_dir.clone(), store.clone());
-        let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(new_store)));
+        let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(new_store), current));
         apply_thread::InstalledStore { store, writer, applied, switch_readers }
     })
 }
 
+/// Has a store set aside, and not removed, once a Raft snapshot has replaced it.
+fn keep(member_dir: &MemberDir, name: &str, store: &Store) -> Result<(), FileError> {
+    // Its newest writes are only in the WAL, which the snapshot replaces too.
+    if let Err(error) = store.persist() {
+        warn!("the store that is set aside may lack its newest writes", error = error.to_string());
+    }
+    member_dir.write(Marker::Diverged, name)
+}
+
 /// Removes a replaced store, after a grace period for its readers.
-fn remove_later(member_dir: MemberDir, name: String, store: Store) {
+fn remove_later(member_dir: MemberDir, name: String, store: Store, current: CurrentStore) {
     let remove = move || {
+        if disposal::has_other_keys(&store, &current.get())
+            && let Err(error) = keep(&member_dir, &name, &store)
+        {
+            fatal!(
+                "a replaced store has writes that the cluster lacks; copy it before the next start",
+                store = name,
+                error = error.to_string()
+            );
+        }
         for _ in 0..OLD_STORE_POLLS_MAX {
             std::thread::sleep(OLD_STORE_POLL);
             if store.is_last_handle() {

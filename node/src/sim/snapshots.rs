@@ -142,7 +142,7 @@ pub(super) fn install(
         let SimReceivedSnapshot { mark, records, store, writer, applied } =
             arrived.expect("the snapshot that Raft accepted is kept");
         let former = current.get();
-        let succession = match disposal::is_contradicted(&former, &store) {
+        let succession = match disposal::is_contradicted(&former, &store) || disposal::has_other_keys(&former, &store) {
             true => Succession::Contradicted,
             false if former.compacted().max(store.compacted()) >= former.revision() => Succession::Compacted,
             false => Succession::Confirmed,

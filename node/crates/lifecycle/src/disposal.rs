@@ -1,11 +1,16 @@
 //! Decides whether data that a member no longer serves may be deleted. The server and the simulation share these functions.
 
+use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::history::{HistoryLimit, Wanted};
+use kuorum_store::mvcc::query::RangeQuery;
 
 use crate::history::{History, Relation};
 use crate::member_state::Coverage;
+
+/// The keys that one read of [`has_other_keys`] returns.
+const PAGE_KEYS_MAX: i64 = 4_096;
 
 /// The proof that a quorum of the same history has all that a copy holds. Only [`decide`] makes one.
 #[derive(PartialEq, Eq, Debug)]
@@ -45,7 +50,7 @@ pub fn decide(Evidence { copy, cluster, coverage, is_alarm_raised }: Evidence<'_
 }
 
 /// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members. The store's
-/// newest revision is compared. If that is compacted or unreadable, the snapshot's higher index is the only evidence.
+/// newest revision is compared. If that is compacted or unreadable, only [`has_other_keys`] can tell.
 pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
     let newest = store.revision();
     let changes = |store: &Store| {
@@ -55,6 +60,27 @@ pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
         Some(Vec::from_iter(changes.into_iter().map(|change| change.kv)))
     };
     snapshot.revision() < newest || changes(store).zip(changes(snapshot)).is_some_and(|(own, theirs)| own != theirs)
+}
+
+/// Whether a store's successor has a key from the store's own time that the store lacks, or has at another revision. This
+/// outlasts compactions, but reads all keys. Keys that can't be read prove nothing.
+pub fn has_other_keys(store: &Store, successor: &Store) -> bool {
+    let (newest, all_after) = (store.revision().0, Bytes::from_static(b"\0"));
+    let keys_only = RangeQuery { keys_only: true, ..RangeQuery::default() };
+    let mut query =
+        RangeQuery { key: all_after.clone(), range_end: all_after, limit: PAGE_KEYS_MAX, ..keys_only.clone() };
+    while let Ok(page) = successor.range(&query)
+        && let Some(last) = page.kvs.last()
+    {
+        for theirs in page.kvs.iter().filter(|kv| kv.mod_revision <= newest) {
+            let own = store.range(&RangeQuery { key: theirs.key.clone(), ..keys_only.clone() });
+            if own.is_ok_and(|own| own.kvs.first().is_none_or(|own| own.mod_revision != theirs.mod_revision)) {
+                return true;
+            }
+        }
+        query.key = [&last.key[..], b"\0"].concat().into();
+    }
+    false
 }
 
 #[cfg(test)]

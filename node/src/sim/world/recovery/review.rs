@@ -81,12 +81,15 @@ impl World {
             return Ok(());
         }
         self.audit("while the members ran")?;
-        self.machine(number).volume.set_aside.remove(slot);
+        let replaced = self.machine(number).volume.set_aside.remove(slot);
         if succession != Succession::Compacted {
             self.audit("with a store that a Raft snapshot has replaced")?;
         }
         if self.write_off() {
             self.count_at(number, "known limit: a compacted snapshot of a fork replaces the last copy");
+        }
+        if succession == Succession::Compacted {
+            self.write_off_replaced(&replaced.files);
         }
         Ok(())
     }

@@ -116,14 +116,14 @@ pub(super) struct RaftStartParts {
     pub(super) on_lost_entries: Box<dyn Fn() + Send>,
 }
 
-/// Returns the callback for a log that lacks acknowledged entries. The leader never sends those again, so a member that heals by
+/// Returns the callback for a log that contradicts the leader's. Raft never mends that, so a member that heals by
 /// itself is rebuilt at its next start. That sets its data aside.
 pub(super) fn on_lost_entries(config: &Config, options: &Options) -> Box<dyn Fn() + Send> {
     let (dir, heals) = (MemberDir::of(config), options.auto_join || config.member.rebuild_if_damaged);
     Box::new(move || {
         if heals {
             dir.mark_damaged(
-                "the Raft log lacks entries that this member has acknowledged, as after a rollback of its disk",
+                "the Raft log contradicts the leader's, as after a rollback of this disk or of the others",
             );
         }
     })

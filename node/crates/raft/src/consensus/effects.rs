@@ -40,8 +40,8 @@ pub struct Effects {
     pub(crate) compaction: Option<LogCompaction>,
     /// A fatal error. The text says why this member must stop, and what to do.
     pub(crate) fatal: Option<String>,
-    /// The fatal error is that the log lacks entries which this member has acknowledged.
-    pub(crate) has_lost_entries: bool,
+    /// The fatal error is that the log contradicts the leader's, or lacks entries which this member has acknowledged.
+    pub(crate) needs_rebuild: bool,
     /// Warnings to log about dropped peer messages.
     pub(crate) warnings: Vec<String>,
     /// This leader's disk has stalled, and it is transferring leadership.

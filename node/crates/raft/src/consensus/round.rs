@@ -70,7 +70,7 @@ pub trait RaftIo {
     /// Reports a change of leader or term.
     fn leader_changed(&mut self, _: DriverStatus) {}
 
-    /// Reports that the log lacks entries which this member has acknowledged. [`RaftIo::fatal`] follows.
+    /// Reports that the log contradicts the leader's, or lacks acknowledged entries. [`RaftIo::fatal`] follows.
     fn entries_are_lost(&mut self);
 
     /// Stops this member with a fatal error.
@@ -192,7 +192,7 @@ impl<O: RaftIo> RaftRound<O> {
         metrics.slow_read_indexes.increment(effects.reads_slow);
         metrics.read_indexes_failed.increment(effects.reads_failed);
         metrics.proposals_failed.increment(effects.proposals_failed);
-        if effects.has_lost_entries {
+        if effects.needs_rebuild {
             self.parts.io.entries_are_lost();
         }
         if let Some(why) = effects.fatal {

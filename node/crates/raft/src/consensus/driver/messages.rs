@@ -101,7 +101,7 @@ impl RaftDriver {
                 message.from, message.commit
             )
         });
-        self.effects.has_lost_entries = self.effects.fatal.is_some();
+        self.effects.needs_rebuild = self.effects.fatal.is_some();
         false
     }
 
@@ -122,6 +122,7 @@ impl RaftDriver {
                 entry.index, message.from
             )
         });
+        self.effects.needs_rebuild = self.effects.fatal.is_some();
         false
     }
 

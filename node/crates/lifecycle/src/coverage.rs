@@ -220,4 +220,18 @@ mod tests {
         std::os::unix::fs::symlink(dir.path().join("unmounted"), copy.join("member/wal")).unwrap();
         assert!(matches!(judged(&later), Comparison { coverage: Coverage::Unproved(_), is_transient: true, .. }));
     }
+
+    #[test]
+    fn a_copy_whose_last_record_is_corrupt_is_kept() {
+        let (copy, live) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        drop(member(copy.path(), "abc", 1));
+        let segment = copy.path().join("member/wal/0000000000000000-0000000000000000.wal");
+        let mut bytes = fs::read(&segment).unwrap();
+        let at = bytes.windows(10).position(|value| value == b"value of c").unwrap();
+        bytes[at] ^= 1;
+        fs::write(segment, bytes).unwrap();
+        let fork = member(live.path(), "abx", 3);
+        let compared = judge(&listed(copy.path())[..], fork.export().unwrap()).unwrap();
+        assert!(matches!(compared.coverage, Coverage::Unproved(_)), "{compared:?}");
+    }
 }

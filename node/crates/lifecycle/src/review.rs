@@ -89,7 +89,7 @@ impl Review {
             Disposal::Delete(proof) => {
                 self.dir.discard_copy(&copy, proof)?;
                 info!(
-                    "deleted the former data, since the cluster has all of it",
+                    "deleted the former data, since the cluster has all that can be read of it",
                     path = copy.path,
                     revision = revision.unwrap_or(0)
                 );

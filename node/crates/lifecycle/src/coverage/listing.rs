@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::verdict::{Content, Settings, Summary, Version};
-use crate::salvage::Findings;
+use crate::salvage::{Findings, WalFault};
 
 /// The head has 40 bytes for each user and role.
 const HEAD_BYTES_MAX: u64 = 64 << 20;
@@ -60,6 +60,7 @@ pub fn summary(export: &StoreExport) -> Result<Summary, StorageError> {
         exact_through: export.revision.0,
         has_all_versions: true,
         uncommitted_entries: 0,
+        has_corrupt_end: false,
         users: Settings { generation: users.revision(), digests },
         plugins: Settings { generation: epoch.unwrap_or(0), digests: revisions.collect() },
     })
@@ -71,6 +72,9 @@ impl Summary {
         self.exact_through = findings.replay.exact_through.map_or(self.revision, |revision| revision.0);
         self.has_all_versions = findings.has_all_versions();
         self.uncommitted_entries = findings.replay.uncommitted;
+        // An end that is cut off or missing has left nothing to keep.
+        self.has_corrupt_end =
+            matches!(&findings.wal_fault, Some(WalFault::LostEnd(damage)) if damage.what.contains("corrupt"));
         if findings.lost_settings.is_some() {
             // Repeated entries have raised it.
             self.users.generation = 0;

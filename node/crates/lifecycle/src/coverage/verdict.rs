@@ -39,6 +39,8 @@ pub struct Summary {
     pub has_all_versions: bool,
     /// The entries in a copy's WAL that it did not know to be committed.
     pub uncommitted_entries: usize,
+    /// Whether a copy's WAL ends in corrupt records. Their bytes remain, and no later write shows their history.
+    pub has_corrupt_end: bool,
     pub users: Settings,
     pub plugins: Settings,
 }
@@ -109,6 +111,8 @@ pub fn verdict<E>(
         Coverage::Lacking(lacking_text(lacking, copy))
     } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
         Coverage::Lacking(format!("the cluster lacks changes of {what}"))
+    } else if copy.has_corrupt_end {
+        Coverage::Unproved("its last WAL records are corrupt, and can't be compared".to_owned())
     } else if has_writes && live_versions.foreign > 0 {
         Coverage::Unproved(format!("the cluster has {} other writes at the copy's revisions", live_versions.foreign))
     } else if needs_proof && (newest_found.is_none() || newest_found < newest_current) {
@@ -212,6 +216,7 @@ mod tests {
             exact_through,
             has_all_versions: true,
             uncommitted_entries: 0,
+            has_corrupt_end: false,
             users,
             plugins,
         };

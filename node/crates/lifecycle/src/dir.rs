@@ -294,7 +294,7 @@ pub(crate) fn is_known_beside_wal(name: &str) -> bool {
 
 /// Whether the directory contains a WAL of Kuorum or etcd.
 pub fn has_wal(wal_dir: &Path) -> Result<bool, FileError> {
-    if !wal_dir.exists() {
+    if !wal_dir.is_dir() {
         return Ok(false);
     }
     let disk = FileDisk::open_to_read(wal_dir).map_err(at(wal_dir))?;

@@ -8,7 +8,7 @@ use kuorum_config::Config;
 use kuorum_store::mvcc::MvccLimits;
 use parking_lot::Mutex;
 
-use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers};
+use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
 use crate::error::{CorruptionError, DataFault};
 use crate::member_state::DataSummary;
 use crate::open::{self, DataDir};
@@ -94,6 +94,10 @@ impl Inspection {
         self.config = location.config.clone();
         let (dir, is_forced) = (MemberDir::of(&self.config), self.config.cluster.force_new);
         dir.make()?;
+        if dir.wal_dir().exists() {
+            // A file in its place is a mistake in the flags, and no lost WAL.
+            make_dir(dir.wal_dir())?;
+        }
         open::check_is_not_overlaid(&dir)?;
         let lock = dir.lock(LOCK_TIMEOUT)?;
         let fence = fence::open(&self.config)?;

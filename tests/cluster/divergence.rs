@@ -120,5 +120,10 @@ async fn a_follower_that_was_rolled_back_under_the_same_leader_heals_with_auto_j
         member.restart().await;
         assert_ne!(cluster.id(number).await, id);
     }
+    // A learner refuses this read, and the hashes below.
+    kuorum_tests::eventually!(
+        crate::get(&mut cluster.client(number), "k", false).await.is_ok(),
+        "it is never promoted"
+    );
     cluster.aligned().await;
 }

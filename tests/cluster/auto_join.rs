@@ -177,6 +177,30 @@ async fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
     settles(&cluster, 3).await;
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_is_removed_before_its_first_entry_joins_again() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+    write(&cluster).await;
+    wipe(&mut cluster.members[0]);
+    crate::corruption::rebuild(&cluster.members[0]);
+    let mut client = cluster.client(1);
+    let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
+    let id = listed.members.iter().find(|member| member.name.is_empty()).unwrap().id;
+    // Nobody tells it at its start.
+    cluster.kill();
+    cluster.members[0].start();
+    cluster.members[0].wait_for_log("recovered the WAL");
+    cluster.members[0].signal("STOP");
+    cluster.members[1..].iter_mut().for_each(Member::start);
+    let mut client = cluster.members[1].ready().await;
+    kuorum_tests::eventually!(client.cluster.member_remove(pb::MemberRemoveRequest { id }).await.is_ok(), "it stays");
+    cluster.members[0].signal("CONT");
+    cluster.members[0].exited_within(DONE_WITHIN).expect("it learns of its removal");
+    cluster.members[0].restart().await;
+    settles(&cluster, 3).await;
+}
+
 #[test]
 #[ignore = "slow"]
 fn systemd_is_told_to_wait_while_there_is_no_quorum() {

@@ -151,7 +151,8 @@ impl StandingWatch {
                 if has_leader {
                     removal_reports.store(0, Ordering::Relaxed);
                 }
-                if !members.list().iter().any(|member| is_absent(member.id)) {
+                // A member that has just joined lists nobody yet, and may be removed all the same.
+                if has_leader && !members.list().iter().any(|member| is_absent(member.id)) {
                     self.publish(&Standing::Member, &mut log);
                 } else if !has_leader || polled.elapsed() >= ABSENT_POLL_INTERVAL {
                     // Credentials that can't be read are reported where they are reloaded.

@@ -71,6 +71,8 @@ struct Shared {
     /// The history that was saved last. A lock, since the apply thread and the thread of this module update it.
     history: Mutex<History>,
     is_disputed: AtomicBool,
+    /// Whether it is connected to a leader. A learner never campaigns, so Raft alone would name its last leader for ever.
+    has_leader: AtomicBool,
     removal_reports: AtomicU32,
 }
 
@@ -84,6 +86,7 @@ impl StandingWatch {
             state,
             history: Mutex::new(data.history()),
             is_disputed: AtomicBool::new(false),
+            has_leader: AtomicBool::new(false),
             removal_reports: AtomicU32::new(0),
         }));
         watch.save(&watch.0.history.lock());
@@ -111,8 +114,8 @@ impl StandingWatch {
 
     /// Handles the refusal of a connection by a known member.
     pub fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str) {
-        let Shared { own, members, consensus, is_disputed, removal_reports, .. } = &*self.0;
-        let has_leader = consensus.status().leader.is_some();
+        let Shared { own, members, is_disputed, removal_reports, .. } = &*self.0;
+        let has_leader = self.0.has_leader.load(Ordering::Relaxed);
         match reason {
             RefusalReason::Removed if !has_leader => {
                 removal_reports.fetch_add(1, Ordering::Relaxed);
@@ -146,8 +149,9 @@ impl StandingWatch {
             while !members.was_removed(own.member) {
                 std::thread::sleep(TICK);
                 let data = OwnData { member: own.member, history: self.history() };
-                let has_leader = consensus.status().leader.is_some();
                 let is_absent = |id: MemberId| id != own.member && peers.connected_for(id).is_none();
+                let has_leader = consensus.status().leader.is_some_and(|leader| !is_absent(leader));
+                self.0.has_leader.store(has_leader, Ordering::Relaxed);
                 if has_leader {
                     removal_reports.store(0, Ordering::Relaxed);
                 }

@@ -228,7 +228,7 @@ blackbox: compile oracle ## only the tests of the binary
 	$(RUN_TESTS) $(SUITES:%=--suite %)
 
 # The seeds 0..500, the first hundred of recovery, and fresh ones: plain, and with the shipped limits. Recovery has no fresh
-# ones, since a few in ten thousand still fail, and would stop unrelated changes. `make sim` runs them.
+# ones, since about one in a thousand still fails, and would stop unrelated changes. `make sim` runs them.
 sim-test: ## simulate 800 clusters
 	$(BUILD_FAST)
 	@$(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); \

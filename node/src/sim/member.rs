@@ -287,8 +287,10 @@ impl SimMember {
             ));
         }
         let last = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
+        let last_term = recovered.entries.last().map_or(recovered.snapshot.term, |entry| entry.term);
         match self.promised.holds {
-            Some((promised, index)) if term < promised || last < index => Err(format!(
+            // A later leader may replace uncommitted entries by fewer of its own.
+            Some((promised, index)) if term < promised || (last < index && last_term <= promised) => Err(format!(
                 "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in term {term}"
             )),
             _ => Ok(()),

@@ -108,18 +108,22 @@ impl RaftDriver {
     /// Whether an append agrees with the entries that are committed here.
     fn are_entries_valid(&mut self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
-        let mut committed = message.entries.iter().take_while(|entry| entry.index <= log.committed);
-        let differs = committed
-            .find(|entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term))
-            .filter(|_| log.match_term(message.index, message.log_term));
-        let Some(entry) = differs else {
+        let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
+        let differs = |&(index, term): &(u64, u64)| match term_at(index) {
+            Some(own) => own != term,
+            // The entry is compacted here. Its term was no higher than that of a later one.
+            None => term_at(log.committed).is_some_and(|later| later < term),
+        };
+        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+        let sent = std::iter::once((message.index, message.log_term)).chain(entries);
+        let Some((index, _)) = sent.take_while(|(index, _)| *index <= log.committed).find(differs) else {
             self.contradictions.entries = None;
             return true;
         };
         self.contradicted(message, |contradictions| &mut contradictions.entries, || {
             format!(
-                "entry {} that the leader {:x} sent differs from the one committed here: the logs do not belong together",
-                entry.index, message.from
+                "entry {index} that the leader {:x} sent differs from the one committed here: the logs do not belong together",
+                message.from
             )
         });
         self.effects.needs_rebuild = self.effects.fatal.is_some();

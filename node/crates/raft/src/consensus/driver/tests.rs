@@ -798,6 +798,19 @@ fn a_member_that_lost_its_log_exits_if_the_contradiction_persists() {
 }
 
 #[test]
+fn a_member_exits_if_appends_keep_following_another_entry_than_the_committed_one() {
+    let mut harness = following();
+    for _ in 0..=50 {
+        assert_eq!(harness.fatal, None);
+        harness.step(MessageType::MsgAppend, 2, |message| (message.index, message.log_term) = (1, 6));
+        if harness.fatal.is_none() {
+            harness.tick(1);
+        }
+    }
+    assert!(harness.fatal.unwrap().contains("entry 1 that the leader 2 sent differs"));
+}
+
+#[test]
 fn forged_messages_stop_no_member_while_the_leader_is_active() {
     let mut harness = following();
     for _ in 0..200 {

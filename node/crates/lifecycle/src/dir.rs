@@ -83,6 +83,8 @@ pub enum Marker {
     SecondCluster,
     /// Holds the cluster id in hex, and then the others' peer URLs, one per line.
     Peers,
+    /// `--force-new-cluster` has begun to change the store and the WAL.
+    Forcing,
     /// Holds the ids of the members that `--force-new-cluster` has dropped.
     ForcedOut,
     /// Holds the identity of the data's history.
@@ -107,7 +109,7 @@ pub enum Marker {
 }
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a start.
-const MARKER_NAMES: [(Marker, &str); 20] = [
+const MARKER_NAMES: [(Marker, &str); 21] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -117,6 +119,7 @@ const MARKER_NAMES: [(Marker, &str); 20] = [
     (Marker::GivenUp, "given-up"),
     (Marker::SecondCluster, "second-cluster"),
     (Marker::Peers, "peers"),
+    (Marker::Forcing, "forcing"),
     (Marker::ForcedOut, "forced-out"),
     (Marker::History, "history"),
     (Marker::Current, "current"),

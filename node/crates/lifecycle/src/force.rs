@@ -1,7 +1,7 @@
 //! `--force-new-cluster`: makes a member the only one of its cluster.
 //!
 //! Its whole Raft log counts as committed from now on: any entry may have been committed, and no other member is left to ask.
-//! Each step can be repeated, so a start with the same flags resumes after a crash.
+//! Each step can be repeated, so a start with the same flags resumes after a crash. Any other start is refused then.
 
 use std::thread;
 
@@ -31,6 +31,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     )?;
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
+    data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
     data.store.persist()?;
@@ -47,6 +48,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     // The other members may never return, so later starts must not depend on them.
     data.dir.remove(Marker::Damaged)?;
     data.dir.remove(Marker::Rebuilding)?;
+    data.dir.remove(Marker::Forcing)?;
     Ok(data)
 }
 
@@ -108,6 +110,9 @@ pub fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: Las
 /// Begins the Raft log after the store's applied index. The earlier entries add members that no entry removes, so a member that
 /// joins must get a Raft snapshot in their place.
 pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: SnapshotMark) -> Result<()> {
+    // A start ignores a mark above the commit index.
+    recovered.hard_state.commit = recovered.hard_state.commit.max(mark.index);
+    log.append(&[], Some(&recovered.hard_state), true)?;
     log.mark_snapshot(&mark)?;
     let count = recovered.entries.partition_point(|entry| entry.index <= mark.index);
     recovered.entries.drain(..count);

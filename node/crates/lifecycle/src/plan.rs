@@ -89,6 +89,7 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
     match directory {
         Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
         Directory::Intact(_) => flags.auto_join || flags.force_new,
+        Directory::ForceCutShort(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
         Directory::Replaced(_) | Directory::RestoreCutShort | Directory::SecondCluster { .. } => false,
     }
@@ -107,6 +108,8 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     match situation.directory {
         Directory::Intact(own) => with_data(situation, own),
+        Directory::ForceCutShort(own) if with_data(situation, own) == Plan::Force => Plan::Force,
+        Directory::ForceCutShort(_) => Plan::Refuse(Blocker::ForceCutShort),
         Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
         Directory::Empty { .. } => as_the_flags_say(situation),
         Directory::Replaced(identity) => Plan::FinishRebuild(*identity),

@@ -318,7 +318,10 @@ impl Start<'_> {
 fn waiting_phase(directory: &Directory) -> Phase {
     match directory {
         Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
-        Directory::Intact(_) | Directory::Removed(_) | Directory::SecondCluster { .. } => Phase::Excluded,
+        Directory::Intact(_)
+        | Directory::ForceCutShort(_)
+        | Directory::Removed(_)
+        | Directory::SecondCluster { .. } => Phase::Excluded,
         Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,
     }
 }

@@ -191,7 +191,7 @@ impl MemberDir {
 
     fn remove_stores(&self) -> Result<(), FileError> {
         let is_related = |name: &str| {
-            let markers = [Marker::FromEtcd, Marker::History, Marker::Diverged].map(Marker::name);
+            let markers = [Marker::FromEtcd, Marker::History, Marker::Diverged, Marker::Forcing].map(Marker::name);
             current::is_known(name)
                 || [STORE_TEMPORARY, BACKUP].contains(&name)
                 || markers.contains(&name)

@@ -57,6 +57,7 @@ pub enum Blocker {
         finding: String,
     },
     RestoreCutShort,
+    ForceCutShort,
     AlreadyBootstrapped(MemberId),
     NotListed(MemberIdentity),
     OtherData {
@@ -126,6 +127,7 @@ impl Blocker {
                 format!("{dir}: the member has been permanently removed from the cluster, where it was member {member}")
             }
             Self::SecondCluster { finding } => format!("{dir}: {finding}"),
+            Self::ForceCutShort => format!("{dir}: a start with --force-new-cluster was cut short"),
             Self::RestoreCutShort => format!("{dir}: a restore into this directory was cut short"),
             Self::AlreadyBootstrapped(member) => {
                 format!("member {member} has already been bootstrapped, and its data directory {dir} is gone or empty")
@@ -179,6 +181,10 @@ impl Blocker {
                 "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, which sets \
                  this data aside, and start it again. If the others have no quorum, start one of them with --force-new-cluster \
                  first. If a new cluster is intended, stop the others, and start this member once with --force-new-cluster"
+            ),
+            Self::ForceCutShort => format!(
+                "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise start with \
+                 --force-new-cluster again"
             ),
             Self::RestoreCutShort => "restore again".into(),
             Self::AlreadyBootstrapped(member) => format!(

@@ -28,6 +28,8 @@ pub enum Directory {
         has_agreed: bool,
     },
     Intact(OwnData),
+    /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
+    ForceCutShort(OwnData),
     /// Its data is intact, and says that this member was removed.
     Removed(OwnData),
     Corrupt {

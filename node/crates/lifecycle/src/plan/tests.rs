@@ -161,6 +161,15 @@ fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
 }
 
 #[test]
+fn an_interrupted_force_is_finished_or_refused() {
+    let (directory, forced) = (Directory::ForceCutShort(own()), Flags { force_new: true, ..AUTO });
+    assert_eq!(check(&directory, &forced, &[silent()]), Plan::Force);
+    for flags in [PLAIN, AUTO, forced] {
+        assert_eq!(check(&directory, &flags, &[member(history(1))]), Plan::Refuse(Blocker::ForceCutShort));
+    }
+}
+
+#[test]
 fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_that_was_not_asked_for() {
     let directories = [
         EMPTY,

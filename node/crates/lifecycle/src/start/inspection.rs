@@ -140,7 +140,7 @@ impl Inspection {
             hashes::check_at_start(&self.config, &data, flags::request_timeout(&self.config))?;
         }
         self.opened = Some(Opened { location, data });
-        Ok(Directory::Intact(own))
+        Ok(if dir.has(Marker::Forcing) { Directory::ForceCutShort(own) } else { Directory::Intact(own) })
     }
 }
 

@@ -140,7 +140,10 @@ impl World {
         }
         let open = || OwnData { member: data.identity.member_id, history: data.summary(limits).history };
         let own = start.opened.get_or_insert_with(open).clone();
-        if own.history.removed.contains(&own.member) { Directory::Removed(own) } else { Directory::Intact(own) }
+        if own.history.removed.contains(&own.member) {
+            return Directory::Removed(own);
+        }
+        if data.is_forcing { Directory::ForceCutShort(own) } else { Directory::Intact(own) }
     }
 
     fn flags(&self, number: usize) -> Flags {
@@ -323,6 +326,7 @@ impl World {
             return Ok(Forced::NoMember);
         }
         let others = members.list().into_iter().map(|member| member.id).filter(|other| *other != id);
+        self.serving_data(number).is_forcing = true;
         self.serving_data(number).history.forced_out.extend(others);
         force::keep_only(id, &members, &mut writer, applied)?;
         if self.may_crash(number) {
@@ -340,9 +344,7 @@ impl World {
         if self.may_crash(number) {
             return Ok(Forced::Crashed);
         }
-        // The server goes on with the open WAL. Here it is read again, and a mark counts only below the commit index.
-        recovered.hard_state.commit = recovered.hard_state.commit.max(applied.index);
-        log.append(&[], Some(&recovered.hard_state), true)?;
+        self.serving_data(number).is_forcing = false;
         Ok(Forced::Done)
     }
 }

@@ -36,6 +36,8 @@ pub(super) struct Data {
     pub(super) history: History,
     /// No start opens it. Salvage still reads all of it.
     pub(super) is_corrupt: bool,
+    /// The marker `member/forcing`.
+    pub(super) is_forcing: bool,
     /// Only the checks know this.
     pub(super) is_rolled_back: bool,
 }
@@ -80,7 +82,7 @@ impl Volume {
 impl Data {
     pub(super) fn new(identity: MemberIdentity, id: u64, files: MemberFiles) -> Self {
         let history = History::new(identity.cluster_id);
-        Self { identity, id, files, history, is_corrupt: false, is_rolled_back: false }
+        Self { identity, id, files, history, is_corrupt: false, is_forcing: false, is_rolled_back: false }
     }
 
     /// Reads what a start would find.

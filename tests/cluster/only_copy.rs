@@ -150,6 +150,10 @@ async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns(
     assert!(cluster.members[0].log().contains("the cluster has a quorum"), "{}", cluster.members[0].log_tail());
 
     cluster.kill();
+    // As on kubeadm's first node.
+    let alone = format!("--initial-cluster={}={}", cluster.members[0].name, cluster.members[0].peer_url());
+    cluster.members[0].flags.retain(|flag| !flag.starts_with("--initial-cluster="));
+    cluster.members[0].flags.push(alone);
     cluster.members[0].start_ready().await.put("k", "v").await.unwrap();
     cluster.members[1..].iter_mut().for_each(Member::start);
     for member in &mut cluster.members[1..] {
@@ -157,12 +161,15 @@ async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns(
         assert_eq!(get(&mut member.ready().await, "precious", false).await.unwrap(), "real");
     }
     eventually!(status(&cluster.members[1]).contains("--force-new-cluster"), "the split brain is not reported");
+    eventually!(status(&cluster.members[0]).contains("both sides take writes"), "the forced side passes for healthy");
+    assert!(status(&cluster.members[0]).contains("critical"));
 
     // The printed remedy, for the forced side.
     cluster.members[1..].iter_mut().for_each(Member::kill);
     rebuild(&cluster.members[1]);
     cluster.members[1].start();
     settles(&cluster, 2).await;
+    eventually!(!status(&cluster.members[0]).contains("both sides take writes"), "the report stays");
     assert_eq!(salvaged(&copy_of(&cluster.members[1]), "precious").await, "real");
 }
 

@@ -70,6 +70,11 @@ impl History {
         self.forced_out.iter().any(|id| !other.removed.contains(id))
     }
 
+    /// Whether the other knows nothing of a `--force-new-cluster` here. A member that has just joined knows only the dropped ids.
+    pub fn has_left_behind(&self, other: &Self) -> bool {
+        self.forced_out.iter().any(|id| !other.removed.contains(id) && !other.forced_out.contains(id))
+    }
+
     pub fn relation(&self, other: &Self) -> Relation {
         if self.cluster != other.cluster {
             return Relation::Other;

@@ -100,6 +100,8 @@ pub struct Obstacle {
     /// It may quote keys only in the phase [`Phase::Corrupt`].
     pub reason: String,
     pub remedy: String,
+    /// Whether a second quorum serves that this member's list does not show.
+    pub is_split_brain: bool,
 }
 
 /// Former data of this member, which a rebuild has kept.
@@ -167,7 +169,7 @@ mod tests {
         let coverage = Coverage::Unproved(finding());
         let state = MemberState {
             phase: Phase::Corrupt,
-            obstacle: Some(Obstacle { reason: finding(), remedy: "salvage it".into() }),
+            obstacle: Some(Obstacle { reason: finding(), remedy: "salvage it".into(), is_split_brain: false }),
             set_aside: vec![SetAsideCopy { path: "/copy".into(), reason: finding(), revision: Some(7), coverage }],
             ..MemberState::default()
         };

@@ -137,6 +137,13 @@ pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
         return Standing::Disputed(Blocker::ForcedOut { url: (*url).to_owned() });
     }
     let has_removed = |cluster: &ClusterView| cluster.history.removed.contains(&own.member);
+    let (dropped, related): (Vec<_>, Vec<_>) =
+        related.into_iter().partition(|(_, cluster)| own.history.has_left_behind(&cluster.history));
+    // A copy of the directory at other peer URLs disturbs nobody.
+    let is_rival = |cluster: &ClusterView| cluster.has_quorum && (cluster.lists_own_url || has_removed(cluster));
+    if let Some((url, _)) = dropped.into_iter().find(|(_, cluster)| is_rival(cluster)) {
+        return Standing::Disputed(Blocker::DroppedQuorum { url: url.to_owned() });
+    }
     let is_counted_on = related.iter().any(|(_, cluster)| cluster.has_quorum && !has_removed(cluster));
     if related.iter().any(|(_, cluster)| has_removed(cluster)) && !is_counted_on {
         return Standing::Removed;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{fatal, warn};
-use kuorum_config::{Config, Options};
+use kuorum_config::{Config, Options, Url};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_raft::transport::Peers;
 use kuorum_raft::transport::handshake::RefusalReason;
@@ -20,6 +20,7 @@ use crate::dir::{MemberDir, known_peers};
 use crate::history::{DirectoryId, History};
 use crate::member_state::SharedMemberState;
 use crate::open::DataDir;
+use crate::peers::members::CALLER_URLS_MAX;
 use crate::peers::{QUICK_TIMEOUT, poll};
 use crate::plan::{self, OwnData, Standing};
 use crate::wait_log::WaitLog;
@@ -156,11 +157,18 @@ impl StandingWatch {
                     removal_reports.store(0, Ordering::Relaxed);
                 }
                 // A member that has just joined lists nobody yet, and may be removed all the same.
-                if has_leader && !members.list().iter().any(|member| is_absent(member.id)) {
+                let is_whole = has_leader && !members.list().iter().any(|member| is_absent(member.id));
+                if is_whole && data.history.forced_out.is_empty() {
                     self.publish(&Standing::Member, &mut log);
                 } else if !has_leader || polled.elapsed() >= ABSENT_POLL_INTERVAL {
+                    let mut urls = urls_to_poll(&config, &peers);
+                    if is_whole {
+                        let listed = Vec::from_iter(members.list().into_iter().flat_map(|member| member.peer_urls));
+                        urls.retain(|url| !listed.iter().any(|text| text == url.text()));
+                    }
                     // Credentials that can't be read are reported where they are reloaded.
-                    let standing = plan::standing(&data, &poll::poll(&config, QUICK_TIMEOUT).unwrap_or_default());
+                    let standing =
+                        plan::standing(&data, &poll::poll_at(&config, &urls, QUICK_TIMEOUT).unwrap_or_default());
                     polled = Stopwatch::start();
                     self.publish(&standing, &mut log);
                     if standing == Standing::Removed && auto_join && !has_leader && !members.was_removed(own.member) {
@@ -186,6 +194,15 @@ impl StandingWatch {
         self.0.is_disputed.store(obstacle.is_some(), Ordering::Relaxed);
         self.0.state.update(|state| state.obstacle = obstacle);
     }
+}
+
+/// The flags may not name the members that `--force-new-cluster` has dropped. But those keep calling.
+fn urls_to_poll(config: &Config, peers: &Peers) -> Vec<Url> {
+    let mut urls = known_peers::urls(config);
+    urls.extend(peers.dropped_caller().iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
+    urls.sort();
+    urls.dedup();
+    urls
 }
 
 #[cfg(test)]

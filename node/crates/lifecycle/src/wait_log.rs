@@ -21,7 +21,7 @@ impl WaitLog {
         }
     }
 
-    pub fn say_with_remedy(&mut self, message: &str, Obstacle { reason, remedy }: &Obstacle) {
+    pub fn say_with_remedy(&mut self, message: &str, Obstacle { reason, remedy, .. }: &Obstacle) {
         if self.is_due(reason) {
             warn!(message, reason = reason.as_str(), remedy = remedy.as_str());
         }

@@ -30,7 +30,7 @@ use kuorum_base::metrics;
 use kuorum_config::DEFAULT_PEER_URL;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{Fence, Level, Member, MemberId, MemberIdentity, Members};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use dial::{DialError, DialParams};
 pub use frame::FrameKind;
@@ -117,6 +117,8 @@ struct PeersInner {
     members: Members,
     // A lock, because the raft thread sends while links are added and removed. Only membership changes and guests write-lock it.
     links: RwLock<BTreeMap<MemberId, PeerLinks>>,
+    // A lock, because each inbound connection has a thread.
+    dropped_caller: Mutex<Vec<String>>,
 }
 
 /// The outbound links to one peer.
@@ -133,7 +135,15 @@ impl Peers {
     pub fn new(identity: MemberIdentity, local: LocalMember, members: Members, handler: Arc<dyn PeerHandler>) -> Self {
         let inner = Arc::new_cyclic(|weak: &Weak<PeersInner>| {
             let inbound = Arc::new(InboundConnections::new(Weak::clone(weak), Arc::clone(&handler)));
-            PeersInner { identity, local, handler, inbound, members, links: RwLock::default() }
+            PeersInner {
+                identity,
+                local,
+                handler,
+                inbound,
+                members,
+                links: RwLock::default(),
+                dropped_caller: Mutex::default(),
+            }
         });
         Self(inner)
     }
@@ -227,7 +237,10 @@ impl Peers {
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
         self.report_if_alone(hello);
         check(self.0.identity, &self.0.members, hello).map_err(|refusal| match refusal {
-            (RefusalReason::Removed, _) if self.0.local.forced_out.contains(&hello.from) => forced_out(hello),
+            (RefusalReason::Removed, _) if self.0.local.forced_out.contains(&hello.from) => {
+                self.0.dropped_caller.lock().clone_from(&hello.peer_urls);
+                forced_out(hello)
+            }
             refusal => refusal,
         })?;
         let links = self.0.links.read();
@@ -377,6 +390,11 @@ impl Peers {
     /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `permit` when it ends.
     pub fn accept(&self, connection: PeerSocket, permit: impl Send + 'static) {
         self.0.inbound.accept(connection, permit);
+    }
+
+    /// The peer URLs of the last caller that `--force-new-cluster` has dropped.
+    pub fn dropped_caller(&self) -> Vec<String> {
+        self.0.dropped_caller.lock().clone()
     }
 
     /// Ends every connection.

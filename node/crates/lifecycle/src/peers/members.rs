@@ -17,7 +17,7 @@ use super::{CLUSTER_ID, QUICK_TIMEOUT};
 use crate::flags::{are_same, is_same_address};
 
 /// How many of the URLs that a caller claims are queried.
-const CALLER_URLS_MAX: usize = 4;
+pub(crate) const CALLER_URLS_MAX: usize = 4;
 
 /// The response of a member's `/members` endpoint.
 pub(crate) struct RemoteCluster {

@@ -45,7 +45,11 @@ impl WaitingFounder {
 
 /// Asks the known peers, and then the further members that they list: the leader may be one of those.
 pub(crate) fn poll(config: &Config, timeout: Duration) -> Result<Vec<Peer>> {
-    let known = known_peers::urls(config);
+    poll_at(config, &known_peers::urls(config), timeout)
+}
+
+/// Like [`poll`], beginning with these URLs.
+pub(crate) fn poll_at(config: &Config, known: &[Url], timeout: Duration) -> Result<Vec<Peer>> {
     http::run(config, async |credentials| {
         let asker = Asker { config, credentials, timeout };
         let mut peers = join_all(known.iter().map(|url| asker.ask(url))).await;

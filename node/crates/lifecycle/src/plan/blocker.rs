@@ -38,6 +38,10 @@ pub enum Blocker {
     ForcedOut {
         url: String,
     },
+    /// The members that `--force-new-cluster` has dropped here serve too.
+    DroppedQuorum {
+        url: String,
+    },
     NoRoom {
         finding: String,
         shortage: Shortage,
@@ -77,13 +81,16 @@ impl Blocker {
         match self {
             Self::Founders { .. } => "auto-join: waiting for a running member, or for all founders",
             Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
-            Self::OtherHistory { .. } | Self::ForcedOut { .. } => "this member's data differs from that of its peers",
+            Self::OtherHistory { .. } | Self::ForcedOut { .. } | Self::DroppedQuorum { .. } => {
+                "this member's data differs from that of its peers"
+            }
             _ => "the member waits",
         }
     }
 
     pub fn obstacle(&self, data_dir: &Path) -> Obstacle {
-        Obstacle { reason: self.reason(data_dir), remedy: self.remedy(data_dir) }
+        let is_split_brain = matches!(self, Self::DroppedQuorum { .. });
+        Obstacle { reason: self.reason(data_dir), remedy: self.remedy(data_dir), is_split_brain }
     }
 
     /// The reason and the remedy in one line.
@@ -113,6 +120,9 @@ impl Blocker {
             Self::ForcedOut { url } => format!(
                 "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} may have \
                  writes which that cluster lacks"
+            ),
+            Self::DroppedQuorum { url } => format!(
+                "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both sides take writes"
             ),
             Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
                 "{finding}; a rebuild keeps that data, and needs {} MiB more in {dir}, where {} are free",
@@ -167,6 +177,9 @@ impl Blocker {
             Self::ForcedOut { .. } => format!(
                 "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its data aside"
             ),
+            Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in \
+                 the manual. If two clusters are intended, remove this member from the other, and its members from --initial-cluster here"
+                .into(),
             Self::NoRoom { .. } => {
                 format!("enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it again")
             }

@@ -161,6 +161,21 @@ fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
 }
 
 #[test]
+fn a_forced_member_reports_a_quorum_of_those_that_it_has_dropped() {
+    let dropped = vec![MemberId(2), MemberId(3)];
+    let joined = History { forced_out: dropped.clone(), ..history(1) };
+    let own = OwnData { member: OWN, history: History { removed: dropped, ..joined.clone() } };
+    let beside = |view| standing(&own, &peers(&[PeerAnswer::Member(view)]));
+    let removing = ClusterView { lists_own_url: false, ..serving(History { removed: vec![OWN], ..history(1) }) };
+    for view in [serving(history(1)), removing] {
+        assert!(matches!(beside(view.clone()), Standing::Disputed(Blocker::DroppedQuorum { .. })));
+        assert_eq!(beside(ClusterView { has_quorum: false, ..view }), Standing::Member);
+    }
+    assert_eq!(beside(serving(joined)), Standing::Member);
+    assert_eq!(beside(ClusterView { lists_own_url: false, ..serving(history(1)) }), Standing::Member);
+}
+
+#[test]
 fn an_interrupted_force_is_finished_or_refused() {
     let (directory, forced) = (Directory::ForceCutShort(own()), Flags { force_new: true, ..AUTO });
     assert_eq!(check(&directory, &forced, &[silent()]), Plan::Force);

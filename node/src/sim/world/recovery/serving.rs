@@ -153,7 +153,8 @@ impl World {
         let (own, directory) =
             (OwnData { member, history: data.history.clone() }, DirectoryId { member, random: data.id });
         let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
-        let standing = if is_any_absent { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
+        let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
+        let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
         match &standing {
             Standing::Disputed(blocker) => self.block(number, blocker.clone()),
             Standing::Member | Standing::Removed => self.machine(number).blocker = None,

@@ -364,6 +364,7 @@ fn label(blocker: &Blocker) -> &'static str {
         Blocker::TwoClusters { .. } => "blocker: two clusters",
         Blocker::OtherHistory { .. } => "blocker: other history",
         Blocker::ForcedOut { .. } => "blocker: forced out",
+        Blocker::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
         Blocker::NoRoom { .. } => "blocker: no room",
         Blocker::Unreadable { .. } => "blocker: unreadable",
         Blocker::Corrupt { .. } | Blocker::CorruptAlone { .. } => "blocker: corrupt",

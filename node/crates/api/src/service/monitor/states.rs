@@ -57,7 +57,10 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         Phase::NoLeader | Phase::Running => return None,
     };
     Some(match &state.obstacle {
-        Some(Obstacle { reason, remedy }) => problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy),
+        Some(Obstacle { reason, remedy, is_split_brain: true }) => problem(Critical, "split-brain", reason, remedy),
+        Some(Obstacle { reason, remedy, .. }) => {
+            problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)
+        }
         None => problem(Warning, "member-waiting", text, "keep its data directory; its log says what it waits for"),
     })
 }

@@ -9,6 +9,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 
 use crate::corruption::corrupt_members;
+use crate::only_copy::{copy_of, salvaged};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A split vote gives the two histories different terms, and Raft then tells them apart by itself.
@@ -87,6 +88,30 @@ async fn an_idle_member_with_other_values_or_without_the_last_ones_is_found_by_d
         is_named(&cluster, id).await;
     };
     tokio::join!(check(5), check(0));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_differs_only_in_leases_is_found() {
+    let (mut cluster, id) = rolled_back(&[], Entries { puts: 0, grants: 5 }, Entries { puts: 0, grants: 30 }).await;
+    cluster.members[0].start();
+    is_named(&cluster, id).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_store() {
+    let (flags, overwrite) = (["--snapshot-count=10", "--snapshot-catchup-entries=1"], Entries { puts: 3, grants: 10 });
+    let (mut cluster, _) = rolled_back(&flags, Entries { puts: 5, grants: 0 }, overwrite).await;
+    for _ in 0..5 {
+        write(&cluster, "kept", overwrite).await;
+    }
+    let revision = cluster.client(1).status().await.header.unwrap().revision;
+    cluster.client(1).kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    cluster.members[0].start();
+    cluster.members[0].wait_for_log("applied snapshot");
+    cluster.members[0].wait_for_log("the former data is kept");
+    assert_eq!(salvaged(&copy_of(&cluster.members[0]), "k4").await, "lost");
 }
 
 #[tokio::test]

@@ -24,12 +24,12 @@ fn status(member: &Member) -> String {
     run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
 }
 
-fn copy_of(member: &Member) -> PathBuf {
+pub(crate) fn copy_of(member: &Member) -> PathBuf {
     member.data_dir().join("member/set-aside-1")
 }
 
 /// The value of a key in the snapshot that salvage makes of a data directory.
-async fn salvaged(data_dir: &Path, key: &str) -> String {
+pub(crate) async fn salvaged(data_dir: &Path, key: &str) -> String {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("salvaged.db").display().to_string();
     let printed = run_with(&[], &["snapshot", "salvage", "--data-dir", data_dir.to_str().unwrap(), &file]);

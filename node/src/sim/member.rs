@@ -97,6 +97,7 @@ impl MemberFiles {
         let (store, mut writer, applied) =
             snapshots::open(&files.directory, plan.mvcc_limits).expect("a backup is intact");
         writer.sys_remove(alarm::RECORD_KEY);
+        writer.sys_remove(kuorum_state::fingerprint::RECORD_KEY);
         let listed = founders.iter().map(|id| listed(*id)).collect();
         let members = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         let mark = members.expect("a store in memory never fails").snapshot_mark(applied.index, applied.term);

@@ -39,13 +39,11 @@ pub(super) struct Replaced {
     pub(super) succession: Succession,
 }
 
-/// The relation of a Raft snapshot to the newest write of the store that it replaces.
+/// The relation of a Raft snapshot to the store that it replaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Succession {
     Confirmed,
     Contradicted,
-    /// A compaction has removed the evidence.
-    Compacted,
 }
 
 impl StoreSlot {
@@ -144,7 +142,6 @@ pub(super) fn install(
         let former = current.get();
         let succession = match disposal::is_contradicted(&former, &store) || disposal::has_other_keys(&former, &store) {
             true => Succession::Contradicted,
-            false if former.compacted().max(store.compacted()) >= former.revision() => Succession::Compacted,
             false => Succession::Confirmed,
         };
         former.persist().expect("a store in memory is always synced");

@@ -639,7 +639,7 @@ impl World {
 
     fn check_hash(&mut self, id: u64, index: Index) -> Result<(), Violation> {
         let Some(process) = &self.member(id).process else { return Ok(()) };
-        let hash = process.store().hash_all(&[cluster::IDENTITY_KEY]);
+        let hash = process.store().hash_all(&kuorum_state::LOCAL_RECORDS);
         let hash = hash.map_err(|error| format!("m{id} can't be hashed: {error}"))?;
         self.checker.hash(id, index, hash)
     }

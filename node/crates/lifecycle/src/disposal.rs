@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::history::{HistoryLimit, Wanted};
 use kuorum_store::mvcc::query::RangeQuery;
@@ -49,9 +50,13 @@ pub fn decide(Evidence { copy, cluster, coverage, is_alarm_raised }: Evidence<'_
     }
 }
 
-/// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members. The store's
-/// newest revision is compared. If that is compacted or unreadable, only [`has_other_keys`] can tell.
+/// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members. Their
+/// fingerprints tell. An older build keeps none, so the store's newest revision is compared too, and then [`has_other_keys`].
 pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
+    let [own, theirs] = [store, snapshot].map(|store| LogFingerprint::of_store(store).unwrap_or_default());
+    if own.contradicts(&theirs) {
+        return true;
+    }
     let newest = store.revision();
     let changes = |store: &Store| {
         let limit = HistoryLimit { revisions_max: 1, bytes_max: usize::MAX, records_max: usize::MAX };

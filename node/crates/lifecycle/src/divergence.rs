@@ -1,11 +1,12 @@
 //! Decides whether members hold different data, and which of them. It does no I/O.
 //!
-//! Members that have applied the same entries are in the same state. There are two ways to prove that they are not:
+//! Members that have applied the same entries are in the same state. There are three ways to prove that they are not:
 //!
 //! - Their hashes differ at a revision that both have (HashKV).
 //! - Their [`Position`]s contradict each other: one has applied at least as many entries, and has a lower revision.
+//! - Their [`LogFingerprint`]s contradict each other. That also shows other users, leases or plugins, which HashKV does not cover.
 //!
-//! A member that lags, restarts or installs a snapshot is only at an earlier point of the same history, and gives neither proof.
+//! A member that lags, restarts or installs a snapshot is only at an earlier point of the same history, and gives no such proof.
 //!
 //! If a quorum agrees, the others are named. They are not always wrong: after a rollback of two machines, the third alone has the
 //! acknowledged writes. So a verdict never justifies a deletion.
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::MemberId;
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
@@ -38,7 +40,7 @@ pub enum HashReply {
 }
 
 /// A member's state at some applied index in a range. A report does not read the index and the revision at the same instant.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Position {
     pub member: MemberId,
     pub applied_min: Index,
@@ -46,6 +48,7 @@ pub struct Position {
     pub revision: Revision,
     /// `None` from a build that does not tell it.
     pub compacted: Option<Revision>,
+    pub log: LogFingerprint,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,7 +72,8 @@ impl Position {
     /// Whether no history has both this position and, no later, the other.
     fn contradicts(&self, earlier: &Self) -> bool {
         let is_compacted_less = self.compacted.zip(earlier.compacted).is_some_and(|(own, other)| own < other);
-        self.applied_min >= earlier.applied_max && (self.revision < earlier.revision || is_compacted_less)
+        let is_behind = self.revision < earlier.revision || is_compacted_less;
+        (self.applied_min >= earlier.applied_max && is_behind) || self.log.contradicts(&earlier.log)
     }
 }
 

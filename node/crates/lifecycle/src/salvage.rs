@@ -16,6 +16,7 @@ use bytes::Bytes;
 use kuorum_base::files::{self, disk_reserve};
 use kuorum_state::auth::{self, AuthState};
 use kuorum_state::command::TXN_STACK_BYTES;
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::mvcc::{LastApplied, MvccOptions, Store};
@@ -55,6 +56,7 @@ pub struct Findings {
     pub is_stale: bool,
     pub restored: Restored,
     pub replay: WalReplay,
+    pub log: LogFingerprint,
     pub wal_damage: Vec<WalDamage>,
     /// The reason why later entries may be missing.
     pub wal_fault: Option<WalFault>,
@@ -155,6 +157,7 @@ fn rebuild(remains: &Remains, base: Base, applied: LastApplied, dir: &Path) -> R
         is_stale: damaged.is_stale(),
         restored,
         replay,
+        log: remains.fingerprint()?,
         wal_damage: wal.damage.clone(),
         wal_fault: remains.wal_fault.clone(),
         lost_settings,

@@ -287,6 +287,7 @@ impl ApplyLoop {
             entries += 1;
             bytes += entry.data.len() as u64;
             self.parts.applied = LastApplied { index, term: entry.term };
+            self.parts.applier.sample(&entry);
             tapped.begin_entry(&entry);
             self.parts.tap.finish_entry(&mut tapped, &result);
             self.record_metrics(&result, &mut stopwatch);

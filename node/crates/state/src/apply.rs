@@ -43,6 +43,7 @@ use crate::cluster::{
     VersionChange,
 };
 use crate::command::{Command, DecodeError};
+use crate::fingerprint::{self, LogFingerprint};
 use crate::lease::{LeaseId, Leases, TTL_SECONDS_MAX, keys_digest};
 use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::{self, epoch, timeline};
@@ -143,6 +144,8 @@ pub struct Applier {
     is_repeatable: bool,
     /// Whether a replay of the open batch would need a value from a value file.
     has_needed_large_value: bool,
+    /// `None` until [`Applier::sample`] has read it.
+    fingerprint: Option<LogFingerprint>,
 }
 
 impl Applier {
@@ -171,6 +174,7 @@ impl Applier {
             command: None,
             is_repeatable: false,
             has_needed_large_value: false,
+            fingerprint: None,
         }
     }
 
@@ -209,7 +213,7 @@ impl Applier {
         switch_readers: impl FnOnce(),
     ) -> Result<(), StorageError> {
         let level = Level::of_store(store)?;
-        self.writer = writer;
+        (self.writer, self.fingerprint) = (writer, None);
         recover(store, &self.leases, &self.alarms, &self.registry)?;
         self.writer.set_limits(self.registry.quota().limits());
         self.auth_state.replace(store, switch_readers)?;
@@ -312,6 +316,19 @@ impl Applier {
         assert!(is_valid, "entry {index} moved the policy epoch from {epoch} to {new_epoch}");
         self.applied = applied;
         Ok(result)
+    }
+
+    /// Adds an applied entry to the store's [`LogFingerprint`]. Only a member does so: a restored store begins another Raft log.
+    pub fn sample(&mut self, entry: &LogEntry) {
+        if self.fingerprint.is_none() {
+            // After a read error the next entry tries again.
+            self.fingerprint = LogFingerprint::of_store(self.writer.store()).ok();
+        }
+        if let Some(known) = &mut self.fingerprint
+            && known.add(entry)
+        {
+            self.writer.sys_put(fingerprint::RECORD_KEY, known.to_bytes());
+        }
     }
 
     /// Whether the last entry failed for data that can't be read, and changed nothing. It may be applied again, or be refused.

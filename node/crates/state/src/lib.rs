@@ -12,10 +12,14 @@ pub mod apply;
 pub mod auth;
 pub mod cluster;
 pub mod command;
+pub mod fingerprint;
 pub mod lease;
 pub mod policy;
 pub mod refusal;
 pub mod watch;
+
+/// The records of the `sys` keyspace in which members with the same state may differ.
+pub const LOCAL_RECORDS: [&[u8]; 2] = [cluster::IDENTITY_KEY, fingerprint::RECORD_KEY];
 
 /// A key in the `sys` keyspace, and its new value. `None` removes the record.
 type RecordChange = (Vec<u8>, Option<Vec<u8>>);

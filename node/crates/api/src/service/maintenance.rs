@@ -13,7 +13,7 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_state::apply::Reply;
 use kuorum_state::auth::AuthState;
-use kuorum_state::cluster::{self, MemberId};
+use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
@@ -91,7 +91,8 @@ pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _: HashRequest) -
     let store = node.store.get();
     let hash = move || -> Result<_> {
         let started = tokio::time::Instant::now();
-        let hash = store.hash_all(&[cluster::IDENTITY_KEY]).map_err(|error| Refusal::Internal(error.to_string()))?;
+        let hash =
+            store.hash_all(&kuorum_state::LOCAL_RECORDS).map_err(|error| Refusal::Internal(error.to_string()))?;
         metrics::get().mvcc.hash_seconds.record(started.elapsed().as_secs_f64());
         Ok((store.revision(), hash))
     };

@@ -30,6 +30,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_state::policy::plugins::revisions_of;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
@@ -174,7 +175,8 @@ pub fn status_of_states(told: &[MemberState]) -> ClusterStatusResponse {
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
     let MemberBuild { version, commit, level, level_max, has_reports, .. } = build.unwrap_or_default();
-    let mut report = report.and_then(|report| report.status);
+    let report = report.and_then(|report| report.status);
+    let mut report = report.map(|report| MemberReport { log_fingerprint: bytes::Bytes::new(), ..report });
     MemberStatus {
         id: member.id.0,
         name: label(&member),
@@ -399,6 +401,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         // A record that can't be read is reported as corruption.
         applied_revision: (store.applied_revision().ok())
             .map(|(index, revision)| AppliedRevision { index: index.get(), revision: revision.0 }),
+        log_fingerprint: LogFingerprint::of_store(&store).unwrap_or_default().to_bytes().into(),
         rebuild_flags: node.monitor.rebuild_flags.clone(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })

@@ -9,6 +9,7 @@ use std::io::{self, BufRead, Read, Write};
 use bytes::{Buf as _, Bytes};
 use kuorum_base::clock::throttle;
 use kuorum_state::auth::{self, AuthState};
+use kuorum_state::fingerprint::{self, LogFingerprint};
 use kuorum_state::policy::epoch;
 use kuorum_state::policy::plugins::SavedPolicy;
 use kuorum_store::mvcc::StoreExport;
@@ -61,6 +62,7 @@ pub fn summary(export: &StoreExport) -> Result<Summary, StorageError> {
         has_all_versions: true,
         uncommitted_entries: 0,
         has_corrupt_end: false,
+        log: LogFingerprint::new(export.sys_get(fingerprint::RECORD_KEY)?, export.applied),
         users: Settings { generation: users.revision(), digests },
         plugins: Settings { generation: epoch.unwrap_or(0), digests: revisions.collect() },
     })
@@ -72,6 +74,7 @@ impl Summary {
         self.exact_through = findings.replay.exact_through.map_or(self.revision, |revision| revision.0);
         self.has_all_versions = findings.has_all_versions();
         self.uncommitted_entries = findings.replay.uncommitted;
+        self.log = findings.log.clone();
         // An end that is cut off or missing has left nothing to keep.
         self.has_corrupt_end =
             matches!(&findings.wal_fault, Some(WalFault::LostEnd(damage)) if damage.what.contains("corrupt"));

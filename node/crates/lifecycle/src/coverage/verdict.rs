@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::iter::Peekable;
 
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::ChangeId;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +42,8 @@ pub struct Summary {
     pub uncommitted_entries: usize,
     /// Whether a copy's WAL ends in corrupt records. Their bytes remain, and no later write shows their history.
     pub has_corrupt_end: bool,
+    /// It covers only the entries that are known to be committed.
+    pub log: LogFingerprint,
     pub users: Settings,
     pub plugins: Settings,
 }
@@ -111,6 +114,8 @@ pub fn verdict<E>(
         Coverage::Lacking(lacking_text(lacking, copy))
     } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
         Coverage::Lacking(format!("the cluster lacks changes of {what}"))
+    } else if copy.log.contradicts(&live.log) {
+        Coverage::Unproved("it has committed Raft entries in whose place the cluster has others".to_owned())
     } else if copy.has_corrupt_end {
         Coverage::Unproved("its last WAL records are corrupt, and can't be compared".to_owned())
     } else if has_writes && live_versions.foreign > 0 {
@@ -217,6 +222,7 @@ mod tests {
             has_all_versions: true,
             uncommitted_entries: 0,
             has_corrupt_end: false,
+            log: LogFingerprint::default(),
             users,
             plugins,
         };

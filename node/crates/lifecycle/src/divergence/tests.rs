@@ -13,7 +13,14 @@ fn by_hashes(replies: &[HashReply]) -> Verdict {
 
 fn at(member: u64, applied: u64, revision: i64) -> Position {
     let (member, applied) = (MemberId(member), Index::new(applied));
-    Position { member, applied_min: applied, applied_max: applied, revision: Revision(revision), compacted: None }
+    Position {
+        member,
+        applied_min: applied,
+        applied_max: applied,
+        revision: Revision(revision),
+        compacted: None,
+        log: LogFingerprint::default(),
+    }
 }
 
 fn minority(ids: &[u64]) -> Verdict {

@@ -13,6 +13,7 @@ use kuorum_base::{error, fatal, info, warn};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
 use kuorum_state::cluster::{Member, MemberId};
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 use tokio::task::spawn_blocking;
@@ -301,6 +302,7 @@ async fn round(session: Session, scope: Scope) -> Option<Round> {
             revision: Revision(report.revision),
             // Builds tell both or neither.
             compacted: report.history_bytes.map(|_| Revision(report.compacted_revision)),
+            log: LogFingerprint::from_bytes(&report.log_fingerprint),
         })
     };
     let positions = answers.iter().filter_map(position).collect();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use kuorum_raft::snapshot_transfer::checkpoint_name;
 use kuorum_state::cluster::{self, MemberIdentity};
+use kuorum_state::fingerprint::{self, LogFingerprint};
 use kuorum_store::mvcc::salvage::{Base, DamagedStore};
 use kuorum_wal::{Disk, FileDisk, Index, MemDisk, WalDamage, WalRemains};
 
@@ -105,6 +106,17 @@ impl SalvageSource {
 }
 
 impl Remains {
+    /// The fingerprint of the entries that the member knew to be committed.
+    pub(super) fn fingerprint(&self) -> Result<LogFingerprint, SalvageError> {
+        let applied = self.store.applied(Base::Recorded).unwrap_or_default();
+        let mut log = LogFingerprint::new(self.store.sys_get(fingerprint::RECORD_KEY)?, applied);
+        self.wal.visit::<SalvageError>(applied.index.next()..=self.wal.commit, &mut |entry| {
+            log.add(&entry);
+            Ok(())
+        })?;
+        Ok(log)
+    }
+
     /// Whether the WAL has all entries from the one after `applied` to its end, and all that the store has applied.
     pub(super) fn has_all_entries_after(&self, applied: Index) -> bool {
         let needed = self.store.applied(Base::Recorded).map_or(applied, |recorded| recorded.index);

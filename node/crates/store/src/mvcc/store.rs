@@ -32,7 +32,7 @@ use crate::mvcc::startup::IndexCheckpoint;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
-use crate::mvcc::{MvccLimits, MvccOptions, ReadError};
+use crate::mvcc::{LastApplied, MvccLimits, MvccOptions, ReadError};
 use crate::storage::values::{self, VersionName};
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
@@ -420,6 +420,10 @@ impl Store {
 
     pub fn persist(&self) -> Result<(), StorageError> {
         self.0.storage.persist()
+    }
+
+    pub fn applied(&self) -> Result<LastApplied, StorageError> {
+        Ok(StoreState::or_empty(self.sys_get(STATE_RECORD)?).applied)
     }
 
     /// The last applied entry and the revision after it, from one batch.

@@ -8,6 +8,7 @@ use kuorum_lifecycle::divergence::{self, HashReply, Position, UNKNOWN_MEMBER, Ve
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::cluster::{Member, MemberId};
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::{Lineage, World};
@@ -70,6 +71,7 @@ impl World {
                 applied_max: applied.max(leader.applied()),
                 revision: store.revision(),
                 compacted: Some(store.compacted()),
+                log: LogFingerprint::of_store(&store).unwrap_or_default(),
             })
         };
         let voters = || members.iter().filter(|member| !member.is_learner);

@@ -4,7 +4,7 @@
 //! members that differ in silence stay so, and fail the run.
 
 use kuorum_lifecycle::replacement::quorum;
-use kuorum_state::cluster::{self, Member};
+use kuorum_state::cluster::Member;
 
 use super::{Lineage, Mode, Stage, World, founder};
 use crate::sim::checker::Violation;
@@ -89,7 +89,7 @@ impl World {
             let (process, store) = (self.serving_process(number), self.serving_process(number).store());
             // After a fork, members with the same keys may differ in leases, or in records that no check compares.
             let hash = match self.recovery.lineage {
-                Lineage::Single => store.hash_all(&[cluster::IDENTITY_KEY]).ok(),
+                Lineage::Single => store.hash_all(&kuorum_state::LOCAL_RECORDS).ok(),
                 Lineage::RolledBack | Lineage::Forked => store.hash(0).ok().map(|hash| hash.hash),
             };
             (process.raft_state().leader, process.applied(), store.revision(), hash, self.damaged_version(number))

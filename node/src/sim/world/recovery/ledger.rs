@@ -127,13 +127,6 @@ impl World {
         has_lost
     }
 
-    /// Forgets the writes of a replaced store. The WAL may still have them, until it records the Raft snapshot.
-    pub(super) fn write_off_replaced(&mut self, files: &MemberFiles) {
-        let (holdings, Ledger { acknowledged, owed, .. }) = (Holdings::of(files), &mut self.recovery.ledger);
-        acknowledged.retain(|key| !holdings.has(key));
-        owed.retain(|key| !holdings.has(key));
-    }
-
     /// Records that Raft's assumptions are about to be broken.
     pub(super) fn break_lineage(&mut self, lineage: Lineage) -> Result<(), Violation> {
         self.audit("while the members ran")?;

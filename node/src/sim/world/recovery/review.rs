@@ -6,7 +6,7 @@ use kuorum_lifecycle::member_state::Coverage;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 
-use super::volume::{self, SetAside};
+use super::volume::{self, Salvaged, SetAside};
 use super::{Lineage, World};
 use crate::sim::checker::Violation;
 use crate::sim::member::MemberFiles;
@@ -28,7 +28,7 @@ impl World {
         let is_alarm_raised = process.alarms.corrupt();
         let coverage = match is_alarm_raised {
             true => Coverage::Pending,
-            false => compare(&volume::salvage(&copy.files, self.plan.mvcc_limits).store, &process.store())
+            false => compare(volume::salvage(&copy.files, self.plan.mvcc_limits), &process.store())
                 .map_err(|error| format!("a copy can't be compared: {error}"))?,
         };
         match disposal::decide(Evidence { copy: copy.history.as_ref(), cluster: &cluster, coverage, is_alarm_raised }) {
@@ -81,22 +81,15 @@ impl World {
             return Ok(());
         }
         self.audit("while the members ran")?;
-        let replaced = self.machine(number).volume.set_aside.remove(slot);
-        if succession != Succession::Compacted {
-            self.audit("with a store that a Raft snapshot has replaced")?;
-        }
-        if self.write_off() {
-            self.count_at(number, "known limit: a compacted snapshot of a fork replaces the last copy");
-        }
-        if succession == Succession::Compacted {
-            self.write_off_replaced(&replaced.files);
-        }
+        self.machine(number).volume.set_aside.remove(slot);
+        self.audit("with a store that a Raft snapshot has replaced")?;
+        self.write_off();
         Ok(())
     }
 }
 
-fn compare(copy: &Store, live: &Store) -> Result<Coverage, StorageError> {
+fn compare(Salvaged { store: copy, log, .. }: Salvaged, live: &Store) -> Result<Coverage, StorageError> {
     let (copy, live) = (copy.export()?, live.export()?);
-    let (of_copy, of_live) = (coverage::summary(&copy)?, coverage::summary(&live)?);
+    let (of_copy, of_live) = (coverage::Summary { log, ..coverage::summary(&copy)? }, coverage::summary(&live)?);
     coverage::verdict(&of_copy, coverage::versions(copy), &of_live, coverage::versions(live))
 }

@@ -5,6 +5,7 @@ use kuorum_lifecycle::member_state::{Coverage, DataSummary};
 use kuorum_lifecycle::recovery;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
+use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::{LastApplied, MvccLimits, Store};
 use kuorum_store::storage::memory::MemoryEngine;
 
@@ -58,6 +59,8 @@ pub(super) struct Backup {
 /// A store with all entries of its WAL applied, committed or not.
 pub(super) struct Salvaged {
     pub(super) store: Store,
+    /// The fingerprint of the committed entries.
+    pub(super) log: LogFingerprint,
     pub(super) records: MemoryEngine,
 }
 
@@ -110,14 +113,19 @@ pub(super) fn salvage(files: &MemberFiles, limits: MvccLimits) -> Salvaged {
     let opened = snapshots::open(&StoreSlot::of(records.clone()), limits);
     let (store, writer, mut applied) = opened.expect("a store in memory opens");
     let (mut applier, _) = recovery::applier(&store, writer, 1).expect("a store in memory can be read");
-    for entry in files.read_wal().into_iter().flat_map(|log| log.entries) {
+    let (wal, mut log) = (files.read_wal(), LogFingerprint::of_store(&store).expect("a store in memory can be read"));
+    let commit = wal.as_ref().map_or(applied.index, |wal| wal.hard_state.commit);
+    for entry in wal.into_iter().flat_map(|wal| wal.entries) {
         if entry.index == applied.index.next() {
             applied = LastApplied { index: entry.index, term: entry.term };
+            if entry.index <= commit {
+                log.add(&entry);
+            }
             // A refusal is the outcome of the entry.
             drop(applier.apply(entry, EntryOrigin::Remote).expect("a copy has no unreadable value"));
             applier.commit(applied).expect("a store in memory never fails");
         }
     }
     store.persist().expect("a store in memory is always synced");
-    Salvaged { store, records }
+    Salvaged { store, log, records }
 }

@@ -233,3 +233,26 @@ async fn a_member_heals_after_one_boot_without_its_wal_volume() {
     cluster.members[0].start();
     settles(&cluster, 3).await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_forgotten_wal_dir_is_no_reason_for_a_rebuild() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--auto-join"]);
+    let flag = format!("--wal-dir={}", cluster.members[0].home().join("wal").display());
+    cluster.members[0].flags.push(flag.clone());
+    cluster.start().await;
+    let id = cluster.id(0).await;
+    let member = &mut cluster.members[0];
+    member.kill();
+    member.flags.retain(|other| *other != flag);
+    let flags = member.arguments();
+    let command =
+        Vec::from_iter(["member", "rebuild"].into_iter().chain(flags.iter().map(|flag| flag.to_str().unwrap())));
+    assert!(run_with(&[], &command).refusal().contains(&flag));
+    member.start();
+    assert!(!member.exited_within(ENDED_WITHIN).expect("it is refused").success());
+    assert!(member.log().contains(&format!("pass {flag}")), "{}", member.log_tail());
+    member.flags.push(flag);
+    member.start_ready().await;
+    assert_eq!(cluster.id(0).await, id);
+}

@@ -16,6 +16,7 @@ pub mod known_peers;
 mod rebuilding;
 mod removal;
 mod set_aside;
+mod wal_location;
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -89,6 +90,8 @@ pub enum Marker {
     ForcedOut,
     /// Holds the identity of the data's history.
     History,
+    /// Holds the absolute path of the last start's `--wal-dir`.
+    WalDir,
     /// Names the store in use.
     Current,
     /// Names a store that has writes which the Raft snapshot in its place lacks.
@@ -109,7 +112,7 @@ pub enum Marker {
 }
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a start.
-const MARKER_NAMES: [(Marker, &str); 21] = [
+const MARKER_NAMES: [(Marker, &str); 22] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -122,6 +125,7 @@ const MARKER_NAMES: [(Marker, &str); 21] = [
     (Marker::Forcing, "forcing"),
     (Marker::ForcedOut, "forced-out"),
     (Marker::History, "history"),
+    (Marker::WalDir, "last-wal-dir"),
     (Marker::Current, "current"),
     (Marker::Diverged, "diverged"),
     (Marker::Discovered, "discovered"),

@@ -35,6 +35,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
         bail!(refusal(Blocker::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
     }
     let locked = Locked::take(config)?;
+    locked.dir.check_wal_is_not_elsewhere()?;
     if let Some(identity) = locked.dir.unfinished_rebuild()? {
         return locked.finish(identity, &[]);
     }

@@ -233,6 +233,7 @@ impl Start<'_> {
         open::check_own_urls(config, data.identity, &data.members)?;
         data.dir.retire_other_stores(&data.store_name)?;
         data.dir.finish_copy()?;
+        data.dir.record_wal_dir();
         // The agreement must be gone before the member votes. It would let it take its id again after a loss of its WAL.
         data.dir.remove(Marker::Agreement)?;
         if config.predecessor.is_none() {

@@ -101,6 +101,7 @@ impl Inspection {
         open::check_is_not_overlaid(&dir)?;
         let lock = dir.lock(LOCK_TIMEOUT)?;
         let fence = fence::open(&self.config)?;
+        dir.check_wal_is_not_elsewhere()?;
         // With --force-new-cluster no other member has the data.
         if let Some(directory) = marked_state(&dir)? {
             match directory {

@@ -162,6 +162,19 @@ async fn a_running_member_a_missing_wal_and_an_existing_file_are_refused() {
 }
 
 #[tokio::test]
+async fn data_that_was_set_aside_is_not_salvaged_with_another_wal() {
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    member.client().put("k", "v").await.unwrap();
+    member.kill();
+    let [copy, file] = ["set-aside-1", "salvaged.db"].map(|name| member.home().join(name).display().to_string());
+    fs::rename(member.data_dir(), &copy).unwrap();
+    let with =
+        |wal_dir: &str| run_with(&[], &["snapshot", "salvage", &file, "--data-dir", &copy, "--wal-dir", wal_dir]);
+    assert!(with(tempfile::tempdir().unwrap().path().to_str().unwrap()).refusal().contains("leave out --wal-dir"));
+    assert!(with(&format!("{copy}/member/wal")).out.contains("revision 2 saved"));
+}
+
+#[tokio::test]
 async fn a_wal_that_is_cut_between_two_records_is_reported_and_a_set_aside_copy_needs_none() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     put_all(&member.client(), [("flushed".into(), "yes".into())]).await;

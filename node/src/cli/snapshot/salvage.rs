@@ -45,7 +45,7 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
             bail!("{} holds the member's files: name a place outside of it", dir.display());
         }
     }
-    let source = SalvageSource::new(&config.member.data_dir, config.member.wal_dir.as_deref());
+    let source = SalvageSource::new(&config.member.data_dir, config.member.wal_dir.as_deref())?;
     save::write_file(&file, |out| {
         let scratch = ScratchDir::within(&work_dir)?;
         let salvaged = salvage::salvage(&source, &scratch.0)?;

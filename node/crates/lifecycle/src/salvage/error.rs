@@ -15,6 +15,8 @@ pub enum SalvageError {
     InUse(PathBuf),
     /// The WAL's directory is not there.
     NoWal(PathBuf),
+    /// A set-aside copy has its WAL here, and the flags name another.
+    HasOwnWal(PathBuf),
     NoSpace {
         dir: PathBuf,
         needed_bytes: u64,
@@ -37,9 +39,13 @@ impl SalvageError {
         match self {
             Self::NoSpace { .. } | Self::Store(StorageError::NoSpace { .. }) => true,
             Self::Io { source, .. } | Self::Store(StorageError::Io { source, .. }) => files::is_no_space(source),
-            Self::NoData(_) | Self::EtcdData(_) | Self::InUse(_) | Self::NoWal(_) | Self::Store(_) | Self::Wal(_) => {
-                false
-            }
+            Self::NoData(_)
+            | Self::EtcdData(_)
+            | Self::InUse(_)
+            | Self::NoWal(_)
+            | Self::HasOwnWal(_)
+            | Self::Store(_)
+            | Self::Wal(_) => false,
         }
     }
 
@@ -80,6 +86,11 @@ impl fmt::Display for SalvageError {
                 f,
                 "{}: the WAL is not here, and it has the newest writes: name the member's --wal-dir, or an empty directory if the \
                  WAL is lost",
+                dir.display()
+            ),
+            Self::HasOwnWal(dir) => write!(
+                f,
+                "{}: data that was set aside has its WAL here, and the member's has begun anew: leave out --wal-dir",
                 dir.display()
             ),
             Self::NoSpace { dir, needed_bytes, free_bytes } => write!(

@@ -48,13 +48,15 @@ pub(super) struct Remains {
 
 impl SalvageSource {
     /// `wal_dir` is the member's --wal-dir.
-    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
+    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, SalvageError> {
         let name = fs::canonicalize(data_dir).ok().and_then(|dir| Some(dir.file_name()?.to_str()?.to_owned()));
-        if wal_dir.is_none() && name.is_some_and(|name| name.starts_with("set-aside-")) {
-            return Self::set_aside(data_dir);
+        let (is_copy, own_wal) = (name.is_some_and(|name| name.starts_with("set-aside-")), data_dir.join("member/wal"));
+        let is_other = |named| fs::canonicalize(&own_wal).is_ok_and(|own| fs::canonicalize(named).ok() != Some(own));
+        match wal_dir {
+            None if is_copy => Ok(Self::set_aside(data_dir)),
+            Some(named) if is_copy && is_other(named) => Err(SalvageError::HasOwnWal(own_wal)),
+            named => Ok(Self { data_dir: data_dir.to_owned(), wal_dir: Some(named.map_or(own_wal, Path::to_owned)) }),
         }
-        let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
-        Self { data_dir: data_dir.to_owned(), wal_dir: Some(wal_dir) }
     }
 
     /// A set-aside copy has its WAL or a link to it, unless the member had lost it.

@@ -20,7 +20,7 @@ use rustix::process::{Resource, Rlimit, Signal};
 use self::listing::Head;
 pub use self::listing::{summary, versions};
 pub use self::verdict::{Content, Settings, Summary, Version, verdict};
-use crate::member_state::Coverage;
+use crate::member_state::{CopyRevision, Coverage};
 use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
 
 /// The hidden first argument that makes the binary list a copy.
@@ -33,15 +33,15 @@ const SCRATCH_DIR: &str = "comparison";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Comparison {
     /// The copy's revision, with its WAL. `None` if it could not be read.
-    pub revision: Option<i64>,
+    pub revision: Option<CopyRevision>,
     pub coverage: Coverage,
     /// Whether a later comparison may prove more, as after a read error or on a full disk.
     pub is_transient: bool,
 }
 
 impl Comparison {
-    fn postponed(revision: Option<i64>, reason: String) -> Self {
-        Self { revision, coverage: Coverage::Unproved(reason), is_transient: true }
+    fn postponed(reason: String) -> Self {
+        Self { revision: None, coverage: Coverage::Unproved(reason), is_transient: true }
     }
 }
 
@@ -59,7 +59,7 @@ pub fn compare(copy: &Path, live: &Store, work_dir: &Path) -> Comparison {
     compared.unwrap_or_else(|error| {
         // The next comparison tries again.
         remove_scratch(&scratch).ok();
-        Comparison::postponed(None, format!("the comparison has failed: {error}"))
+        Comparison::postponed(format!("the comparison has failed: {error}"))
     })
 }
 
@@ -84,8 +84,8 @@ fn compare_in_child(copy: &Path, live: StoreExport, scratch: &Path) -> io::Resul
 
 /// Compares a copy's listing with the live store.
 fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison> {
-    let copy = match listing::read_head(&mut listing)? {
-        Head::Listed(copy) => copy,
+    let (revision, copy) = match listing::read_head(&mut listing)? {
+        Head::Listed { revision, summary } => (revision, summary),
         Head::Empty => return Ok(Comparison { revision: None, coverage: Coverage::Complete, is_transient: false }),
         Head::Unread { revision, reason, is_transient } => {
             return Ok(Comparison { revision, coverage: Coverage::Unproved(reason), is_transient });
@@ -97,7 +97,7 @@ fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison>
         (summary(&live).map_err(unreadable)?, versions(live).map(|found| found.map_err(unreadable)));
     let copy_versions = std::iter::from_fn(|| listing::read_version(&mut listing).transpose());
     let coverage = verdict(&copy, copy_versions, &live, live_versions)?;
-    Ok(Comparison { revision: Some(copy.revision), coverage, is_transient: false })
+    Ok(Comparison { revision: Some(revision), coverage, is_transient: false })
 }
 
 /// Runs the child of [`compare`] with the arguments after [`LIST_ARGUMENT`].
@@ -128,17 +128,21 @@ fn list(copy: &Path, scratch: &Path, mut out: impl Write) -> io::Result<()> {
         }
         Err(error) => return listing::write_head(&mut out, &unread(None, &error.to_string(), error.is_transient())),
     };
-    let revision = Some(findings.revision.0);
+    let revision = match (findings.replay.exact_through, &findings.wal_fault) {
+        (Some(_), _) => CopyRevision::Estimated(findings.revision.0),
+        (None, Some(WalFault::LostEnd(_))) => CopyRevision::AtLeast(findings.revision.0),
+        (None, _) => CopyRevision::Exact(findings.revision.0),
+    };
     if findings.has_read_errors {
-        return listing::write_head(&mut out, &unread(revision, "the disk fails reads of the copy", true));
+        return listing::write_head(&mut out, &unread(Some(revision), "the disk fails reads of the copy", true));
     }
     if !findings.other_stores.is_empty() || findings.wal_fault == Some(WalFault::Foreign) {
         let reason = "the copy has several stores, or a WAL that does not continue its store";
-        return listing::write_head(&mut out, &unread(revision, reason, false));
+        return listing::write_head(&mut out, &unread(Some(revision), reason, false));
     }
     let export = store.export().map_err(io::Error::other)?;
     let summary = summary(&export).map_err(io::Error::other)?.with_findings(&findings);
-    listing::write_head(&mut out, &Head::Listed(summary))?;
+    listing::write_head(&mut out, &Head::Listed { revision, summary })?;
     for version in listing::versions_without(export, Some(placeholder)) {
         listing::write_version(&mut out, &version.map_err(io::Error::other)?)?;
     }
@@ -192,6 +196,14 @@ mod tests {
         store
     }
 
+    fn corrupt(copy: &Path, value: &[u8]) {
+        let segment = copy.join("member/wal/0000000000000000-0000000000000000.wal");
+        let mut bytes = fs::read(&segment).unwrap();
+        let at = bytes.windows(value.len()).position(|found| found == value).unwrap();
+        bytes[at] ^= 1;
+        fs::write(segment, bytes).unwrap();
+    }
+
     fn listed(copy: &Path) -> Vec<u8> {
         let (scratch, mut listing) = (tempfile::tempdir().unwrap(), Vec::new());
         list(copy, scratch.path(), &mut listing).unwrap();
@@ -208,7 +220,11 @@ mod tests {
         for lost in ["keyspaces/1/tables", "keyspaces/3", "."] {
             assert_eq!(
                 judged(&later),
-                Comparison { revision: Some(5), coverage: Coverage::Complete, is_transient: false }
+                Comparison {
+                    revision: Some(CopyRevision::Exact(5)),
+                    coverage: Coverage::Complete,
+                    is_transient: false
+                }
             );
             assert!(matches!(judged(&fork).coverage, Coverage::Lacking(text) if text.contains("lacks 1 of")), "{lost}");
             fs::remove_dir_all(copy.join("member/store").join(lost).components().as_path()).unwrap();
@@ -225,13 +241,19 @@ mod tests {
     fn a_copy_whose_last_record_is_corrupt_is_kept() {
         let (copy, live) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         drop(member(copy.path(), "abc", 1));
-        let segment = copy.path().join("member/wal/0000000000000000-0000000000000000.wal");
-        let mut bytes = fs::read(&segment).unwrap();
-        let at = bytes.windows(10).position(|value| value == b"value of c").unwrap();
-        bytes[at] ^= 1;
-        fs::write(segment, bytes).unwrap();
+        corrupt(copy.path(), b"value of c");
         let fork = member(live.path(), "abx", 3);
         let compared = judge(&listed(copy.path())[..], fork.export().unwrap()).unwrap();
         assert!(matches!(compared.coverage, Coverage::Unproved(_)), "{compared:?}");
+        assert_eq!(compared.revision, Some(CopyRevision::AtLeast(3)));
+    }
+
+    #[test]
+    fn a_revision_after_a_lost_entry_is_an_estimate() {
+        let copy = tempfile::tempdir().unwrap();
+        drop(member(copy.path(), "abcde", 1));
+        corrupt(copy.path(), b"value of b");
+        let head = listing::read_head(&mut &listed(copy.path())[..]).unwrap();
+        assert!(matches!(head, Head::Listed { revision: CopyRevision::Estimated(6), .. }));
     }
 }

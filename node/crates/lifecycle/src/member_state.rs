@@ -1,5 +1,6 @@
 //! The state that a member tells its peers and `kuorum status`, also while it can't serve.
 
+use std::fmt;
 use std::path::{self, Path};
 use std::sync::Arc;
 
@@ -112,8 +113,29 @@ pub struct SetAsideCopy {
     /// Why the member was rebuilt.
     pub reason: String,
     /// `None` until the copy has been read.
-    pub revision: Option<i64>,
+    pub revision: Option<CopyRevision>,
     pub coverage: Coverage,
+}
+
+/// The revision that a salvage of a copy arrives at.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyRevision {
+    Exact(i64),
+    /// The end of its WAL is lost.
+    AtLeast(i64),
+    /// Earlier entries are lost, and each was counted as one revision.
+    Estimated(i64),
+}
+
+impl fmt::Display for CopyRevision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(revision) => write!(f, "revision {revision}"),
+            Self::AtLeast(revision) => write!(f, "revision {revision} without the end of its WAL"),
+            Self::Estimated(revision) => write!(f, "about revision {revision}"),
+        }
+    }
 }
 
 /// Whether the cluster has all that a copy holds.
@@ -170,7 +192,12 @@ mod tests {
         let state = MemberState {
             phase: Phase::Corrupt,
             obstacle: Some(Obstacle { reason: finding(), remedy: "salvage it".into(), is_split_brain: false }),
-            set_aside: vec![SetAsideCopy { path: "/copy".into(), reason: finding(), revision: Some(7), coverage }],
+            set_aside: vec![SetAsideCopy {
+                path: "/copy".into(),
+                reason: finding(),
+                revision: Some(CopyRevision::Exact(7)),
+                coverage,
+            }],
             ..MemberState::default()
         };
         let told = state.without_findings().to_json();

@@ -91,7 +91,8 @@ impl Review {
                 info!(
                     "deleted the former data, since the cluster has all that can be read of it",
                     path = copy.path,
-                    revision = revision.unwrap_or(0)
+                    "set-aside-for" = copy.record.reason,
+                    at = revision.map(|revision| revision.to_string()).unwrap_or_default()
                 );
                 return Ok(());
             }

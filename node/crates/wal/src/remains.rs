@@ -20,6 +20,7 @@ use super::{Disk, Index, LogEntry, LogError, Metadata, Term};
 
 /// No frame of an entry is smaller.
 const ENTRY_BYTES_MIN: u64 = 16;
+const CORRUPT_RECORD: &str = "a record is corrupt";
 const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
 pub struct WalRemains {
@@ -168,7 +169,7 @@ impl WalRemains {
         for finding in frames.by_ref() {
             match finding {
                 Finding::Skipped { offset, bytes, may_be_entry } => {
-                    let found = damage(offset as u64, "a record is corrupt");
+                    let found = damage(offset as u64, CORRUPT_RECORD);
                     self.lost_end = self.lost_end.take().or(may_be_entry.then(|| found.clone()));
                     first_damage.get_or_insert(found);
                     skipped_bytes += bytes as u64;
@@ -229,6 +230,13 @@ impl WalRemains {
             Some(_) | None => {}
         }
         self.spans.push(entry);
+    }
+}
+
+impl WalDamage {
+    /// Whether the bytes of the lost records are still there.
+    pub fn is_corrupt_record(&self) -> bool {
+        self.what == CORRUPT_RECORD
     }
 }
 

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::verdict::{Content, Settings, Summary, Version};
+use crate::member_state::CopyRevision;
 use crate::salvage::{Findings, WalFault};
 
 /// The head has 40 bytes for each user and role.
@@ -31,11 +32,14 @@ const BAD_VERSION: StorageError = StorageError::CorruptRecord { what: "a version
 #[derive(Serialize, Deserialize)]
 pub(super) enum Head {
     /// The versions follow.
-    Listed(Summary),
+    Listed {
+        revision: CopyRevision,
+        summary: Summary,
+    },
     /// The copy has neither a store nor a WAL.
     Empty,
     Unread {
-        revision: Option<i64>,
+        revision: Option<CopyRevision>,
         reason: String,
         is_transient: bool,
     },
@@ -77,7 +81,7 @@ impl Summary {
         self.log = findings.log.clone();
         // An end that is cut off or missing has left nothing to keep.
         self.has_corrupt_end =
-            matches!(&findings.wal_fault, Some(WalFault::LostEnd(damage)) if damage.what.contains("corrupt"));
+            matches!(&findings.wal_fault, Some(WalFault::LostEnd(damage)) if damage.is_corrupt_record());
         if findings.lost_settings.is_some() {
             // Repeated entries have raised it.
             self.users.generation = 0;

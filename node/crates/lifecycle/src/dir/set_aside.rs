@@ -22,7 +22,7 @@ use super::removal::is_wal_file;
 use super::{Marker, MemberDir, create_private, crosses_file_systems, names, replace_file, sync_dir};
 use crate::error::{FileError, at};
 use crate::history::History;
-use crate::member_state::Coverage;
+use crate::member_state::{CopyRevision, Coverage};
 use crate::plan::Shortage;
 
 pub(super) const PREFIX: &str = "set-aside";
@@ -44,7 +44,7 @@ pub struct SetAside {
 pub struct CopyRecord {
     pub reason: String,
     pub history: Option<History>,
-    pub revision: Option<i64>,
+    pub revision: Option<CopyRevision>,
     pub coverage: Coverage,
     /// Whether another comparison could prove no more.
     pub is_final: bool,

@@ -72,7 +72,7 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
         Coverage::Unproved(why) => (Warning, format!("it may have writes that the cluster lacks: {why}")),
         Coverage::Lacking(what) => (Critical, format!("it has writes that the cluster lacks: {what}")),
     };
-    let revision = revision.map_or("an unknown revision".to_owned(), |revision| format!("revision {revision}"));
+    let revision = revision.map_or("an unknown revision".to_owned(), |revision| revision.to_string());
     let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
     let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     let advice = format!(

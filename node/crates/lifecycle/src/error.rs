@@ -7,6 +7,8 @@ use kuorum_base::files;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
 
+use crate::fault::Fault;
+
 /// Stored data differs from what was written.
 #[derive(Debug)]
 pub struct CorruptionError(pub String);
@@ -45,27 +47,17 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> FileError + '_ {
     move |cause| FileError { path: path.to_owned(), cause }
 }
 
-/// The fault of the data that an error shows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DataFault {
-    Corrupt,
-    /// The disk returned a read error, which may pass.
-    Unreadable,
-}
-
-impl DataFault {
-    /// `None` if the data may be intact, as after an error in the flags.
-    pub fn of(error: &anyhow::Error) -> Option<Self> {
-        let is_unreadable = error.chain().any(|cause| {
-            cause.downcast_ref().is_some_and(LogError::is_unreadable)
-                || cause.downcast_ref().is_some_and(StorageError::is_unreadable)
-                || cause.downcast_ref().is_some_and(|file: &FileError| files::is_unreadable(&file.cause))
-        });
-        let is_corrupt = error.chain().any(|cause| {
-            cause.is::<CorruptionError>()
-                || cause.downcast_ref().is_some_and(LogError::is_damage)
-                || cause.downcast_ref().is_some_and(StorageError::is_corruption)
-        });
-        if is_unreadable { Some(Self::Unreadable) } else { is_corrupt.then_some(Self::Corrupt) }
-    }
+/// The fault of the data that an error shows. `None` if the data may be intact, as after an error in the flags.
+pub(crate) fn fault_of(error: &anyhow::Error) -> Option<Fault> {
+    let is_unreadable = error.chain().any(|cause| {
+        cause.downcast_ref().is_some_and(LogError::is_unreadable)
+            || cause.downcast_ref().is_some_and(StorageError::is_unreadable)
+            || cause.downcast_ref().is_some_and(|file: &FileError| files::is_unreadable(&file.cause))
+    });
+    let is_corrupt = error.chain().any(|cause| {
+        cause.is::<CorruptionError>()
+            || cause.downcast_ref().is_some_and(LogError::is_damage)
+            || cause.downcast_ref().is_some_and(StorageError::is_corruption)
+    });
+    if is_unreadable { Some(Fault::ReadError) } else { is_corrupt.then_some(Fault::Corruption) }
 }

@@ -9,7 +9,8 @@ use kuorum_store::mvcc::MvccLimits;
 use parking_lot::Mutex;
 
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
-use crate::error::{CorruptionError, DataFault};
+use crate::error::{CorruptionError, fault_of};
+use crate::fault::Fault;
 use crate::member_state::DataSummary;
 use crate::open::{self, DataDir};
 use crate::plan::{Blocker, Directory, OwnData};
@@ -59,9 +60,9 @@ impl Inspection {
                 let (finding, history) =
                     (format!("{error:#}"), known_peers::last_history(&MemberDir::of(&inspection.config)));
                 let attempts = if let Some(Directory::Unreadable { attempts, .. }) = earlier { *attempts } else { 0 };
-                match DataFault::of(&error) {
-                    Some(DataFault::Corrupt) => Directory::Corrupt { finding, history },
-                    Some(DataFault::Unreadable) => {
+                match fault_of(&error) {
+                    Some(Fault::Corruption) => Directory::Corrupt { finding, history },
+                    Some(Fault::ReadError) => {
                         Directory::Unreadable { finding, history, attempts: attempts.saturating_add(1) }
                     }
                     None => return Err(error),
@@ -159,7 +160,7 @@ fn marked_state(dir: &MemberDir) -> Result<Option<Directory>> {
 
 /// Records corruption that was found after the start, so that the next one detects it.
 pub fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::Error {
-    if DataFault::of(&error) == Some(DataFault::Corrupt) && known_peers::has_others(config) {
+    if fault_of(&error) == Some(Fault::Corruption) && known_peers::has_others(config) {
         MemberDir::of(config).mark_damaged(&format!("{error:#}"));
     }
     error

@@ -227,12 +227,11 @@ long-test: compile oracle ## the ignored and the black-box tests, with fresh see
 blackbox: compile oracle ## only the tests of the binary
 	$(RUN_TESTS) $(SUITES:%=--suite %)
 
-# The seeds 0..500, the first hundred of recovery, and fresh ones: plain, and with the shipped limits. Recovery has no fresh
-# ones, since about one in a thousand still fails, and would stop unrelated changes. `make sim` runs them.
+# The seeds 0..500, and fresh ones: plain, of recovery, and with the shipped limits.
 sim-test: ## simulate 800 clusters
 	$(BUILD_FAST)
 	@$(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); \
-	for first in 0 100 200 300 400 $$fresh 1000000 $$((2000000 + fresh)); do echo $$first..$$((first + 100)); done | \
+	for first in 0 100 200 300 400 $$fresh $$((1000000 + fresh)) $$((2000000 + fresh)); do echo $$first..$$((first + 100)); done | \
 		xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --seeds
 
 unit: oracle script-test ## only the tests without a server

@@ -10,7 +10,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::subject::Subject;
-use kuorum_tests::{eventually, kv};
+use kuorum_tests::{eventually, files, kv};
 
 use crate::auto_join::settles;
 use crate::corruption::rebuild;
@@ -255,4 +255,21 @@ async fn a_forgotten_wal_dir_is_no_reason_for_a_rebuild() {
     member.flags.push(flag);
     member.start_ready().await;
     assert_eq!(cluster.id(0).await, id);
+}
+
+#[tokio::test]
+async fn a_wal_may_move_and_the_copy_that_it_leaves_is_refused() {
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    member.stop();
+    let moved = member.home().join("moved");
+    files::copy(&member.data_dir().join("member/wal"), &moved);
+    member.flags.push(format!("--wal-dir={}", moved.display()));
+    member.start_ready().await.put("k", "v").await.unwrap();
+    member.kill();
+    let flag = member.flags.pop().unwrap();
+    member.start();
+    assert!(!member.exited_within(ENDED_WITHIN).expect("it is refused").success());
+    assert!(member.log().contains(&format!("pass {flag}")), "{}", member.log_tail());
+    member.flags.push(flag);
+    assert_eq!(get(&mut member.start_ready().await, "k", false).await.unwrap(), "v");
 }

@@ -1,9 +1,11 @@
-//! Tells a wrong `--wal-dir` from a lost WAL. A rebuild for the first would set the store aside without its newest writes.
+//! Notices a wrong `--wal-dir`. A start or a rebuild with it would leave the newest writes behind.
 
+use std::fs;
 use std::path::{self, PathBuf};
 
 use anyhow::{Result, bail};
 use kuorum_base::warn;
+use kuorum_wal::{Index, Recovered, Term};
 
 use super::{Marker, MemberDir, WAL, has_wal};
 use crate::error::at;
@@ -26,7 +28,7 @@ impl MemberDir {
         }
     }
 
-    /// Refuses flags that name no WAL while it is still in its last place.
+    /// Refuses flags that name no WAL, or an outdated copy, while the WAL is still in its last place.
     pub(crate) fn check_wal_is_not_elsewhere(&self) -> Result<()> {
         // Whoever opens the data reports files that can't be read.
         let last = match self.read(Marker::WalDir) {
@@ -34,10 +36,28 @@ impl MemberDir {
             Ok(None) if self.has_stores().unwrap_or(false) => self.path.join(WAL),
             Ok(None) | Err(_) => return Ok(()),
         };
-        if !self.has_wal().unwrap_or(true) && has_wal(&last).unwrap_or(false) {
-            let (named, last) = (self.wal_dir.display(), last.display());
+        let is_same = fs::canonicalize(&last).ok() == fs::canonicalize(&self.wal_dir).ok();
+        if is_same || !has_wal(&last).unwrap_or(false) {
+            return Ok(());
+        }
+        let former = Self { wal_dir: last, ..self.clone() };
+        let (named, last) = (self.wal_dir.display(), former.wal_dir.display());
+        if !self.has_wal().unwrap_or(true) {
             bail!("{named}: no WAL, but this member has one in {last}: pass --wal-dir={last}, or move its files here");
+        }
+        if let Some((own, former)) = self.read_wal().zip(former.read_wal())
+            && own.metadata == former.metadata
+            && end_of(&own) < end_of(&former)
+        {
+            bail!(
+                "{named}: this WAL lacks writes of the one in {last}, which the last start used: pass --wal-dir={last}. To go back \
+                 to an older copy, move that directory away"
+            );
         }
         Ok(())
     }
+}
+
+fn end_of(wal: &Recovered) -> (Term, Index) {
+    wal.entries.last().map_or((wal.snapshot.term, wal.snapshot.index), |last| (last.term, last.index))
 }

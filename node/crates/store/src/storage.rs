@@ -317,14 +317,18 @@ impl Storage {
         pause: &mut dyn FnMut(usize),
     ) -> Result<(), StorageError> {
         let Some(engine) = self.fjall() else { return Ok(()) };
+        if path.starts_with(corruption::meta_keyspace(&engine.path)) {
+            return corruption::check_meta_keyspace(&engine.path);
+        }
         engine.trees.all().try_for_each(|tree| tables::check_again(tree, path, offset, pause))
     }
 
-    /// See [`table_rescue::rescue_deleted`].
+    /// See [`table_rescue::rescue_deleted`]. A lost file of fjall's own keyspace is only reported.
     pub(crate) fn rescue_deleted_tables(&self) -> Result<(), StorageError> {
         let Some(engine) = self.fjall() else { return Ok(()) };
         let outcomes: Vec<_> = engine.trees.all().map(table_rescue::rescue_deleted).collect();
-        outcomes.into_iter().collect()
+        let meta = corruption::check_meta_keyspace(&engine.path).err().filter(StorageError::is_corruption);
+        outcomes.into_iter().chain(meta.map(Err)).collect()
     }
 
     /// See [`corruption::name_table`].

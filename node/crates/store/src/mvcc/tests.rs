@@ -142,6 +142,20 @@ fn tables_that_are_deleted_from_an_open_store_are_written_again_and_a_cut_one_is
 }
 
 #[test]
+fn each_file_of_the_meta_keyspace_that_the_next_start_needs_is_missed_at_once() {
+    let test = TestStore::new(false).reopen(|_| ());
+    let dir = test.dir.path().join("store/keyspaces/0");
+    for file in below(&dir.join("tables")).into_iter().chain([dir.join("current")]) {
+        let bytes = fs::read(&file).unwrap();
+        fs::remove_file(&file).unwrap();
+        let found = test.store.rescue_deleted_tables().unwrap_err();
+        assert!(test.store.scrub_again(&found, &mut |_| ()).is_err());
+        fs::write(&file, bytes).unwrap();
+        test.store.scrub_again(&found, &mut |_| ()).unwrap();
+    }
+}
+
+#[test]
 fn a_copy_whose_index_is_unreadable_at_the_start_is_used_once_it_can_be_read() {
     let mut test = TestStore::new(true);
     test.churn(300);

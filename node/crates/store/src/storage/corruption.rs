@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
@@ -69,9 +69,28 @@ pub(super) fn name_table(store: &Path, error: StorageError) -> StorageError {
 fn check_listed(store: &Path, check: impl Fn(&Path, u128) -> Result<(), StorageError>) -> Result<(), StorageError> {
     let keyspaces = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace));
     for keyspace in keyspaces {
-        for ListedTable { id, checksum, .. } in read_manifest(&keyspace)? {
-            check(&keyspace.join(TABLES_DIR).join(id.to_string()), checksum)?;
-        }
+        check_keyspace(&keyspace, &check)?;
+        // The last process may have ended before it synced `current`. fjall deletes the tables that the manifest does not list.
+        super::sync_dir(&keyspace)?;
+    }
+    Ok(())
+}
+
+/// Verifies fjall's own keyspace, which lists the others. It is small, and an open store neither reads nor changes it.
+pub(super) fn check_meta_keyspace(store: &Path) -> Result<(), StorageError> {
+    check_keyspace(&meta_keyspace(store), |path, _| table_contents::check(path))
+}
+
+pub(super) fn meta_keyspace(store: &Path) -> PathBuf {
+    store.join(KEYSPACES_DIR).join(KEYSPACE_DIRS[0])
+}
+
+fn check_keyspace(
+    keyspace: &Path,
+    check: impl Fn(&Path, u128) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    for ListedTable { id, checksum, .. } in read_manifest(keyspace)? {
+        check(&keyspace.join(TABLES_DIR).join(id.to_string()), checksum)?;
     }
     Ok(())
 }
@@ -88,8 +107,6 @@ fn read_manifest(keyspace: &Path) -> Result<Vec<ListedTable>, StorageError> {
         return Err(corrupt_file(&path, 0, "it has the wrong length"));
     };
     let (number, rest) = current.split_first_chunk().expect("it is longer than a number");
-    // The last process may have ended before it synced this name. fjall deletes the tables that the manifest does not list.
-    super::sync_dir(keyspace)?;
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     match fs::read(&manifest) {
         Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => {
@@ -159,7 +176,6 @@ fn intact_block(bytes: &[u8]) -> Option<usize> {
 mod tests {
     use std::ops::Bound;
     use std::panic::{AssertUnwindSafe, catch_unwind};
-    use std::path::PathBuf;
 
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};

@@ -46,6 +46,8 @@ use crate::consensus::read_index::PendingReads;
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
 /// Messages that may wait for a WAL sync. Past it they are dropped, as on a network.
 const HELD_MESSAGES_MAX: usize = 4_096;
+/// The ticks without an append after which the commit index gets an fsync of its own. A busy member never pays for that.
+const IDLE_COMMIT_TICKS: u64 = 3;
 /// Payload of one append message (etcd: maxSizePerMsg). With raft-rs's default of 0, each entry would be its own message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight to one peer. Together they fit into its queue.
@@ -150,11 +152,22 @@ struct InflightAppends {
     /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent before it:
     /// after a crash the member would lead the same term again, with other entries.
     self_elected: Option<u64>,
-    /// A commit index that no append has carried yet. It is not worth a write of its own, because a restart recovers it.
-    commit_unsaved: Option<HardState>,
+    commit_unsaved: Option<UnsavedCommit>,
+}
+
+/// A commit index that no append has carried yet.
+struct UnsavedCommit {
+    hard_state: HardState,
+    /// The number of its Ready, which no append has used.
+    number: u64,
+    since_ticks: u64,
 }
 
 impl InflightAppends {
+    fn take_commit(&mut self) -> Option<HardState> {
+        self.commit_unsaved.take().map(|unsaved| unsaved.hard_state)
+    }
+
     /// Holds a message back until this append is persisted.
     fn hold_back(&mut self, number: u64, message: Message) {
         if self.held_messages.len() < HELD_MESSAGES_MAX {
@@ -419,7 +432,18 @@ impl RaftDriver {
     /// The newest commit index no append has carried, for a last write before a clean stop.
     pub(crate) fn unsaved_commit(&mut self) -> Option<HardState> {
         // While a snapshot is being installed, the WAL does not reach that index yet.
-        self.appends.commit_unsaved.take().filter(|_| self.installing.is_none())
+        self.appends.take_commit().filter(|_| self.installing.is_none())
+    }
+
+    /// Writes the commit index once the log is idle. Raft does not need that. But after a crash, a majority that was rolled back
+    /// could overwrite the last acknowledged entries here unnoticed. A sole voter has no such majority.
+    pub(crate) fn save_idle_commit(&mut self) {
+        let is_due = |unsaved: &UnsavedCommit| self.now_ticks - unsaved.since_ticks >= IDLE_COMMIT_TICKS;
+        if let Some(unsaved) = self.appends.commit_unsaved.as_ref().filter(|unsaved| is_due(unsaved))
+            && !self.is_sole_voter()
+        {
+            self.append(unsaved.number, true, &[], None);
+        }
     }
 
     /// Whether enough was applied since the last log compaction that the store should be synced now. Returns true once. The
@@ -598,7 +622,9 @@ impl RaftDriver {
 
     fn append(&mut self, number: u64, must_sync: bool, entries: &[Entry], hard_state: Option<HardState>) {
         if !must_sync {
-            self.appends.commit_unsaved = hard_state.or(self.appends.commit_unsaved.take());
+            if let Some(hard_state) = hard_state {
+                self.appends.commit_unsaved = Some(UnsavedCommit { hard_state, number, since_ticks: self.now_ticks });
+            }
             // Nothing to write. Raft still needs the persist notification, in order. A later one covers this one.
             if self.appends.outstanding.is_empty() {
                 self.node.on_persist_ready(number);
@@ -606,8 +632,7 @@ impl RaftDriver {
             return;
         }
         self.appends.outstanding.push_back((number, self.now_ticks));
-        let hard_state = hard_state.or(self.appends.commit_unsaved.take());
-        self.appends.commit_unsaved = None;
+        let hard_state = hard_state.or(self.appends.take_commit());
         let entries = entries.iter().map(convert::from_entry).collect();
         let append = WalAppend { number, mark: None, entries, hard_state, sync: true };
         match &mut self.installing {

@@ -153,6 +153,7 @@ impl<O: RaftIo> RaftRound<O> {
         let mut replayed = 0;
         while self.next_tick <= now && replayed < MISSED_TICKS_MAX {
             self.parts.driver.tick();
+            self.parts.driver.save_idle_commit();
             self.next_tick += self.parts.tick;
             replayed += 1;
         }

@@ -76,7 +76,7 @@ impl RaftDriver {
         self.proposals.skip_to(index, &mut self.effects);
         (self.dispatched, self.installed, self.compaction_requested) = (index, index, index);
         self.appends.outstanding.push_back((number, self.now_ticks));
-        let hard_state = hard_state.or(self.appends.commit_unsaved.take());
+        let hard_state = hard_state.or(self.appends.take_commit());
         let entries = entries.iter().map(convert::from_entry).collect();
         let append = WalAppend { number, mark: Some(mark), entries, hard_state, sync: true };
         self.installing = Some(PendingInstall { append, appends: Vec::new(), committed: Vec::new() });

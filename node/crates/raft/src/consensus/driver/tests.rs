@@ -811,6 +811,19 @@ fn a_member_exits_if_appends_keep_following_another_entry_than_the_committed_one
 }
 
 #[test]
+fn an_idle_member_writes_its_commit_index_once() {
+    let mut harness = following();
+    harness.follow(7, (1, 7), vec![entry(2, 7, "put")], 1);
+    harness.handle(heartbeat(7, 2));
+    let written = [(); 5].map(|()| {
+        harness.tick(1);
+        harness.driver.save_idle_commit();
+        harness.driver.effects().appends.pop().map(|append| append.hard_state.unwrap().commit.get())
+    });
+    assert_eq!(written, [None, None, Some(2), None, None]);
+}
+
+#[test]
 fn forged_messages_stop_no_member_while_the_leader_is_active() {
     let mut harness = following();
     for _ in 0..200 {

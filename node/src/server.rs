@@ -117,8 +117,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let handles = SharedHandles::new(config, &data, (security, logins), member_state, started);
     let handles = handles.map_err(|error| start::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
-    let on_lost_entries = raft::on_lost_entries(config, options);
-    let parts = MemberParts { data, watch_limits, plugin_settings: plugins, on_lost_entries };
+    let parts = MemberParts { data, watch_limits, plugin_settings: plugins };
     let member = RunningMember::start(config, &handles, parts)?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     start_healing(config, options, &handles)?;
@@ -249,14 +248,13 @@ struct MemberParts {
     data: DataDir,
     watch_limits: WatchLimits,
     plugin_settings: plugins::PluginSettings,
-    on_lost_entries: Box<dyn Fn() + Send>,
 }
 
 impl RunningMember {
     fn start(
         config: &Config,
         handles: &SharedHandles,
-        MemberParts { data, watch_limits, plugin_settings, on_lost_entries }: MemberParts,
+        MemberParts { data, watch_limits, plugin_settings }: MemberParts,
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
@@ -279,7 +277,6 @@ impl RunningMember {
             applied: data.applied,
             apply: store.apply_queue.clone(),
             durability: durability.clone(),
-            on_lost_entries,
         };
         let raft = raft::start(config, handles, parts)?;
         let (monitor, events) = monitoring::start(config, &handles.member_dir, stopped.clone())?;

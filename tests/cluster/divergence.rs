@@ -9,7 +9,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 
 use crate::corruption::corrupt_members;
-use crate::only_copy::{copy_of, salvaged};
+use crate::only_copy::{copy_of, salvaged, status};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A split vote gives the two histories different terms, and Raft then tells them apart by itself.
@@ -109,7 +109,16 @@ async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_
     let revision = cluster.client(1).status().await.header.unwrap().revision;
     cluster.client(1).kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
     cluster.members[0].start();
-    cluster.members[0].wait_for_log("applied snapshot");
+    assert!(!cluster.members[0].exited_within(DONE_WITHIN).expect("it takes the snapshot").success());
+    assert!(cluster.members[0].log().contains("Raft snapshot lacks writes"), "{}", cluster.members[0].log_tail());
+
+    cluster.members[0].start();
+    eventually!(status(&cluster.members[1]).contains("other committed Raft entries"), "the fork is not reported");
+    assert!(status(&cluster.members[1]).contains("critical") && cluster.members[0].is_running());
+
+    cluster.members[0].kill();
+    cluster.members[0].flags.push("--rebuild-if-damaged".to_owned());
+    cluster.members[0].start();
     cluster.members[0].wait_for_log("the former data is kept");
     assert_eq!(salvaged(&copy_of(&cluster.members[0]), "k4").await, "lost");
 }

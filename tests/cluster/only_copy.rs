@@ -20,7 +20,7 @@ use crate::second_cluster::wipe;
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 const FORCE: &str = "--force-new-cluster";
 
-fn status(member: &Member) -> String {
+pub(crate) fn status(member: &Member) -> String {
     run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
 }
 

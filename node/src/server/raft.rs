@@ -11,7 +11,7 @@ use kuorum_api::service::peer_rpc::PeerRpcs;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, warn};
-use kuorum_config::{Config, Options};
+use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, known_peers};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
@@ -113,20 +113,6 @@ pub(super) struct RaftStartParts {
     pub(super) apply: apply_thread::ApplyQueue,
     /// Requests that the store be made durable.
     pub(super) durability: Sender<()>,
-    pub(super) on_lost_entries: Box<dyn Fn() + Send>,
-}
-
-/// Returns the callback for a log that contradicts the leader's. Raft never mends that, so a member that heals by
-/// itself is rebuilt at its next start. That sets its data aside.
-pub(super) fn on_lost_entries(config: &Config, options: &Options) -> Box<dyn Fn() + Send> {
-    let (dir, heals) = (MemberDir::of(config), options.auto_join || config.member.rebuild_if_damaged);
-    Box::new(move || {
-        if heals {
-            dir.mark_damaged(
-                "the Raft log contradicts the leader's, as after a rollback of this disk or of the others",
-            );
-        }
-    })
 }
 
 pub(super) struct RunningRaft {
@@ -136,6 +122,7 @@ pub(super) struct RunningRaft {
 
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartParts) -> Result<RunningRaft> {
     let RaftLinks { inbox, shared, reply_router, peers, .. } = &handles.links;
+    let dir = MemberDir::of(config);
     let threads = runner::start(runner::RunnerParts {
         driver: driver(config, handles, parts.recovered, parts.applied.index)?,
         inbox: Arc::clone(inbox),
@@ -154,7 +141,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartPa
         tick: config.raft.heartbeat_interval,
         free_space: handles.space.free_space.clone(),
         sync_requests: parts.durability,
-        on_lost_entries: parts.on_lost_entries,
+        on_conflict: Box::new(move |conflict| dir.mark_conflict(conflict)),
     })?;
     Ok(RunningRaft { threads, peers: peers.clone() })
 }

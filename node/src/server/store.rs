@@ -10,11 +10,13 @@ use kuorum_base::{fatal, info, warn};
 use kuorum_config::{Config, Options};
 use kuorum_lifecycle::dir::{Marker, MemberDir, current};
 use kuorum_lifecycle::disposal;
+use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
 use kuorum_lifecycle::error::FileError;
 use kuorum_lifecycle::running::entries::UnreadableEntries;
 use kuorum_lifecycle::running::fetch::fetch;
 use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_raft::consensus::pending::ResultBatch;
 use kuorum_raft::snapshot_transfer;
 use kuorum_state::apply::{Applier, CompactionQueue};
@@ -98,7 +100,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         raft: links.inbox.clone(),
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
-        install: install(MemberDir::of(config), parts.name, state.store.clone(), links.snapshot_receiver.clone()),
+        install: install(MemberDir::of(config), parts.name, handles),
         corruption: Some(Box::new(UnreadableEntries::new(&handles.local, links.inbox.clone(), parts.stop.clone())?)),
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,
@@ -156,17 +158,26 @@ fn watch_options(config: &Config, handles: &SharedHandles, limits: WatchLimits) 
 fn install(
     member_dir: MemberDir,
     mut name: String,
-    current: CurrentStore,
-    snapshots: snapshot_transfer::SnapshotReceiver,
+    handles: &SharedHandles,
 ) -> Box<dyn FnMut(Index) -> apply_thread::InstalledStore + Send> {
+    let (current, consensus) = (handles.state.store.clone(), handles.links.handle.clone());
+    let snapshots = handles.links.snapshot_receiver.clone();
     Box::new(move |index| {
         let Some(received) = snapshots.take(index) else {
             fatal!("the received Raft snapshot is missing; a restart requests it again");
         };
         let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = received;
-        let is_diverged = disposal::is_contradicted(&current.get(), &store);
-        let marked = if is_diverged { keep(&member_dir, &name, &current.get()) } else { Ok(()) };
-        if let Err(error) = marked.and_then(|()| current::switch(&member_dir, &new_name, &mark)) {
+        if disposal::is_contradicted(&current.get(), &store) {
+            member_dir.mark_conflict(LogConflict::Fork(consensus.status().leader.unwrap_or(UNKNOWN_MEMBER)));
+            drop((store, writer));
+            // The next start tries again.
+            member_dir.retire_store(&new_name).ok();
+            fatal!(
+                "the leader's Raft snapshot lacks writes of this member, as after a rollback of the others; the member keeps its \
+                 data and exits: start it again, and run `kuorum status`"
+            );
+        }
+        if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
             fatal!(
                 "member/current can't be written; a restart requests the Raft snapshot again",
                 error = error.to_string()

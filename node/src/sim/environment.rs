@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kuorum_base::inbox::Inbox;
-use kuorum_raft::consensus::effects::{CommittedEntry, Message, SendSnapshot, WalAppend};
+use kuorum_raft::consensus::effects::{CommittedEntry, LogConflict, Message, SendSnapshot, WalAppend};
 use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_raft::consensus::evicted::WalReadRequest;
 use kuorum_raft::consensus::promise::Promise;
@@ -29,7 +29,7 @@ pub(super) struct RoundEffects {
     /// A Raft snapshot to send.
     pub(super) rows: Option<(SendSnapshot, SimSnapshot)>,
     pub(super) dead: Option<String>,
-    pub(super) has_lost_entries: bool,
+    pub(super) conflict: Option<LogConflict>,
 }
 
 pub(super) struct SimEnvironment {
@@ -223,8 +223,8 @@ impl RaftIo for SimEnvironment {
         self.done.committed.extend(committed.iter().map(|committed| committed.entry.clone()));
     }
 
-    fn entries_are_lost(&mut self) {
-        self.done.has_lost_entries = true;
+    fn record_conflict(&mut self, conflict: LogConflict) {
+        self.done.conflict = Some(conflict);
     }
 
     fn fatal(&mut self, why: String) {

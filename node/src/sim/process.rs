@@ -11,10 +11,12 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, bounded};
 use kuorum_base::budget::Budget;
 use kuorum_base::inbox::Inbox;
+use kuorum_lifecycle::disposal;
 use kuorum_maintenance::background::timers;
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_raft::consensus::driver::{DriverStatus, RaftDriver};
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_raft::consensus::handle::SharedStatus;
 use kuorum_raft::consensus::peer_handler::{PeerRpcHandler, RaftPeerHandler};
@@ -330,16 +332,19 @@ impl Process {
     // ---- snapshot transfer
 
     /// Handles a completely received Raft snapshot. Returns whether this member needs it.
-    pub(super) fn snapshot_arrived(&self, from: u64, term: Term, rows: SimSnapshot) -> bool {
+    pub(super) fn snapshot_arrived(&self, from: u64, term: Term, rows: SimSnapshot) -> Result<bool, LogConflict> {
         if rows.mark.index <= self.applied() {
-            return false;
+            return Ok(false);
         }
         let mark = rows.mark.clone();
         let limits = self.store.get().mvcc_limits();
         let arrival = rows.unpack(identity(self.id).to_record(), limits).expect("a snapshot makes a store");
+        if disposal::is_contradicted(&self.store(), &arrival.store) {
+            return Err(LogConflict::Fork(MemberId(from)));
+        }
         snapshots::keep(&self.arrivals, arrival);
         self.inbox.push(RaftEvent::SnapshotReceived { from: MemberId(from), term, mark });
-        true
+        Ok(true)
     }
 
     /// Reports the result of a snapshot transfer to Raft.

@@ -78,7 +78,7 @@ impl StoreSlot {
 pub(super) struct SimReceivedSnapshot {
     mark: SnapshotMark,
     records: MemoryEngine,
-    store: Store,
+    pub(super) store: Store,
     writer: StoreWriter,
     applied: LastApplied,
 }

@@ -50,7 +50,7 @@ const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
 const RECOVERY_FAILPOINT_SEEDS: usize = 500;
 
 /// The faults, plans and outcomes without which a check of recovery would be vacuous.
-const REACHED: [&str; 64] = [
+const REACHED: [&str; 66] = [
     "a fault destroys the last copy of a write",
     "a fault hits a lone member",
     "a fault hits a majority",
@@ -60,10 +60,12 @@ const REACHED: [&str; 64] = [
     "advice: bring back, or else force",
     "advice: force",
     "alarm: a member differs",
+    "blocker: a dropped quorum serves",
     "blocker: a quorum serves",
     "blocker: already bootstrapped",
     "blocker: corrupt",
     "blocker: forced out",
+    "blocker: fork",
     "blocker: founders",
     "blocker: no leader",
     "blocker: no room",

@@ -456,8 +456,8 @@ impl World {
 
     /// Handles the effects of a Raft round.
     fn handle_effects(&mut self, id: u64, done: RoundEffects) -> Result<(), Violation> {
-        if done.has_lost_entries {
-            self.mark_lost_entries(id);
+        if let Some(conflict) = done.conflict {
+            self.mark_conflict(id, conflict);
         }
         if let Some(why) = done.dead {
             return self.contradicted(id, &why);
@@ -547,7 +547,12 @@ impl World {
         term: Term,
         rows: SimSnapshot,
     ) -> Result<(), Violation> {
-        let is_taken = self.process(to, to_boot).is_some_and(|process| process.snapshot_arrived(from, term, rows));
+        let arrival = self.process(to, to_boot).map(|process| process.snapshot_arrived(from, term, rows));
+        if let Some(Err(conflict)) = arrival {
+            self.mark_conflict(to, conflict);
+            self.contradicted(to, "a Raft snapshot contradicts its store")?;
+        }
+        let is_taken = arrival == Some(Ok(true));
         self.note(format_args!("the snapshot of m{from} arrives at m{to}, accepted: {is_taken}"));
         let arrived = is_taken && !self.random.permille(SNAPSHOT_LOST_PERMILLE);
         let in_us = self.random.between(WAKE_US.0, SNAPSHOT_US.0);

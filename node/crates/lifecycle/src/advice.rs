@@ -49,6 +49,10 @@ impl Holder<'_> {
     fn is_undisputed(self) -> bool {
         self.state.phase != Phase::Excluded && self.state.obstacle.is_none()
     }
+
+    fn has_forked(self) -> bool {
+        self.state.obstacle.as_ref().is_some_and(|obstacle| obstacle.is_split_brain)
+    }
 }
 
 /// The order of `states` does not matter.
@@ -143,7 +147,9 @@ fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
     for holder in holders {
         let is_apart = |other: &Holder<'_>| {
             let history = &other.data.history;
-            history.relation(&holder.data.history) == Relation::Other || history.removed.contains(&holder.data.member)
+            history.relation(&holder.data.history) == Relation::Other
+                || history.removed.contains(&holder.data.member)
+                || other.has_forked() != holder.has_forked()
         };
         if best.iter().all(is_apart) {
             best.push(*holder);

@@ -31,7 +31,8 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::{self, ballast};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_state::cluster::{Level, MemberIdentity};
+use kuorum_raft::consensus::effects::LogConflict;
+use kuorum_state::cluster::{Level, MemberId, MemberIdentity};
 use kuorum_store::storage;
 use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 
@@ -78,6 +79,8 @@ pub enum Marker {
     Rebuilding,
     /// The data is corrupt. Holds the finding.
     Damaged,
+    /// The Raft log conflicts with a leader's. For a fork, holds that leader's id in hex.
+    Conflict,
     /// Holds the index of the entry that this member has given up.
     GivenUp,
     /// It has founded a second cluster. Holds the real cluster's peer URLs, and on a second line the finding.
@@ -112,13 +115,14 @@ pub enum Marker {
 }
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a start.
-const MARKER_NAMES: [(Marker, &str); 22] = [
+const MARKER_NAMES: [(Marker, &str); 23] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
     (Marker::Restoring, "restoring"),
     (Marker::Rebuilding, "rebuilding"),
     (Marker::Damaged, "damaged"),
+    (Marker::Conflict, "conflict"),
     (Marker::GivenUp, "given-up"),
     (Marker::SecondCluster, "second-cluster"),
     (Marker::Peers, "peers"),
@@ -211,6 +215,22 @@ impl MemberDir {
         if let Err(error) = self.write(Marker::Damaged, format!("{finding}\n")) {
             warn!("the corruption can't be recorded for the next start", error = error.to_string());
         }
+    }
+
+    /// Records a conflict for the next start. If that fails, the conflict is found again.
+    pub fn mark_conflict(&self, conflict: LogConflict) {
+        let text = match conflict {
+            LogConflict::LostEntries => String::new(),
+            LogConflict::Fork(leader) => leader.to_string(),
+        };
+        if let Err(error) = self.write(Marker::Conflict, text) {
+            warn!("the conflict with the leader can't be recorded for the next start", error = error.to_string());
+        }
+    }
+
+    pub(crate) fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
+        let leader = |text: String| u64::from_str_radix(&text, 16).map(MemberId);
+        Ok(self.read(Marker::Conflict)?.map(|text| leader(text).map_or(LogConflict::LostEntries, LogConflict::Fork)))
     }
 
     /// Keeps etcd from starting on this directory, where it would write to the WAL. Best effort: the disk may be full.

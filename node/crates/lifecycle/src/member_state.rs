@@ -101,7 +101,7 @@ pub struct Obstacle {
     /// It may quote keys only in the phase [`Phase::Corrupt`].
     pub reason: String,
     pub remedy: String,
-    /// Whether a second quorum serves that this member's list does not show.
+    /// Whether it has found peers that have committed other entries.
     pub is_split_brain: bool,
 }
 

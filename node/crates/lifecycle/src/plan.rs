@@ -5,6 +5,7 @@
 //! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
 //! | empty | found, restore or join |
 //! | corrupt, or removed from its cluster | rebuild, if the flags allow it and a cluster of the same history answers |
+//! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
 //! | unreadable | wait, and read again |
 //!
 //! No plan deletes data: a rebuild sets it aside. The caller executes a plan, looks again, and asks for the next one.
@@ -22,6 +23,7 @@ mod situation;
 mod tests;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 pub use self::blocker::Blocker;
@@ -89,6 +91,7 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
     match directory {
         Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
         Directory::Intact(_) => flags.auto_join || flags.force_new,
+        Directory::InConflict(..) => true,
         Directory::ForceCutShort(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
         Directory::Replaced(_) | Directory::RestoreCutShort | Directory::SecondCluster { .. } => false,
@@ -108,6 +111,8 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     match situation.directory {
         Directory::Intact(own) => with_data(situation, own),
+        Directory::InConflict(own, _) if flags.force_new => with_data(situation, own),
+        Directory::InConflict(own, conflict) => in_conflict(situation, own, *conflict),
         Directory::ForceCutShort(own) if with_data(situation, own) == Plan::Force => Plan::Force,
         Directory::ForceCutShort(_) => Plan::Refuse(Blocker::ForceCutShort),
         Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
@@ -165,6 +170,22 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     match standing(own, situation.peers) {
         Standing::Removed if situation.flags.auto_join => rebuild(situation, Some(&own.history), removal(own.member)),
         Standing::Member | Standing::Removed | Standing::Disputed(_) => Plan::Serve,
+    }
+}
+
+/// Either side may be the one that was rolled back. So a member gives way only to a quorum, and serves again once the operator
+/// has stopped the other side.
+fn in_conflict(situation: &Situation<'_>, own: &OwnData, conflict: LogConflict) -> Plan {
+    let related = sides(&own.history, situation.peers).related;
+    let serving = related.iter().find(|(_, cluster)| cluster.has_quorum || cluster.member.is_none());
+    if serving.is_some() && situation.flags.heals() {
+        let reason = "the Raft log contradicts the leader's, as after a rollback of this disk or of the others";
+        return rebuild(situation, Some(&own.history), reason.to_owned());
+    }
+    let LogConflict::Fork(leader) = conflict else { return with_data(situation, own) };
+    match serving.or_else(|| related.iter().find(|(_, cluster)| cluster.member == Some(leader))) {
+        Some((url, _)) => Plan::Wait(Blocker::Fork { url: (*url).to_owned() }),
+        None => with_data(situation, own),
     }
 }
 

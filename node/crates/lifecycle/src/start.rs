@@ -234,6 +234,7 @@ impl Start<'_> {
         data.dir.retire_other_stores(&data.store_name)?;
         data.dir.finish_copy()?;
         data.dir.record_wal_dir();
+        data.dir.remove(Marker::Conflict)?;
         // The agreement must be gone before the member votes. It would let it take its id again after a loss of its WAL.
         data.dir.remove(Marker::Agreement)?;
         if config.predecessor.is_none() {
@@ -320,6 +321,7 @@ fn waiting_phase(directory: &Directory) -> Phase {
     match directory {
         Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
         Directory::Intact(_)
+        | Directory::InConflict(..)
         | Directory::ForceCutShort(_)
         | Directory::Removed(_)
         | Directory::SecondCluster { .. } => Phase::Excluded,

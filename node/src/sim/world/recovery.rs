@@ -32,6 +32,7 @@ use std::collections::BTreeMap;
 
 use crossbeam_channel::Receiver;
 use kuorum_lifecycle::plan::Blocker;
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_raft::transport::handshake::RefusalReason;
 use kuorum_state::admission::Admitted;
 use kuorum_state::apply::ProposalResult;
@@ -231,10 +232,9 @@ impl World {
         }
     }
 
-    /// Has a member whose log lacks acknowledged entries rebuilt at its next start, if it heals by itself.
-    pub(super) fn mark_lost_entries(&mut self, id: u64) {
-        if let Some(number) = self.machine_of(id).filter(|_| self.recovery.mode != Mode::ByHand) {
-            self.serving_data(number).is_corrupt = true;
+    pub(super) fn mark_conflict(&mut self, id: u64, conflict: LogConflict) {
+        if let Some(number) = self.machine_of(id) {
+            self.serving_data(number).conflict = Some(conflict);
         }
     }
 

@@ -133,12 +133,12 @@ impl MemberDir {
         }
     }
 
-    /// Removes a store that a Raft snapshot has replaced, or an incomplete one. Proof: a snapshot is the committed state at a later
+    /// Removes a store that a Raft snapshot has replaced, or one that was never installed. Proof: a snapshot is the committed state at a later
     /// index. If the two were found to contradict each other, the store is set aside instead.
     pub fn retire_store(&self, name: &str) -> Result<(), FileError> {
         assert!(current::is_store(name), "{name} is no store");
         if self.read(Marker::Diverged)?.is_some_and(|diverged| diverged == name || !current::is_store(&diverged)) {
-            let record = CopyRecord::new("it has writes that the leader's Raft snapshot lacks", None);
+            let record = CopyRecord::new("the leader's Raft snapshot contradicts it", None);
             self.set_aside_stores(&[name.to_owned()], &record)?;
             self.remove(Marker::Diverged)?;
         }
@@ -191,7 +191,8 @@ impl MemberDir {
 
     fn remove_stores(&self) -> Result<(), FileError> {
         let is_related = |name: &str| {
-            let markers = [Marker::FromEtcd, Marker::History, Marker::Diverged, Marker::Forcing].map(Marker::name);
+            let markers = [Marker::FromEtcd, Marker::History, Marker::Diverged, Marker::Forcing, Marker::Conflict]
+                .map(Marker::name);
             current::is_known(name)
                 || [STORE_TEMPORARY, BACKUP].contains(&name)
                 || markers.contains(&name)

@@ -91,7 +91,7 @@ impl Asker<'_> {
         let state: MemberState = serde_json::from_slice(state?.body()).unwrap_or_default();
         let [removed, forced_out]: [Vec<MemberId>; 2] = serde_json::from_slice(removals?.body()).unwrap_or_default();
         let told = state.data.filter(|data| data.history.cluster == listed.cluster_id);
-        let revision = told.as_ref().map(|data| data.revision);
+        let (member, revision) = told.as_ref().map(|data| (data.member, data.revision)).unzip();
         let history = told.map_or_else(|| History::new(listed.cluster_id), |data| data.history);
         let founder = identity_from_flags(self.config).member_id;
         let founder = match listed.members.iter().find(|member| member.id == founder.0) {
@@ -100,6 +100,7 @@ impl Asker<'_> {
             Some(_) => FounderSlot::Started,
         };
         Ok(PeerAnswer::Member(ClusterView {
+            member,
             history: History { removed, forced_out, ..history },
             founder,
             has_served: listed.members.iter().any(|member| !member.client_urls.is_empty()),

@@ -38,6 +38,10 @@ pub enum Blocker {
     ForcedOut {
         url: String,
     },
+    /// The member at this URL has other committed entries.
+    Fork {
+        url: String,
+    },
     /// The members that `--force-new-cluster` has dropped here serve too.
     DroppedQuorum {
         url: String,
@@ -81,7 +85,7 @@ impl Blocker {
         match self {
             Self::Founders { .. } => "auto-join: waiting for a running member, or for all founders",
             Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
-            Self::OtherHistory { .. } | Self::ForcedOut { .. } | Self::DroppedQuorum { .. } => {
+            Self::OtherHistory { .. } | Self::ForcedOut { .. } | Self::Fork { .. } | Self::DroppedQuorum { .. } => {
                 "this member's data differs from that of its peers"
             }
             _ => "the member waits",
@@ -89,7 +93,7 @@ impl Blocker {
     }
 
     pub fn obstacle(&self, data_dir: &Path) -> Obstacle {
-        let is_split_brain = matches!(self, Self::DroppedQuorum { .. });
+        let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. });
         Obstacle { reason: self.reason(data_dir), remedy: self.remedy(data_dir), is_split_brain }
     }
 
@@ -120,6 +124,10 @@ impl Blocker {
             Self::ForcedOut { url } => format!(
                 "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} may have \
                  writes which that cluster lacks"
+            ),
+            Self::Fork { url } => format!(
+                "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: either side may \
+                 have the only copy of acknowledged writes"
             ),
             Self::DroppedQuorum { url } => format!(
                 "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both sides take writes"
@@ -180,6 +188,10 @@ impl Blocker {
             Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in \
                  the manual. If two clusters are intended, remove this member from the other, and its members from --initial-cluster here"
                 .into(),
+            Self::Fork { .. } => format!(
+                "save this side with {salvage}, and follow \"Recover from two histories\" in the manual. If this side is right, stop \
+                 the other, and this member starts. Otherwise stop this one, and run {REBUILD}, which sets its data aside"
+            ),
             Self::NoRoom { .. } => {
                 format!("enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it again")
             }

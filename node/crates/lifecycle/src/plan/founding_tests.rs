@@ -35,6 +35,7 @@ impl Founder {
         }
         // The worst case: its member list is stale.
         PeerAnswer::Member(ClusterView {
+            member: None,
             history: History::new(CLUSTER),
             founder: FounderSlot::Unstarted,
             has_served: false,

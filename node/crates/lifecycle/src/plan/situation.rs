@@ -1,5 +1,6 @@
 //! All that the planner knows, as plain data.
 
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{MemberId, MemberIdentity};
 
 use crate::history::{History, Relation};
@@ -28,6 +29,8 @@ pub enum Directory {
         has_agreed: bool,
     },
     Intact(OwnData),
+    /// Its data is intact, and the last process has exited for this conflict.
+    InConflict(OwnData, LogConflict),
     /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
     ForceCutShort(OwnData),
     /// Its data is intact, and says that this member was removed.
@@ -120,6 +123,8 @@ impl Peer {
 /// A cluster, as one of its members sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterView {
+    /// The member that answers. An older build does not tell.
+    pub member: Option<MemberId>,
     /// An older build tells no directories.
     pub history: History,
     pub founder: FounderSlot,

@@ -34,6 +34,7 @@ fn corrupt() -> Directory {
 
 fn serving(history: History) -> ClusterView {
     ClusterView {
+        member: Some(MemberId(2)),
         history,
         founder: FounderSlot::Started,
         has_served: true,
@@ -173,6 +174,23 @@ fn a_forced_member_reports_a_quorum_of_those_that_it_has_dropped() {
     }
     assert_eq!(beside(serving(joined)), Standing::Member);
     assert_eq!(beside(ClusterView { lists_own_url: false, ..serving(history(1)) }), Standing::Member);
+}
+
+#[test]
+fn a_member_in_conflict_gives_way_only_to_a_quorum() {
+    let [fork, short] =
+        [LogConflict::Fork(MemberId(2)), LogConflict::LostEntries].map(|it| Directory::InConflict(own(), it));
+    let alone =
+        |id| PeerAnswer::Member(ClusterView { member: Some(MemberId(id)), has_quorum: false, ..serving(history(1)) });
+    for directory in [&fork, &short] {
+        assert!(matches!(check(directory, &AUTO, &[member(history(1))]), Plan::Rebuild(_)));
+        assert_eq!(check(directory, &AUTO, &[silent(), alone(3)]), Plan::Serve);
+    }
+    for (flags, answer) in [(PLAIN, member(history(1))), (PLAIN, alone(2)), (AUTO, alone(2))] {
+        let answers = [answer];
+        assert!(matches!(check(&fork, &flags, &answers), Plan::Wait(Blocker::Fork { .. })));
+        assert_eq!(check(&short, &flags, &answers), Plan::Serve);
+    }
 }
 
 #[test]

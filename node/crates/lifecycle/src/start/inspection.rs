@@ -141,8 +141,17 @@ impl Inspection {
         if !is_forced {
             hashes::check_at_start(&self.config, &data, flags::request_timeout(&self.config))?;
         }
+        let conflict = dir.conflict()?;
+        if conflict.is_some() {
+            // A salvage would take a received Raft snapshot for the newer store.
+            dir.retire_other_stores(&data.store_name)?;
+        }
         self.opened = Some(Opened { location, data });
-        Ok(if dir.has(Marker::Forcing) { Directory::ForceCutShort(own) } else { Directory::Intact(own) })
+        Ok(match conflict {
+            _ if dir.has(Marker::Forcing) => Directory::ForceCutShort(own),
+            Some(conflict) => Directory::InConflict(own, conflict),
+            None => Directory::Intact(own),
+        })
     }
 }
 

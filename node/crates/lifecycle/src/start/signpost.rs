@@ -58,6 +58,7 @@ impl Signpost {
                 founder.has_agreed = *has_agreed;
                 serde_json::to_string(&founder).expect("numbers and texts are always JSON")
             }
+            Directory::InConflict(..) => "its Raft log conflicts with a leader's".to_owned(),
             _ => "its data is corrupt, or it was removed".to_owned(),
         };
     }

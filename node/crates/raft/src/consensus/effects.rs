@@ -12,6 +12,15 @@ use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::pending::Waiter;
 use crate::consensus::proposals::{Declined, EntryPosition, Placement, ProposalPayload};
 
+/// A difference between this member's log and the leader's that Raft never mends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogConflict {
+    /// It lacks entries that it has acknowledged. Another leader would not know of those.
+    LostEntries,
+    /// It has other committed entries than this leader.
+    Fork(MemberId),
+}
+
 #[derive(Default)]
 pub struct Effects {
     /// Results that need no apply, mostly refusals.
@@ -40,8 +49,8 @@ pub struct Effects {
     pub(crate) compaction: Option<LogCompaction>,
     /// A fatal error. The text says why this member must stop, and what to do.
     pub(crate) fatal: Option<String>,
-    /// The fatal error is that the log contradicts the leader's, or lacks entries which this member has acknowledged.
-    pub(crate) needs_rebuild: bool,
+    /// The cause of the fatal error, if the next start must know it.
+    pub(crate) conflict: Option<LogConflict>,
     /// Warnings to log about dropped peer messages.
     pub(crate) warnings: Vec<String>,
     /// This leader's disk has stalled, and it is transferring leadership.

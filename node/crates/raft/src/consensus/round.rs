@@ -27,7 +27,7 @@ use raft::eraftpb::Message;
 
 use crate::apply_thread::{ApplyQueue, ApplyTask};
 use crate::consensus::driver::{DriverStatus, RaftDriver};
-use crate::consensus::effects::{CommittedEntry, Effects, ForwardBatch, SendSnapshot, WalAppend};
+use crate::consensus::effects::{CommittedEntry, Effects, ForwardBatch, LogConflict, SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::handle::SharedStatus;
@@ -71,7 +71,7 @@ pub trait RaftIo {
     fn leader_changed(&mut self, _: DriverStatus) {}
 
     /// Reports that the log contradicts the leader's, or lacks acknowledged entries. [`RaftIo::fatal`] follows.
-    fn entries_are_lost(&mut self);
+    fn record_conflict(&mut self, conflict: LogConflict);
 
     /// Stops this member with a fatal error.
     fn fatal(&mut self, why: String);
@@ -193,8 +193,8 @@ impl<O: RaftIo> RaftRound<O> {
         metrics.slow_read_indexes.increment(effects.reads_slow);
         metrics.read_indexes_failed.increment(effects.reads_failed);
         metrics.proposals_failed.increment(effects.proposals_failed);
-        if effects.needs_rebuild {
-            self.parts.io.entries_are_lost();
+        if let Some(conflict) = effects.conflict {
+            self.parts.io.record_conflict(conflict);
         }
         if let Some(why) = effects.fatal {
             self.parts.io.fatal(why);

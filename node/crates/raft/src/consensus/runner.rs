@@ -24,7 +24,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::apply_thread;
 use crate::consensus::driver::{DriverStatus, RaftDriver};
-use crate::consensus::effects::{SendSnapshot, WalAppend};
+use crate::consensus::effects::{LogConflict, SendSnapshot, WalAppend};
 use crate::consensus::event::RaftEvent;
 use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::handle::SharedStatus;
@@ -53,8 +53,8 @@ pub struct RunnerParts {
     pub free_space: FreeSpace,
     /// Signalled when the store should be synced so that the Raft log can be compacted.
     pub sync_requests: Sender<()>,
-    /// Called before the member exits because its log lacks entries that it has acknowledged.
-    pub on_lost_entries: Box<dyn Fn() + Send>,
+    /// Called before the member exits for a conflict.
+    pub on_conflict: Box<dyn Fn(LogConflict) + Send>,
 }
 
 /// The two running threads.
@@ -91,7 +91,7 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
         tick,
         free_space,
         sync_requests,
-        on_lost_entries,
+        on_conflict,
     } = parts;
     let wal_reads = start_wal_reader(log.reader(), Arc::clone(&inbox))?;
     let (writer, stopping) = (WalWriter::new(log, free_space), Arc::new(AtomicBool::new(false)));
@@ -111,7 +111,7 @@ pub fn start(parts: RunnerParts) -> std::io::Result<RaftThreads> {
         heartbeats: BTreeMap::new(),
         peer_metrics: BTreeMap::new(),
         monitor: HeartbeatMonitor::new(tick),
-        on_lost_entries,
+        on_conflict,
     };
     let parts = RoundParts { driver, inbox: Arc::clone(&inbox), apply, delivery, shared, sync_requests, tick, io };
     let round = RaftRound::new(parts);
@@ -225,7 +225,7 @@ struct ServerIo {
     /// thousands of heartbeats a second.
     peer_metrics: BTreeMap<u64, metrics::PeerMetrics>,
     monitor: HeartbeatMonitor,
-    on_lost_entries: Box<dyn Fn() + Send>,
+    on_conflict: Box<dyn Fn(LogConflict) + Send>,
 }
 
 /// Detects late heartbeats. Followers campaign when a leader is silent for too long.
@@ -320,8 +320,8 @@ impl RaftIo for ServerIo {
         );
     }
 
-    fn entries_are_lost(&mut self) {
-        (self.on_lost_entries)();
+    fn record_conflict(&mut self, conflict: LogConflict) {
+        (self.on_conflict)(conflict);
     }
 
     fn fatal(&mut self, why: String) {

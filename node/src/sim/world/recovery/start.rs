@@ -143,7 +143,11 @@ impl World {
         if own.history.removed.contains(&own.member) {
             return Directory::Removed(own);
         }
-        if data.is_forcing { Directory::ForceCutShort(own) } else { Directory::Intact(own) }
+        match data.conflict {
+            _ if data.is_forcing => Directory::ForceCutShort(own),
+            Some(conflict) => Directory::InConflict(own, conflict),
+            None => Directory::Intact(own),
+        }
     }
 
     fn flags(&self, number: usize) -> Flags {
@@ -168,6 +172,7 @@ impl World {
         let members = process.members().list();
         let lists = |number| members.iter().any(|member| member.peer_urls == urls(number));
         Some(ClusterView {
+            member: Some(self.id_at(other)),
             history,
             founder: match members.iter().find(|member| member.id.0 == founder(number)) {
                 None => FounderSlot::Absent,
@@ -223,6 +228,7 @@ impl World {
     fn serve(&mut self, number: usize) -> Result<(), Violation> {
         self.count_at(number, "plan: serve");
         let (former, data) = (self.id_at(number).0, self.serving_data(number));
+        data.conflict = None;
         let (MemberId(id), files) = (data.identity.member_id, data.files.clone());
         self.member(former).is_gone = true;
         self.members.entry(id).or_insert_with(|| SimMember::new(id, files.clone())).mount(files);
@@ -365,6 +371,7 @@ fn label(blocker: &Blocker) -> &'static str {
         Blocker::OtherHistory { .. } => "blocker: other history",
         Blocker::ForcedOut { .. } => "blocker: forced out",
         Blocker::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
+        Blocker::Fork { .. } => "blocker: fork",
         Blocker::NoRoom { .. } => "blocker: no room",
         Blocker::Unreadable { .. } => "blocker: unreadable",
         Blocker::Corrupt { .. } | Blocker::CorruptAlone { .. } => "blocker: corrupt",

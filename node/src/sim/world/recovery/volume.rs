@@ -3,6 +3,7 @@
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::{Coverage, DataSummary};
 use kuorum_lifecycle::recovery;
+use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_state::fingerprint::LogFingerprint;
@@ -37,6 +38,8 @@ pub(super) struct Data {
     pub(super) history: History,
     /// No start opens it. Salvage still reads all of it.
     pub(super) is_corrupt: bool,
+    /// The marker `member/conflict`.
+    pub(super) conflict: Option<LogConflict>,
     /// The marker `member/forcing`.
     pub(super) is_forcing: bool,
     /// Only the checks know this.
@@ -85,7 +88,16 @@ impl Volume {
 impl Data {
     pub(super) fn new(identity: MemberIdentity, id: u64, files: MemberFiles) -> Self {
         let history = History::new(identity.cluster_id);
-        Self { identity, id, files, history, is_corrupt: false, is_forcing: false, is_rolled_back: false }
+        Self {
+            identity,
+            id,
+            files,
+            history,
+            is_corrupt: false,
+            conflict: None,
+            is_forcing: false,
+            is_rolled_back: false,
+        }
     }
 
     /// Reads what a start would find.

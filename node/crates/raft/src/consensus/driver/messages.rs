@@ -8,6 +8,7 @@ use kuorum_wal::Term;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{RaftDriver, UNAPPLIED_BYTES_MAX};
+use crate::consensus::effects::LogConflict;
 
 /// Election timeouts for which a leader must contradict the log before the log counts as wrong. An impostor loses its connection
 /// as soon as the real leader sends its next heartbeat.
@@ -101,7 +102,7 @@ impl RaftDriver {
                 message.from, message.commit
             )
         });
-        self.effects.needs_rebuild = self.effects.fatal.is_some();
+        self.effects.conflict = self.effects.fatal.as_ref().map(|_| LogConflict::LostEntries);
         false
     }
 
@@ -126,7 +127,7 @@ impl RaftDriver {
                 message.from
             )
         });
-        self.effects.needs_rebuild = self.effects.fatal.is_some();
+        self.effects.conflict = self.effects.fatal.as_ref().map(|_| LogConflict::Fork(MemberId(message.from)));
         false
     }
 

@@ -106,7 +106,7 @@ impl TestNode {
         let free_space = FreeSpace::default();
         let running = start(RunnerParts {
             driver: driver(),
-            on_lost_entries: Box::new(|| ()),
+            on_conflict: Box::new(|_| ()),
             inbox: Arc::clone(&inbox),
             log: Log::create(Arc::new(disk.clone()), metadata, LOG).unwrap(),
             apply,

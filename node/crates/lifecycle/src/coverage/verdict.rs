@@ -110,17 +110,19 @@ pub fn verdict<E>(
         copy.generation > live.generation || (copy.generation == live.generation && differs(copy, live))
     };
     let needs_proof = has_writes || settings.iter().any(|(_, copy, live)| differs(copy, live));
+    let is_unmatched = needs_proof && (newest_found.is_none() || newest_found < newest_current);
     Ok(if lacking > 0 {
         Coverage::Lacking(lacking_text(lacking, copy))
     } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
         Coverage::Lacking(format!("the cluster lacks changes of {what}"))
     } else if copy.log.contradicts(&live.log) {
-        Coverage::Unproved("it has committed Raft entries in whose place the cluster has others".to_owned())
+        let text = "the cluster has committed other Raft entries in the place of its own".to_owned();
+        if is_unmatched { Coverage::Lacking(text) } else { Coverage::Unproved(text) }
     } else if copy.has_corrupt_end {
         Coverage::Unproved("its last WAL records are corrupt, and can't be compared".to_owned())
     } else if has_writes && live_versions.foreign > 0 {
         Coverage::Unproved(format!("the cluster has {} other writes at the copy's revisions", live_versions.foreign))
-    } else if needs_proof && (newest_found.is_none() || newest_found < newest_current) {
+    } else if is_unmatched {
         Coverage::Unproved(match has_writes {
             true => {
                 format!("the cluster has compacted up to revision {}, past the copy's newest writes", live.compacted)

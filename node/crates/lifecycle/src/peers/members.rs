@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use axum::http::{Request, Response};
+use anyhow::{Context as _, Result, bail, ensure};
+use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use futures::future::select_ok;
 use kuorum_config::{Config, Url};
@@ -38,6 +38,10 @@ pub(crate) struct RemoteMember {
 
 impl RemoteCluster {
     pub(crate) fn parse(response: &Response<Bytes>) -> Result<Self> {
+        ensure!(
+            response.status() != StatusCode::SERVICE_UNAVAILABLE,
+            "it waits itself, and `kuorum status` with all endpoints says why"
+        );
         let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
         let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
         let members: Vec<RemoteMember> =

@@ -33,6 +33,7 @@ use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;
 
 use super::handles::SharedHandles;
+use super::store::record_conflict;
 use super::{recovery, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
@@ -122,7 +123,7 @@ pub(super) struct RunningRaft {
 
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartParts) -> Result<RunningRaft> {
     let RaftLinks { inbox, shared, reply_router, peers, .. } = &handles.links;
-    let dir = MemberDir::of(config);
+    let (dir, store) = (MemberDir::of(config), handles.state.store.clone());
     let threads = runner::start(runner::RunnerParts {
         driver: driver(config, handles, parts.recovered, parts.applied.index)?,
         inbox: Arc::clone(inbox),
@@ -141,7 +142,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartPa
         tick: config.raft.heartbeat_interval,
         free_space: handles.space.free_space.clone(),
         sync_requests: parts.durability,
-        on_conflict: Box::new(move |conflict| dir.mark_conflict(conflict)),
+        on_conflict: Box::new(move |conflict| record_conflict(&dir, &store.get(), conflict)),
     })?;
     Ok(RunningRaft { threads, peers: peers.clone() })
 }

@@ -168,7 +168,8 @@ fn install(
         };
         let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = received;
         if disposal::is_contradicted(&current.get(), &store) {
-            member_dir.mark_conflict(LogConflict::Fork(consensus.status().leader.unwrap_or(UNKNOWN_MEMBER)));
+            let leader = consensus.status().leader.unwrap_or(UNKNOWN_MEMBER);
+            record_conflict(&member_dir, &current.get(), LogConflict::Fork(leader));
             drop((store, writer));
             // The next start tries again.
             member_dir.retire_store(&new_name).ok();
@@ -188,6 +189,14 @@ fn install(
         let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(new_store), current));
         apply_thread::InstalledStore { store, writer, applied, switch_readers }
     })
+}
+
+/// Prepares the exit for a conflict. A member that waits replays no WAL, and the operator chooses a side by its store's revision.
+pub(super) fn record_conflict(member_dir: &MemberDir, store: &Store, conflict: LogConflict) {
+    member_dir.mark_conflict(conflict);
+    if let Err(error) = store.persist() {
+        warn!("the store is not flushed, so this member will report an older revision", error = error.to_string());
+    }
 }
 
 /// Has a store set aside, and not removed, once a Raft snapshot has replaced it.

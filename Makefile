@@ -228,11 +228,12 @@ blackbox: compile oracle ## only the tests of the binary
 	$(RUN_TESTS) $(SUITES:%=--suite %)
 
 # The seeds 0..500, and fresh ones: plain, of recovery, and with the shipped limits.
-sim-test: ## simulate 800 clusters
+sim-test: ## simulate 800 clusters, and find each injected bug
 	$(BUILD_FAST)
 	@$(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); \
 	for first in 0 100 200 300 400 $$fresh $$((1000000 + fresh)) $$((2000000 + fresh)); do echo $$first..$$((first + 100)); done | \
 		xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --seeds
+	$(TARGET)/fast/sim --self-checks | $(FRESH_SEED) xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --self-check
 
 unit: oracle script-test ## only the tests without a server
 	KUORUM_ORACLE_DIR=$(ORACLE) $(CARGO_TEST) --lib --bins $(TEST_NAMES:%=--test %) -- --include-ignored

@@ -12,6 +12,7 @@
 //! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and damaged there, and the decisions
 //!   of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry that needs a damaged value.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
+//! - `self_check` injects bugs, which they must find.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
 //! `sim --seed N` replays. Compiled only for tests and with the feature `sim`.
@@ -29,6 +30,7 @@ mod policies;
 mod process;
 mod random;
 mod replies;
+mod self_check;
 mod snapshots;
 mod unreadable;
 mod watching;
@@ -40,6 +42,7 @@ mod tests;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kuorum_base::metrics;
+pub use self_check::SelfCheck;
 use world::World;
 
 /// How a run ended.
@@ -53,15 +56,6 @@ pub struct Outcome {
 /// Runs one seed.
 pub fn run(seed: u64, traces: bool) -> Outcome {
     run_world(&mut World::new(seed, traces))
-}
-
-/// Runs one seed with an operator who only activates policies. Also returns the number of activations.
-#[cfg(test)]
-fn run_policies(seed: u64) -> (Outcome, u64) {
-    let mut world = World::new(seed, false);
-    world.focus_on_policies();
-    let outcome = run_world(&mut world);
-    (outcome, world.policy_epoch())
 }
 
 fn run_world(world: &mut World) -> Outcome {

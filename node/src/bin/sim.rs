@@ -1,13 +1,14 @@
 //! `sim --seed N` replays one simulated run and prints its trace. `sim --seeds A..B` runs many, up to the first violation.
+//! `sim --self-check NAME` runs a check of the simulation itself, and `sim --self-checks` lists those.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kuorum::sim::{self, Outcome};
+use kuorum::sim::{self, Outcome, SelfCheck};
 use kuorum::trace::{self, Level, LogConfig, LogFormat};
 
-const USAGE: &str = "sim --seed N | sim --seeds A..B";
+const USAGE: &str = "sim --seed N | sim --seeds A..B | sim --self-checks | sim --self-check NAME";
 /// The seeds between two progress lines.
 const SEEDS_PER_LINE: u64 = 1_000;
 
@@ -17,6 +18,8 @@ static SEED: AtomicU64 = AtomicU64::new(0);
 enum Task {
     Replay(u64),
     Search(u64, u64),
+    ListSelfChecks,
+    SelfCheck(SelfCheck),
 }
 
 fn main() -> ExitCode {
@@ -33,6 +36,11 @@ fn main() -> ExitCode {
     let done = match task(&arguments) {
         Some(Task::Replay(seed)) => replay(seed),
         Some(Task::Search(first, end)) => search(first, end),
+        Some(Task::ListSelfChecks) => {
+            let names = Vec::from_iter(SelfCheck::all().iter().map(SelfCheck::name));
+            writeln!(io::stdout(), "{}", names.join("\n")).map(|()| ExitCode::SUCCESS)
+        }
+        Some(Task::SelfCheck(check)) => self_check(&check),
         None => writeln!(io::stderr(), "{USAGE}").map(|()| ExitCode::from(2)),
     };
     // An error means that the output was closed.
@@ -45,6 +53,10 @@ fn task(arguments: &[String]) -> Option<Task> {
         [flag, seeds] if flag == "--seeds" => {
             let (first, end) = seeds.split_once("..")?;
             Some(Task::Search(first.parse().ok()?, end.parse().ok()?))
+        }
+        [flag] if flag == "--self-checks" => Some(Task::ListSelfChecks),
+        [flag, name] if flag == "--self-check" => {
+            SelfCheck::all().into_iter().find(|check| check.name() == *name).map(Task::SelfCheck)
         }
         _ => None,
     }
@@ -79,6 +91,26 @@ fn search(first: u64, end: u64) -> io::Result<ExitCode> {
     }
     writeln!(io::stdout(), "seeds {first}..{end} kept every rule")?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn self_check(check: &SelfCheck) -> ! {
+    let running = check.clone();
+    // An assertion in the server may be what finds the bug.
+    std::panic::set_hook(Box::new(move |panic| {
+        let text = panic.to_string();
+        conclude(&running, if running.expects(&text) { Ok(text) } else { Err(text) })
+    }));
+    conclude(check, check.run())
+}
+
+fn conclude(check: &SelfCheck, outcome: Result<String, String>) -> ! {
+    let line = match &outcome {
+        Ok(found) => format!("ok {}: {found:.120}", check.name()),
+        Err(missed) => format!("FAILED {}: {missed}", check.name()),
+    };
+    // The exit status says the same.
+    writeln!(io::stdout(), "{line}").ok();
+    std::process::exit(outcome.is_err().into())
 }
 
 fn report(out: &mut dyn Write, seed: u64, violation: &str) -> io::Result<()> {

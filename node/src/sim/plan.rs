@@ -127,7 +127,6 @@ impl RunParams {
     }
 
     /// Makes the operator only activate plugin revisions, many times a second.
-    #[cfg(test)]
     pub(super) fn focus_on_policies(&mut self) {
         self.changes_members = false;
         self.operator_us = (5_000, 60_000);

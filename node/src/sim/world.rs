@@ -143,13 +143,11 @@ pub(super) struct World {
 
 impl World {
     /// Call this before the run: see [`RunParams::focus_on_policies`].
-    #[cfg(test)]
     pub(super) fn focus_on_policies(&mut self) {
         self.plan.focus_on_policies();
     }
 
     /// The policy epoch after all committed entries.
-    #[cfg(test)]
     pub(super) fn policy_epoch(&self) -> u64 {
         self.checker.history.policy_epoch()
     }

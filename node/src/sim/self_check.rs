@@ -1,0 +1,209 @@
+//! Verifies that the simulation detects injected bugs, and reaches the situations that its checks are about.
+//!
+//! These searches take a thousand seeds, so `make sim-test` runs them in the optimized binary. A panic ends that binary, so each
+//! search gets a process of its own.
+
+use std::ops::Range;
+
+use kuorum_base::failpoint::{self, Failpoint};
+
+use super::plan::RECOVERY_SEEDS;
+use super::{World, run, run_world};
+
+/// The number of changes to the enforced policy.
+const ACTIVATIONS: u64 = 1_000;
+
+/// Each failpoint, and the number of seeds within which it must be detected.
+const FAILPOINTS: [(Failpoint, u64); 15] = [
+    (Failpoint::VoteWithoutFsync, 200),
+    (Failpoint::ReusedReadContext, 600),
+    (Failpoint::AppliedIndexOutsideBatch, 50),
+    (Failpoint::LostTombstone, 50),
+    (Failpoint::ProgressBeforeEvent, 20),
+    (Failpoint::EarlyLeaseExpiry, 20),
+    (Failpoint::GoneBeforeItsKeys, 600),
+    (Failpoint::DoubleApply, 20),
+    (Failpoint::AckBeforeCommit, 20),
+    (Failpoint::PolicyEpochUnchecked, 200),
+    (Failpoint::ReadSetUnchecked, 50),
+    (Failpoint::ForgottenLimits, 200),
+    (Failpoint::SplitConfChange, 20),
+    (Failpoint::LonelyElection, 20),
+    (Failpoint::UnconfirmedLevel, 300),
+];
+
+/// The recovery seeds that may be needed to reach all of [`REACHED`].
+const REACH_SEEDS: usize = 1_000;
+
+/// Each failpoint of recovery, and words of the violation that it must cause within so many seeds.
+const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
+    (Failpoint::UnprovedDeletion, "the last copy of the acknowledged write"),
+    (Failpoint::FoundingBesideBackups, "founds an empty cluster beside its backups"),
+    (Failpoint::LowerRevisionEscapes, "no member reports it"),
+    (Failpoint::ReplacementOverLearnerLimit, "can't be added again"),
+];
+const RECOVERY_FAILPOINT_SEEDS: u64 = 500;
+
+/// The faults, plans and outcomes without which a check of recovery would be vacuous.
+const REACHED: [&str; 66] = [
+    "a fault destroys the last copy of a write",
+    "a fault hits a lone member",
+    "a fault hits a majority",
+    "a fault hits a minority",
+    "a fault hits all",
+    "a learner promotes itself",
+    "advice: bring back, or else force",
+    "advice: force",
+    "alarm: a member differs",
+    "blocker: a dropped quorum serves",
+    "blocker: a quorum serves",
+    "blocker: already bootstrapped",
+    "blocker: corrupt",
+    "blocker: forced out",
+    "blocker: fork",
+    "blocker: founders",
+    "blocker: no leader",
+    "blocker: no room",
+    "blocker: other history",
+    "blocker: own backups",
+    "blocker: unreadable",
+    "comparison: the members agree",
+    "disposal: delete",
+    "disposal: keep",
+    "disposal: keep, the cluster lacks writes",
+    "entry: give up",
+    "entry: refuse",
+    "entry: repeat",
+    "exit: a stop of a cluster that is down",
+    "exit: a stop that the quorum can spare",
+    "exit: for a rebuild",
+    "exit: refused by a peer",
+    "exit: the leader contradicts the log",
+    "fault: corrupt at run time",
+    "fault: corrupt at the start",
+    "fault: crash after a step",
+    "fault: damaged value",
+    "fault: down, and one is forced",
+    "fault: mounted again",
+    "fault: not mounted",
+    "fault: read errors",
+    "fault: rolled back",
+    "fault: told to stop",
+    "fault: volume lost",
+    "healed: an intact quorum, unaided",
+    "healed: without an intact quorum",
+    "operator: enlarge the disk",
+    "operator: rebuild",
+    "operator: restore the backup",
+    "operator: salvage and restore",
+    "plan: agree",
+    "plan: finish the rebuild",
+    "plan: force",
+    "plan: found",
+    "plan: found anew",
+    "plan: join a restored cluster",
+    "plan: refuse",
+    "plan: restore",
+    "plan: serve",
+    "plan: set the data aside",
+    "repair: a peer gives the value",
+    "replacement: add",
+    "replacement: remove",
+    "stay: it is needed",
+    "stay: the turn is taken",
+    "the ordinary invariants are suspended",
+];
+
+#[derive(Clone)]
+pub struct SelfCheck(Search);
+
+#[derive(Clone)]
+enum Search {
+    /// The first violation in these seeds must have these words. Any change to the server changes which seed that is.
+    Bug {
+        failpoint: Failpoint,
+        seeds: Range<u64>,
+        words: &'static str,
+    },
+    Activations,
+    Reach,
+}
+
+impl SelfCheck {
+    pub fn all() -> Vec<Self> {
+        let first = RECOVERY_SEEDS.start;
+        let plain = FAILPOINTS.map(|(failpoint, count)| Search::Bug { failpoint, seeds: 0..count, words: "" });
+        let of_recovery = RECOVERY_FAILPOINTS.map(|(failpoint, words)| Search::Bug {
+            failpoint,
+            seeds: first..first + RECOVERY_FAILPOINT_SEEDS,
+            words,
+        });
+        [Search::Reach, Search::Activations].into_iter().chain(of_recovery).chain(plain).map(Self).collect()
+    }
+
+    pub fn name(&self) -> String {
+        match &self.0 {
+            Search::Bug { failpoint, .. } => format!("{failpoint:?}"),
+            Search::Activations => "Activations".to_owned(),
+            Search::Reach => "Reach".to_owned(),
+        }
+    }
+
+    /// Whether it searches for this violation, which may be the message of a panic.
+    pub fn expects(&self, violation: &str) -> bool {
+        matches!(&self.0, Search::Bug { words, .. } if violation.contains(words))
+    }
+
+    /// Returns what it has found.
+    ///
+    /// # Errors
+    /// What it has missed, or an unexpected violation.
+    pub fn run(&self) -> Result<String, String> {
+        match &self.0 {
+            Search::Bug { failpoint, seeds, .. } => {
+                failpoint::set(Some(*failpoint));
+                let found =
+                    seeds.clone().find_map(|seed| Some(format!("seed {seed}: {}", run(seed, false).violation?)));
+                failpoint::set(None);
+                let found = found.ok_or_else(|| format!("the seeds {seeds:?} do not find it"))?;
+                if self.expects(&found) { Ok(found) } else { Err(found) }
+            }
+            Search::Activations => activate_policies(),
+            Search::Reach => reach_all(),
+        }
+    }
+}
+
+/// Policies are activated and rolled back while leaders die, links fail and disks lose power. `KUORUM_SEED` is the first seed.
+fn activate_policies() -> Result<String, String> {
+    let text = std::env::var("KUORUM_SEED").unwrap_or_else(|_| "0".to_owned());
+    let first: u64 = text.parse().map_err(|_| format!("KUORUM_SEED={text} is not a u64"))?;
+    let mut activations = 0;
+    for seed in first..first.saturating_add(ACTIVATIONS) {
+        let mut world = World::new(seed, false);
+        world.focus_on_policies();
+        keep_rules(seed, &mut world)?;
+        activations += world.policy_epoch();
+        if activations >= ACTIVATIONS {
+            return Ok(format!("{activations} in the seeds {first}..={seed}"));
+        }
+    }
+    Err(format!("{activations} in {ACTIVATIONS} seeds from {first}: the operator gets nothing done"))
+}
+
+fn reach_all() -> Result<String, String> {
+    let mut missed = REACHED.to_vec();
+    for seed in RECOVERY_SEEDS.take(REACH_SEEDS) {
+        let mut world = World::new(seed, false);
+        keep_rules(seed, &mut world)?;
+        missed.retain(|what| !world.recovery.tally.contains_key(what));
+        if missed.is_empty() {
+            return Ok(format!("every fault, plan and outcome by seed {seed}"));
+        }
+    }
+    Err(format!("{REACH_SEEDS} seeds never reach {missed:?}"))
+}
+
+fn keep_rules(seed: u64, world: &mut World) -> Result<(), String> {
+    run_world(world).violation.map_or(Ok(()), |violation| Err(format!("seed {seed}: {violation}")))
+}

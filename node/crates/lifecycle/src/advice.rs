@@ -20,7 +20,7 @@ pub enum Advice {
     Force(Survivor),
     /// The members have data of several histories. Only the operator knows which is wanted. This is the best of each.
     ChooseHistory(Vec<Survivor>),
-    /// No member that answered has data that opens. These have corrupt data.
+    /// No member that answered can be forced. These have corrupt data, or data that records their removal.
     Salvage(Vec<String>),
     /// No member that answered has any data.
     Restore,
@@ -75,8 +75,11 @@ pub fn advise(states: &[MemberState]) -> Advice {
     let best = match best_of_each_history(&holders)[..] {
         [best] => best,
         [] if !in_phase(Phase::Starting).is_empty() => return Advice::Wait(in_phase(Phase::Starting)),
-        [] if corrupt.is_empty() => return Advice::Restore,
-        [] => return Advice::Salvage(corrupt),
+        [] => {
+            let removed = states.iter().filter(|state| knows_removal(state)).map(|state| state.name.clone());
+            let names = Vec::from_iter(corrupt.iter().cloned().chain(removed));
+            return if names.is_empty() { Advice::Restore } else { Advice::Salvage(names) };
+        }
         ref several => return Advice::ChooseHistory(several.iter().copied().map(survivor).collect()),
     };
     let voters = Vec::from_iter(best.data.members.iter().filter(|member| !member.is_learner));
@@ -114,6 +117,11 @@ pub fn label(member: &Member) -> String {
     if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }
 
+/// Such a member is refused `--force-new-cluster`.
+fn knows_removal(state: &MemberState) -> bool {
+    state.data.as_ref().is_some_and(|data| data.history.removed.contains(&data.member))
+}
+
 /// The members whose data counts, the best first.
 fn holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
     let opens = states.iter().copied().filter(|state| !matches!(state.phase, Phase::NoData | Phase::Corrupt));
@@ -134,6 +142,7 @@ fn holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
     // Two members that were both forced have removed each other.
     if holders.is_empty() {
         holders = all;
+        holders.retain(|holder| !knows_removal(holder.state));
     }
     holders.sort_by_key(|Holder { data, .. }| {
         let is_voter = data.members.iter().any(|member| member.id == data.member && !member.is_learner);
@@ -265,5 +274,12 @@ mod tests {
     fn a_member_with_an_empty_log_is_no_survivor() {
         let states = [holder(1, 3, 0, 0), waiting(2, Phase::Corrupt), waiting(3, Phase::Corrupt)];
         assert_eq!(advise(&states), Advice::Salvage(vec!["n2".to_owned(), "n3".to_owned()]));
+    }
+
+    #[test]
+    fn a_member_that_has_applied_its_removal_is_salvaged() {
+        let removed = changed(holder(3, 3, 2, 9), |history| history.removed.push(MemberId(3)));
+        assert_eq!(check(&[waiting(1, Phase::Corrupt), removed.clone()]), r#"Salvage(["n1", "n3"])"#);
+        assert_eq!(check(&[waiting(1, Phase::NoData), removed]), r#"Salvage(["n3"])"#);
     }
 }

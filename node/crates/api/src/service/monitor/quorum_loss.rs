@@ -71,7 +71,7 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             bring_back(remedies, &untold, "may have the only intact data")
         ),
         Advice::Salvage(names) => format!(
-            "no member that answers has intact data; {MOUNT}; otherwise keep the data directories of {}, and follow \"Salvage \
+            "no member that answers can start on its data; {MOUNT}; otherwise keep the data directories of {}, and follow \"Salvage \
             a damaged member\" in the manual",
             names.join(", ")
         ),

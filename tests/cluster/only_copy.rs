@@ -267,6 +267,8 @@ async fn a_wal_may_move_and_the_copy_that_it_leaves_is_refused() {
     member.start_ready().await.put("k", "v").await.unwrap();
     member.kill();
     let flag = member.flags.pop().unwrap();
+    let (file, dir) = (member.home().join("salvaged.db").display().to_string(), member.data_dir().to_str().unwrap());
+    assert!(run_with(&[], &["snapshot", "salvage", &file, "--data-dir", dir]).refusal().contains(&flag));
     member.start();
     assert!(!member.exited_within(ENDED_WITHIN).expect("it is refused").success());
     assert!(member.log().contains(&format!("pass {flag}")), "{}", member.log_tail());

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot};
+use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::salvage::{self, Doubt, Findings, LeftOut, Restored, SalvageSource, WalReplay};
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::storage::FileDamage;
@@ -46,6 +47,11 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
         }
     }
     let source = SalvageSource::new(&config.member.data_dir, config.member.wal_dir.as_deref())?;
+    let dir = MemberDir::of(&config);
+    // The report names a missing WAL, but an outdated copy looks complete.
+    if dir.has_wal().unwrap_or(false) {
+        dir.check_wal_is_not_elsewhere()?;
+    }
     save::write_file(&file, |out| {
         let scratch = ScratchDir::within(&work_dir)?;
         let salvaged = salvage::salvage(&source, &scratch.0)?;

@@ -1,4 +1,4 @@
-//! Notices a wrong `--wal-dir`. A start or a rebuild with it would leave the newest writes behind.
+//! Notices a wrong `--wal-dir`. A start, a rebuild or a salvage with it would leave the newest writes behind.
 
 use std::fs;
 use std::path::{self, PathBuf};
@@ -29,7 +29,7 @@ impl MemberDir {
     }
 
     /// Refuses flags that name no WAL, or an outdated copy, while the WAL is still in its last place.
-    pub(crate) fn check_wal_is_not_elsewhere(&self) -> Result<()> {
+    pub fn check_wal_is_not_elsewhere(&self) -> Result<()> {
         // Whoever opens the data reports files that can't be read.
         let last = match self.read(Marker::WalDir) {
             Ok(Some(text)) => PathBuf::from(text),

@@ -5,6 +5,8 @@
 //! first sets rlimits on address space, CPU time and file size. It dies with the node. It has no wall-clock limit, so a busy
 //! machine only delays it. An error in the plugin comes back as one line.
 //!
+//! In a container the OOM killer may end all processes together. So the node kills the child before the memory limit is reached.
+//!
 //! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine without idle
 //! time it would never finish, so a child that starves is restarted with only a higher nice value. Code that requests are
 //! waiting for is compiled at the node's own priority.
@@ -43,6 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_DIVISOR: u64 = 2;
+/// The memory that must stay free. It covers the growth of the child and the node between two polls.
+const HEADROOM_DIVISOR: u64 = 8;
+const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 /// The CPU time limit: a base, plus an amount per MiB of the file. An interpreter or a program in Go takes up to 5 s per MiB.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 12;
@@ -102,7 +107,7 @@ impl Compiler {
                 let compiled_within = |timeout, args: &[&str]| {
                     let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
                     command.arg0("kuorum").args(arguments).args(args);
-                    run(command, file, timeout)
+                    run(command, file, timeout, memory_bytes())
                 };
                 let code = match urgency {
                     Urgency::Now => compiled_within(Duration::MAX, &[])?,
@@ -124,7 +129,12 @@ fn cpu_seconds(file_bytes: usize) -> u64 {
 }
 
 /// Runs the child on the file. Returns `None` if it was killed after `timeout` without a CPU.
-fn run(mut command: Command, file: &[u8], timeout: Duration) -> Result<Option<Vec<u8>>, CompileError> {
+fn run(
+    mut command: Command,
+    file: &[u8],
+    timeout: Duration,
+    memory_bytes: u64,
+) -> Result<Option<Vec<u8>>, CompileError> {
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(CompileError::Io)?;
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
@@ -133,13 +143,12 @@ fn run(mut command: Command, file: &[u8], timeout: Duration) -> Result<Option<Ve
         let input = scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(file)));
         let output = scope.spawn(move || drain(stdout, COMPILED_BYTES_MAX as u64));
         let errors = scope.spawn(move || drain(stderr, ERROR_BYTES_MAX));
-        let ended = wait(&mut child, timeout);
+        let ended = wait(&mut child, timeout, memory_bytes);
         // A write error adds nothing: the child has reported its own error, or was killed.
         drop(input.join());
         let output = join_reader(output).map_err(CompileError::Io)?;
         let errors = join_reader(errors).map_err(CompileError::Io)?;
-        let ended = ended.map_err(CompileError::Io)?;
-        ended.map(|status| code_or_error(status, output, &errors)).transpose()
+        ended?.map(|status| code_or_error(status, output, &errors)).transpose()
     })
 }
 
@@ -157,20 +166,27 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits for the child, kills it if it starves, and reaps it in any case. Returns `None` if it was killed.
-fn wait(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
-    let ended_in_time = wait_for_end(child, timeout);
+/// Waits for the child, kills it if it starves or memory runs out, and reaps it in any case. Returns `None` if it starved.
+fn wait(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<Option<ExitStatus>, CompileError> {
+    let ended_in_time = wait_for_end(child, timeout, memory_bytes);
     if !matches!(ended_in_time, Ok(true)) {
         // It may have just exited.
         child.kill().ok();
     }
-    let status = child.wait()?;
+    let status = child.wait().map_err(CompileError::Io)?;
     Ok(ended_in_time?.then_some(status))
 }
 
-fn wait_for_end(child: &mut Child, timeout: Duration) -> io::Result<bool> {
+fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<bool, CompileError> {
     let began = engine::now();
-    while child.try_wait()?.is_none() {
+    let used_bytes_max = memory_bytes - HEADROOM_BYTES_MAX.min(memory_bytes / HEADROOM_DIVISOR);
+    while child.try_wait().map_err(CompileError::Io)?.is_none() {
+        if memory::anonymous_bytes(child.id()) > used_bytes_max {
+            let mib = memory_bytes >> 20;
+            return Err(CompileError::Transient(format!(
+                "the compiler needs more memory than is left below the limit of {mib} MiB: raise the limit, or use a smaller plugin"
+            )));
+        }
         if began.elapsed() >= timeout && is_starved(began.elapsed(), metrics::cpu_time_of(child.id()), timeout) {
             return Ok(false);
         }
@@ -378,5 +394,13 @@ mod tests {
     fn a_program_that_is_not_there_is_an_error_of_this_member() {
         let compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new() };
         assert!(matches!(compiler.compile(b"", Urgency::Now), Err(CompileError::Io(_))));
+    }
+
+    #[test]
+    fn it_is_killed_before_the_memory_limit() {
+        let mut command = Command::new("/bin/sleep");
+        command.arg("3600");
+        let error = run(command, b"", Duration::MAX, 4_096).unwrap_err();
+        assert!(matches!(&error, CompileError::Transient(text) if text.contains("raise the limit")), "{error:?}");
     }
 }

@@ -79,6 +79,7 @@ pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
         disk_reserve::inherit(work_dir, bytes);
     }
     rustix::process::nice(NICE_INCREMENT)?;
+    kuorum_base::files::memory::prefer_oom_kill();
     throttle::enable_sleeping();
     Ok(())
 }

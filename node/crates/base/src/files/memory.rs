@@ -1,4 +1,4 @@
-//! The memory limit of this process.
+//! The memory limit of this process, and how much of it is used.
 
 /// The limit that is assumed if the OS reports none.
 const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
@@ -6,6 +6,26 @@ const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 /// The machine's memory, or the limit of the cgroup (a container, a systemd unit) if that is lower.
 pub fn memory_bytes() -> u64 {
     effective_limit(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
+}
+
+/// The memory that counts against [`memory_bytes`] and that the kernel can't reclaim: that of this process and a child, or that
+/// of the whole cgroup if it has a limit of its own.
+pub fn anonymous_bytes(child_id: u32) -> u64 {
+    anonymous(|path| std::fs::read_to_string(path).ok(), child_id)
+}
+
+fn anonymous(read: impl Fn(&str) -> Option<String>, child_id: u32) -> u64 {
+    let sum = |path: &str, fields: [&str; 2]| -> u64 {
+        let text = read(path).unwrap_or_default();
+        let values = text.lines().filter_map(|line| fields.iter().find_map(|field| line.strip_prefix(field)));
+        values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum()
+    };
+    let of_process = |id: &str| sum(&format!("/proc/{id}/status"), ["RssAnon:", "RssShmem:"]) << 10;
+    let groups = read("/proc/self/cgroup").unwrap_or_default();
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).map(|path| format!("/sys/fs/cgroup{path}"));
+    let limited = group.filter(|group| read(&format!("{group}/memory.max")).is_some_and(|max| max.trim() != "max"));
+    let of_group = limited.map_or(0, |group| sum(&format!("{group}/memory.stat"), ["anon ", "shmem "]));
+    of_group.max(of_process("self") + of_process(&child_id.to_string()))
 }
 
 /// Makes this process the OOM killer's first choice. Some containers don't allow it.
@@ -63,5 +83,22 @@ mod tests {
         let limit = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(check(&[machine, first, (limit, "6000\n")]), Some(6_000));
         assert_eq!(check(&[machine, first, (limit, "9223372036854771712\n")]), Some(8_192_000));
+    }
+
+    #[test]
+    fn other_processes_of_a_limited_cgroup_count() {
+        let used = |max| {
+            let read = |path: &str| {
+                Some(String::from(match path {
+                    "/proc/self/status" | "/proc/7/status" => "RssAnon:\t 3 kB\nRssFile:\t 900 kB\nRssShmem:\t 1 kB\n",
+                    "/proc/self/cgroup" => "0::/pod\n",
+                    "/sys/fs/cgroup/pod/memory.max" => max,
+                    "/sys/fs/cgroup/pod/memory.stat" => "anon 20000\nfile 900000\nanon_thp 10000\nshmem 5\n",
+                    _ => return None,
+                }))
+            };
+            anonymous(read, 7)
+        };
+        assert_eq!([used("max\n"), used("1000000\n")], [8 << 10, 20_005]);
     }
 }

@@ -1,18 +1,18 @@
-//! Takes a full backup every so many hours, and keeps the newest ones.
+//! Takes a full backup each day, and keeps the last seven days.
 
 use kuorum_plugin_sdk::{
     Failure, Plugin,
-    backup_schedule::{Action, BackupSchedule, Input, Plan},
+    backup_schedule::{BackupSchedule, Input, Plan, Rules},
 };
 
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Every {
-    hours: u64,
-    keep: usize,
+struct Nightly {
+    full: String,
+    keep: String,
 }
 
-impl Plugin for Every {
+impl Plugin for Nightly {
     type Config = Self;
 
     fn new(config: Self) -> Result<Self, Failure> {
@@ -20,37 +20,46 @@ impl Plugin for Every {
     }
 }
 
-impl BackupSchedule for Every {
+impl BackupSchedule for Nightly {
     fn plan_backup(&mut self, input: &Input) -> Result<Plan, Failure> {
-        let mut existing: Vec<_> = input.existing.iter().collect();
-        existing.sort_by_key(|backup| std::cmp::Reverse(backup.taken_ms));
-        let due = existing.first().is_none_or(|last| last.taken_ms + self.hours * 3_600_000 <= input.ctx.now_ms);
-        let action = if due { Action::Full } else { Action::None };
-        let delete = existing.iter().skip(self.keep).map(|backup| backup.id.clone()).collect();
-        Ok(Plan { action, delete, ..Plan::wait(60_000, format!("one every {} hours", self.hours)) })
+        Rules::new(&self.full, &self.keep).plan(input)
     }
 }
 
-kuorum_plugin_sdk::export!(Every: backup_schedule);
+kuorum_plugin_sdk::export!(Nightly: backup_schedule);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kuorum_plugin_sdk::{Ctx, backup_schedule::Backup, testing};
+    use kuorum_plugin_sdk::{
+        Ctx,
+        backup_schedule::{Action, Backup},
+        testing,
+    };
 
-    fn backup(id: &str, taken_ms: u64) -> Backup {
-        Backup { id: id.into(), base: None, revision: 1, taken_ms, bytes: 1, verified: true }
+    fn two_o_clock(day: u64) -> u64 {
+        (day * 24 + 2) * 3_600_000
+    }
+
+    fn backup(day: u64) -> Backup {
+        Backup {
+            id: format!("day-{day}"),
+            base: None,
+            revision: 1,
+            taken_ms: two_o_clock(day),
+            bytes: 1,
+            verified: true,
+        }
     }
 
     #[test]
-    fn a_backup_is_due_by_its_age_and_the_oldest_go() {
-        let mut every: Every = testing::plugin(r#"{"hours": 1, "keep": 2}"#);
+    fn a_backup_is_due_at_two_and_seven_days_stay() {
+        let mut nightly: Nightly = testing::plugin(r#"{"full": "daily at 02:00 in UTC", "keep": "7 daily"}"#);
         let mut plan = |now_ms| {
-            let existing = vec![backup("old", 0), backup("new", 2_000), backup("older", 1_000)];
-            let ctx = Ctx { now_ms, ..Ctx::default() };
-            every.plan_backup(&Input { ctx, existing, ..Input::default() }).map(|plan| (plan.action, plan.delete))
+            let (ctx, existing) = (Ctx { now_ms, ..Ctx::default() }, (1..=8).map(backup).collect());
+            nightly.plan_backup(&Input { ctx, existing, ..Input::default() }).map(|plan| (plan.action, plan.delete))
         };
-        assert_eq!(plan(3_601_999), Ok((Action::None, vec!["old".into()])));
-        assert_eq!(plan(3_602_000), Ok((Action::Full, vec!["old".into()])));
+        assert_eq!(plan(two_o_clock(9) - 1), Ok((Action::None, vec!["day-1".into()])));
+        assert_eq!(plan(two_o_clock(9)), Ok((Action::Full, vec!["day-1".into()])));
     }
 }

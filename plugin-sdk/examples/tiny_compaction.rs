@@ -1,7 +1,7 @@
 //! Keeps as many revisions as the operator asks for.
 
 use kuorum_plugin_sdk::{
-    Failure, Plugin, Revision,
+    Failure, FieldError, Plugin, Revision,
     compaction::{Compaction, Input, Plan},
 };
 
@@ -13,6 +13,10 @@ struct Keep {
 
 impl Plugin for Keep {
     type Config = Self;
+
+    fn validate(config: &Self) -> Vec<FieldError> {
+        Vec::from_iter((config.revisions < 1).then(|| FieldError::new("revisions", "must be at least 1")))
+    }
 
     fn new(config: Self) -> Result<Self, Failure> {
         Ok(config)

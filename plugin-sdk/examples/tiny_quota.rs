@@ -1,7 +1,7 @@
 //! Raises the alarm of space when a member's database is as full as the operator allows.
 
 use kuorum_plugin_sdk::{
-    Failure, Plugin,
+    Failure, FieldError, Plugin,
     quota::{Alarm, Decision, Input, Quota},
 };
 
@@ -13,6 +13,12 @@ struct Full {
 
 impl Plugin for Full {
     type Config = Self;
+
+    fn validate(config: &Self) -> Vec<FieldError> {
+        Vec::from_iter(
+            (!(1..=100).contains(&config.percent)).then(|| FieldError::new("percent", "must be from 1 to 100")),
+        )
+    }
 
     fn new(config: Self) -> Result<Self, Failure> {
         Ok(config)

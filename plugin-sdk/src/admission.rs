@@ -12,7 +12,7 @@ pub use crate::bindings::admission::exports::kuorum::policy::admission::{
     Code, DeleteOp, Denial, LeaseGrantOp, Op, PutOp, Request, Space, Verdict,
 };
 use crate::{
-    Ctx, Failure, Plugin,
+    Ctx, Failure, KeyRange, Plugin, Prefix,
     bindings::admission::exports::kuorum::policy::admission::Guest,
     export::{Adapter, Exported},
 };
@@ -36,6 +36,28 @@ impl Verdict {
     /// Refuses the write. The client sees the code and the message.
     pub fn deny(code: Code, message: impl Into<String>) -> Self {
         Self::Deny(Denial { code, message: message.into() })
+    }
+}
+
+impl Op {
+    /// Whether the operation can change a key with this prefix. A range may do so from a key outside of it.
+    ///
+    /// ```
+    /// use kuorum_plugin_sdk::admission::{DeleteOp, Op};
+    ///
+    /// let delete = |key: &str, end: &str| Op::Delete(DeleteOp { key: key.into(), range_end: Some(end.into()) });
+    /// assert!(delete("/prod", "/proe").touches("/prod/") && delete("/a", "\0").touches("/prod/"));
+    /// assert!(!delete("/a", "/prod/").touches("/prod/") && !delete("/prod/b", "/prod/a").touches("/prod/"));
+    /// ```
+    pub fn touches(&self, prefix: impl AsRef<[u8]>) -> bool {
+        match self {
+            Self::Put(put) => put.key.starts_with(prefix.as_ref()),
+            Self::Delete(DeleteOp { key, range_end }) => {
+                let range = KeyRange { key, range_end: range_end.as_deref() };
+                !range.is_empty() && Prefix(prefix.as_ref().to_vec()).overlaps(range)
+            }
+            Self::LeaseGrant(_) => false,
+        }
     }
 }
 

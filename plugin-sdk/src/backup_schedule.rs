@@ -1,6 +1,6 @@
 //! Backup schedule: is a full or incremental backup due, and which old backups may be deleted?
 //!
-//! The host never deletes the newest backup that was verified, whatever a plan says.
+//! The host never deletes the newest backup that was verified, whatever a plan says. It chooses an increment's base itself.
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_backup_schedule.rs")]
@@ -10,6 +10,7 @@ pub use crate::bindings::backup_schedule::exports::kuorum::policy::backup_schedu
 use crate::{
     Ctx, Failure, Plugin,
     bindings::backup_schedule::exports::kuorum::policy::backup_schedule::Guest,
+    bindings::host::kuorum::policy::backup_rules::{Due, Outcome},
     export::{Adapter, Exported},
 };
 
@@ -22,6 +23,59 @@ pub trait BackupSchedule: Plugin {
 impl<T: Exported + BackupSchedule> Guest for Adapter<T> {
     fn plan_backup(input: Input) -> Result<Plan, Failure> {
         Self::ask(|plugin| plugin.plan_backup(&input))
+    }
+}
+
+/// When to back up, and what to keep. Each slot gets one backup, and a missed one is made up once.
+#[derive(Clone, Copy, Debug)]
+pub struct Rules<'a> {
+    full: &'a str,
+    incremental: &'a str,
+    keep: &'a str,
+}
+
+impl<'a> Rules<'a> {
+    /// Rules such as `"daily at 02:00 in Europe/Berlin"` and `"7 daily, 4 weekly, 12 monthly"`.
+    pub fn new(full: &'a str, keep: &'a str) -> Self {
+        Self { full, incremental: "", keep }
+    }
+
+    /// Adds increments, on a schedule such as `"hourly"`.
+    #[must_use]
+    pub fn incremental(self, incremental: &'a str) -> Self {
+        Self { incremental, ..self }
+    }
+
+    /// Plans for the input of the running call, which must be passed unchanged. Fails if a rule can't be read.
+    pub fn plan(&self, input: &Input) -> Result<Plan, Failure> {
+        self.outcome(input).map(Plan::from).map_err(Failure::Permanent)
+    }
+
+    #[cfg(all(target_arch = "wasm32", not(feature = "bundled-calendar")))]
+    fn outcome(&self, _: &Input) -> Result<Outcome, String> {
+        crate::bindings::host::kuorum::policy::backup_rules::plan(self.full, self.incremental, self.keep)
+    }
+
+    #[cfg(any(feature = "bundled-calendar", not(target_arch = "wasm32")))]
+    fn outcome(&self, input: &Input) -> Result<Outcome, String> {
+        let rules = crate::calendar::backup_rules::BackupRules::parse(self.full, self.incremental, self.keep)?;
+        Ok(rules.plan(
+            input.ctx.now_ms,
+            input.writes_since_last,
+            &Vec::from_iter(input.existing.iter().map(Into::into)),
+        ))
+    }
+}
+
+#[doc(hidden)]
+impl From<Outcome> for Plan {
+    fn from(Outcome { due, delete, next_call_in_ms, reason }: Outcome) -> Self {
+        let action = match due {
+            Due::Full => Action::Full,
+            Due::Incremental => Action::Incremental(String::new()),
+            Due::None => Action::None,
+        };
+        Self { action, delete, next_call_in_ms, reason }
     }
 }
 

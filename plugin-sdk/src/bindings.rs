@@ -17,6 +17,11 @@ pub mod host {
                 import kuorum:policy/kv-read@0.1.0;
                 import kuorum:policy/request-values@0.1.0;
                 import kuorum:policy/delete-impact@0.1.0;
+                import kuorum:policy/calendar@0.1.0;
+                import kuorum:policy/backup-rules@0.1.0;
+                import kuorum:policy/backup-status@0.1.0;
+                import kuorum:policy/notices@0.1.0;
+                import kuorum:policy/diagnostics@0.1.0;
                 import kuorum:policy/outbound-http@0.1.0;
                 import kuorum:policy/http-stream@0.1.0;
                 import kuorum:policy/files@0.1.0;

@@ -2,11 +2,14 @@
 //!
 //! On targets other than wasm32 these calls go to the fakes of the same names in [`testing`](crate::testing).
 
+pub mod backup_status;
+pub mod calendar;
 pub mod delete_impact;
 pub mod files;
 pub mod http_stream;
 pub mod kv_read;
 pub mod log;
 pub mod metrics;
+pub mod notices;
 pub mod outbound_http;
 pub mod request_values;

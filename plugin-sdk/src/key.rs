@@ -59,6 +59,10 @@ impl<'a> KeyRange<'a> {
         self.range_end.filter(|end| !end.is_empty())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.end().is_some_and(|end| end != UNBOUNDED && end <= self.key)
+    }
+
     /// Whether this is a single key rather than a range.
     pub fn is_single(&self) -> bool {
         self.end().is_none()

@@ -26,10 +26,15 @@ pub mod backup_schedule;
 pub mod backup_target;
 #[doc(hidden)]
 pub mod bindings;
+#[cfg(any(feature = "bundled-calendar", not(target_arch = "wasm32")))]
+#[doc(hidden)]
+pub mod calendar;
 pub mod compaction;
 mod export;
 pub mod host;
 mod key;
+#[doc(hidden)]
+pub mod kubernetes;
 mod plugin;
 pub mod quota;
 #[cfg(not(target_arch = "wasm32"))]

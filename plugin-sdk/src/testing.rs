@@ -21,6 +21,7 @@
 //! assert_eq!(testing::log::lines()[0].to_string(), "info: read a limit limit=12");
 //! ```
 
+pub mod backup_status;
 pub mod delete_impact;
 pub mod files;
 mod headers;
@@ -28,6 +29,7 @@ pub mod http_stream;
 pub mod kv_read;
 pub mod log;
 pub mod metrics;
+pub mod notices;
 pub mod outbound_http;
 pub mod request_values;
 
@@ -39,12 +41,14 @@ use crate::{FieldError, Plugin};
 /// If the configuration is invalid. [`config_errors`] returns the errors.
 #[track_caller]
 pub fn plugin<T: Plugin>(json: &str) -> T {
+    backup_status::set(None);
     delete_impact::reset();
     files::reset();
     http_stream::reset();
     kv_read::reset();
     log::reset();
     metrics::reset();
+    notices::take();
     outbound_http::reset();
     request_values::reset();
     match crate::plugin::make(json) {

@@ -6,11 +6,11 @@
 //!
 //! Both encodings share the last step, so they give the same result. Empty fields are absent, as in Kubernetes' JSON.
 
-mod protobuf;
-
 use std::collections::HashMap;
 
-use chrono::SubsecRound;
+use chrono::{DateTime, SubsecRound};
+use kuorum_plugin_sdk::kubernetes::{ENCRYPTED, Reader, decode, is_empty};
+pub(crate) use kuorum_plugin_sdk::kubernetes::{MAGIC, OBJECT, Shape};
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 
@@ -21,59 +21,12 @@ use crate::{
     time::Time,
 };
 
-/// The beginning of a value that the API server stores as protobuf.
-pub(crate) const MAGIC: &[u8] = b"k8s\0";
-const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// The cost of finding the end of a protobuf field.
+const FIELD_FUEL: u64 = 500;
 /// The cost of building one field or element, and of skipping or copying text.
 const NODE_FUEL: u64 = 2_500;
 const NODE_BYTES: u64 = 200;
 const FUEL_PER_BYTE: u64 = 40;
-
-/// The type of a part of an object.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Shape {
-    Record(&'static [Field]),
-    List(&'static Shape),
-    /// A map from strings to strings.
-    Strings,
-    String,
-    /// An integer that is absent if it is 0.
-    Counter,
-    Integer,
-    Bool,
-    Timestamp,
-}
-
-/// A field's name in JSON, its number in protobuf, and its type.
-pub(crate) type Field = (&'static str, u64, Shape);
-
-pub(crate) const OBJECT: Shape = Shape::Record(&[API_VERSION, KIND, METADATA]);
-/// Protobuf has these two in the envelope's `TypeMeta`.
-const API_VERSION: Field = ("apiVersion", 1, Shape::String);
-const KIND: Field = ("kind", 2, Shape::String);
-const METADATA: Field = ("metadata", 1, Shape::Record(OBJECT_META));
-const OBJECT_META: &[Field] = &[
-    ("name", 1, Shape::String),
-    ("generateName", 2, Shape::String),
-    ("namespace", 3, Shape::String),
-    ("uid", 5, Shape::String),
-    ("generation", 7, Shape::Counter),
-    ("creationTimestamp", 8, Shape::Timestamp),
-    ("deletionTimestamp", 9, Shape::Timestamp),
-    ("deletionGracePeriodSeconds", 10, Shape::Integer),
-    ("labels", 11, Shape::Strings),
-    ("annotations", 12, Shape::Strings),
-    ("ownerReferences", 13, Shape::List(&Shape::Record(OWNER_REFERENCE))),
-    ("finalizers", 14, Shape::List(&Shape::String)),
-];
-const OWNER_REFERENCE: &[Field] = &[
-    ("kind", 1, Shape::String),
-    ("name", 3, Shape::String),
-    ("uid", 4, Shape::String),
-    ("apiVersion", 5, Shape::String),
-    ("controller", 6, Shape::Bool),
-    ("blockOwnerDeletion", 7, Shape::Bool),
-];
 
 /// The reason why a value gives no object.
 enum Error {
@@ -98,21 +51,32 @@ pub(crate) fn parse(value: &[u8]) -> Result<CelValue<'static>, String> {
     if value.starts_with(ENCRYPTED) {
         return Err("the value is encrypted by the API server, so no rule can read the object".into());
     }
-    object(value).map_err(|error| match error {
+    decode::<Metered>(value).and_then(|object| select(object, OBJECT, "object")).map_err(|error| match error {
         Error::TooExpensive => budget::Exceeded.into(),
         Error::Invalid(why) => format!("the value is no Kubernetes object: {why}"),
     })
 }
 
-fn object(value: &[u8]) -> Result<CelValue<'static>, Error> {
-    let mut object = value.strip_prefix(MAGIC).map_or_else(|| decode_json(value), protobuf::decode)?;
-    if [API_VERSION, KIND].iter().any(|(name, ..)| object[name].as_str().is_none_or(str::is_empty)) {
-        return Err("it has no kind or no apiVersion".into());
+struct Metered;
+
+impl Reader for Metered {
+    type Error = Error;
+
+    fn json(text: &[u8]) -> Result<Value, Error> {
+        decode_json(text)
     }
-    if object["metadata"].is_null() {
-        object["metadata"] = serde_json::json!({});
+
+    fn timestamp(seconds: i64) -> Result<String, Error> {
+        Ok(Time::timestamp(DateTime::from_timestamp(seconds, 0))?.to_string())
     }
-    select(object, OBJECT, "object")
+
+    fn pay_field() -> Result<(), Error> {
+        Ok(budget::spend(FIELD_FUEL)?)
+    }
+
+    fn pay_value(text_bytes: usize) -> Result<(), Error> {
+        Ok(pay(text_bytes)?)
+    }
 }
 
 /// Skips `spec` and the like without building them.
@@ -132,7 +96,7 @@ fn decode_json(text: &[u8]) -> Result<Value, Error> {
     let head: Head = serde_json::from_slice(text).map_err(|error| Error::Invalid(brief(error)))?;
     let metadata = json::parse(head.metadata.map_or("null", RawValue::get).as_bytes()).map_err(Error::Invalid)?;
     let members: [(_, Value); 3] =
-        [(API_VERSION.0, head.api_version.into()), (KIND.0, head.kind.into()), (METADATA.0, metadata)];
+        [("apiVersion", head.api_version.into()), ("kind", head.kind.into()), ("metadata", metadata)];
     Ok(members.into_iter().collect())
 }
 
@@ -167,16 +131,6 @@ fn select(value: Value, shape: Shape, name: &str) -> Result<CelValue<'static>, E
         }
         _ => return Err(Error::Invalid(format!("`{name}` has the wrong type"))),
     })
-}
-
-fn is_empty(value: &Value, shape: Shape) -> bool {
-    match (shape, value) {
-        (Shape::String, Value::String(text)) => text.is_empty(),
-        (Shape::Strings, Value::Object(members)) => members.is_empty(),
-        (Shape::List(_), Value::Array(items)) => items.is_empty(),
-        (Shape::Counter, Value::Number(_)) => *value == 0,
-        _ => value.is_null(),
-    }
 }
 
 fn pay(text_bytes: usize) -> Result<(), budget::Exceeded> {

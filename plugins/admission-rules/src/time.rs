@@ -11,6 +11,7 @@ use cel::{
     },
 };
 use chrono::{DateTime, Datelike, FixedOffset, TimeDelta, Timelike, Utc};
+use kuorum_plugin_sdk::calendar::zone::Zone;
 
 use crate::expression::failure;
 
@@ -62,15 +63,16 @@ impl Time {
     }
 }
 
-/// Reads `UTC` or an offset such as `-08:00`.
-pub(crate) fn parse_zone(text: &str) -> Result<FixedOffset, &'static str> {
+/// The offset of a zone at a time. The zone is a name such as `Europe/Berlin`, or an offset such as `-08:00`.
+pub(crate) fn offset_at(text: &str, unix_s: i64) -> Result<FixedOffset, &'static str> {
     let offset = if ["UTC", ""].contains(&text) { "00:00" } else { text };
     let sign = if offset.starts_with('-') { -1 } else { 1 };
     let zone = offset.strip_prefix('-').unwrap_or(offset).split_once(':').and_then(|(hours, minutes)| {
         let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok().filter(|it| *it < 60)?);
         FixedOffset::east_opt(sign * 60 * (60 * i32::from(hours) + i32::from(minutes)))
     });
-    zone.ok_or("a time zone is 'UTC' or an offset such as '+01:00': named zones are not supported")
+    zone.or_else(|| FixedOffset::east_opt(Zone::named(text).ok()?.offset_s(unix_s)))
+        .ok_or("a time zone is a name such as 'Europe/Berlin', or an offset such as '+01:00'")
 }
 
 /// Reads one part of a duration, such as `1.5h`.

@@ -1,9 +1,7 @@
 //! The rules, as an operator writes them.
 
-use kuorum_plugin_sdk::FieldError;
+use kuorum_plugin_sdk::{FieldError, calendar::zone::Zone};
 use serde::{Deserialize, Deserializer, de::Error};
-
-const MINUTES_PER_DAY: u64 = 24 * 60;
 
 /// The maximum number of time windows per day.
 const WINDOWS_MAX: usize = 24;
@@ -17,6 +15,9 @@ pub struct Config {
     pub(crate) keep: Keep,
     #[serde(default)]
     pub(crate) windows: Vec<Window>,
+    /// The zone of the windows. UTC by default.
+    #[serde(default, deserialize_with = "zone")]
+    pub(crate) time_zone: Option<Zone>,
     #[serde(default)]
     pub(crate) quiet: Quiet,
     pub(crate) watcher_lag_revisions_max: Option<u32>,
@@ -84,9 +85,10 @@ impl Config {
 }
 
 impl Window {
-    /// Whether a time, in milliseconds since the epoch, falls into it. The epoch began at midnight UTC.
-    pub(crate) fn contains(&self, now_ms: u64) -> bool {
-        let minute = now_ms / 60_000 % MINUTES_PER_DAY;
+    /// Whether a Unix time falls into it.
+    pub(crate) fn contains(&self, zone: Option<&Zone>, now_ms: u64) -> bool {
+        let local = zone.unwrap_or(&Zone::UTC).local(now_ms);
+        let minute = u64::from(local.hour().unsigned_abs()) * 60 + u64::from(local.minute().unsigned_abs());
         if self.from < self.to {
             (self.from..self.to).contains(&minute)
         } else {
@@ -97,6 +99,10 @@ impl Window {
 
 fn default_check_seconds() -> u32 {
     60
+}
+
+fn zone<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Zone>, D::Error> {
+    Zone::named(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 fn minute_of_day<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {

@@ -66,8 +66,8 @@ impl LoadAware {
 
     /// The reason to do nothing now, if there is one.
     fn waits_for(&self, input: &Input) -> Option<String> {
-        let windows = &self.0.windows;
-        if !windows.is_empty() && !windows.iter().any(|window| window.contains(input.ctx.now_ms)) {
+        let (windows, zone) = (&self.0.windows, self.0.time_zone.as_ref());
+        if !windows.is_empty() && !windows.iter().any(|window| window.contains(zone, input.ctx.now_ms)) {
             return Some("it is outside the windows".into());
         }
         let quiet = &self.0.quiet;

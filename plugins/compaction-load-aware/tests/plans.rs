@@ -142,3 +142,11 @@ fn a_wrong_configuration_is_told_by_field() {
         ]
     );
 }
+
+#[test]
+fn windows_follow_a_named_zone() {
+    let rules = r#""keep": {"minutes": 30, "revisions": 0}, "windows": [{"from": "11:00", "to": "12:00"}]"#;
+    for (zone, compact_to) in [("Europe/Berlin", Some(3000)), ("UTC", None)] {
+        assert_eq!(plan(&format!(r#"{{{rules}, "time_zone": "{zone}"}}"#), &busy_hour()).compact_to, compact_to);
+    }
+}

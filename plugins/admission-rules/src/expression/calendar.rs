@@ -19,6 +19,8 @@ use crate::{
 /// The cost of parsing or printing.
 const TEXT_FUEL: u64 = 3_000;
 const FUEL_PER_BYTE: u64 = 300;
+/// The cost of reading the rules of a named zone.
+const ZONE_FUEL: u64 = 150_000;
 
 const CONVERSIONS: [(&str, Type, Function); 8] = [
     ("timestamp", STRING_TYPE, |it| parse(&*it[0], Time::parse_timestamp)),
@@ -80,7 +82,7 @@ pub(super) fn check_literal(function: &str, text: &str) -> Result<(), &'static s
     match function {
         "timestamp" => Time::parse_timestamp(text).map(drop),
         "duration" => Time::parse_duration(text).map(drop),
-        _ if TIMESTAMP_GETTERS.iter().any(|(name, _)| *name == function) => time::parse_zone(text).map(drop),
+        _ if TIMESTAMP_GETTERS.iter().any(|(name, _)| *name == function) => time::offset_at(text, 0).map(drop),
         _ => Ok(()),
     }
 }
@@ -100,7 +102,10 @@ fn print<'b, 'v>(time: &dyn Val) -> Outcome<'b, 'v> {
 fn part<'b, 'v>(arguments: &[CowVal<'b, 'v>], of: fn(NaiveDateTime) -> i64) -> Outcome<'b, 'v> {
     let Some(Time::Timestamp(at)) = arguments[0].downcast_ref() else { return Err(failure("a timestamp is needed")) };
     let zone = arguments.get(1).and_then(|it| it.downcast_ref::<CelString>()).map_or("UTC", CelString::inner);
-    let local = at.with_timezone(&time::parse_zone(zone).map_err(failure)?).naive_local();
+    if zone != "UTC" && zone.starts_with(char::is_alphabetic) {
+        budget::spend(ZONE_FUEL).map_err(failure)?;
+    }
+    let local = at.with_timezone(&time::offset_at(zone, at.timestamp()).map_err(failure)?).naive_local();
     Ok(CowVal::owned(CelInt::from(of(local))))
 }
 

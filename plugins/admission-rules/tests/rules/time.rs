@@ -11,6 +11,8 @@ fn expressions_calculate_with_time() {
         "duration('1h') + now - duration('60m') == now && dyn(now) - dyn(now) == duration('0')",
         "[now.getFullYear(), now.getMonth(), now.getDate(), now.getDayOfMonth()] == [2009, 1, 13, 12]",
         "[now.getDayOfWeek(), now.getDayOfYear(), now.getSeconds(), now.getMilliseconds()] == [5, 43, 30, 120]",
+        "timestamp('2026-07-01T10:00:00Z').getHours('Europe/Berlin') == 12",
+        "timestamp('2026-01-01T10:00:00Z').getHours('Europe/Berlin') == 11",
         "now.getHours('UTC') == 23 && now.getDate('+01:00') == 14 && now.getMinutes('-00:30') == 1",
         "duration('1.5h').getMinutes() == 90 && duration('1h1s') - duration('.5s') > duration('1h')",
         "string(duration('-1µs')) == '-0.000001s' && string(duration('1m') + duration('40s')) == '100s'",
@@ -43,7 +45,7 @@ fn a_bad_time_has_no_result() {
 #[test]
 fn a_mistake_about_time_is_found_at_load() {
     for (expression, expected) in [
-        ("now.getHours('Europe/Paris') < 17", "column 14: a time zone is 'UTC' or an offset"),
+        ("now.getHours('Europe/Pariss') < 17", "column 14: a time zone is a name such as"),
         ("now + duration('7d') > now", "a duration is written"),
         ("now < timestamp('2030-01-01')", "a timestamp is written"),
         ("now + now > now", "`+` does not apply to a timestamp and a timestamp"),

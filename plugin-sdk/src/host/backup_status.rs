@@ -1,0 +1,19 @@
+//! Tells an admission check about the cluster's backups. The answer may be some seconds old.
+//!
+//! ```
+//! use kuorum_plugin_sdk::{host::backup_status::{self, VerifiedBackup}, testing};
+//!
+//! testing::backup_status::set(Some(VerifiedBackup { revision: 7, taken_ms: 0, age_ms: 60_000 }));
+//! assert!(backup_status::last_verified().is_some_and(|backup| backup.age_ms < 3_600_000));
+//! ```
+
+#[cfg(target_arch = "wasm32")]
+use crate::bindings::host::kuorum::policy::backup_status as raw;
+pub use crate::bindings::host::kuorum::policy::backup_status::VerifiedBackup;
+#[cfg(not(target_arch = "wasm32"))]
+use crate::testing::backup_status as raw;
+
+/// The newest backup that a member has restored and compared with its store.
+pub fn last_verified() -> Option<VerifiedBackup> {
+    raw::last_verified()
+}

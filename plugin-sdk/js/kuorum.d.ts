@@ -19,9 +19,13 @@ declare namespace kuorum {
     deadlineMs: number;
   }
 
-  interface Put {
-    type: 'put';
+  interface Op {
     index: number;
+    /** Whether it can change a key with this prefix. A range may do so from a key outside of it. */
+    touches(prefix: Key): boolean;
+  }
+  interface Put extends Op {
+    type: 'put';
     key: string;
     rawKey: Uint8Array;
     valueBytes: number;
@@ -33,9 +37,26 @@ declare namespace kuorum {
     text(): string;
     /** Throws if the value is no JSON. */
     json(): any;
+    /** Reads protobuf and JSON alike. Throws if the value is encrypted, or no Kubernetes object. */
+    kubernetes(): { apiVersion: string; kind: string; metadata: ObjectMeta };
   }
-  interface Delete { type: 'delete'; index: number; key: string; rawKey: Uint8Array; rangeEnd?: string }
-  interface LeaseGrant { type: 'lease-grant'; index: number; id: bigint; ttlS: bigint }
+  interface ObjectMeta {
+    name?: string;
+    generateName?: string;
+    namespace?: string;
+    uid?: string;
+    generation?: number;
+    /** As in RFC 3339. */
+    creationTimestamp?: string;
+    deletionTimestamp?: string;
+    deletionGracePeriodSeconds?: number;
+    labels: Record<string, string>;
+    annotations: Record<string, string>;
+    ownerReferences: { apiVersion?: string; kind?: string; name?: string; uid?: string; controller?: boolean; blockOwnerDeletion?: boolean }[];
+    finalizers: string[];
+  }
+  interface Delete extends Op { type: 'delete'; key: string; rawKey: Uint8Array; rangeEnd?: string }
+  interface LeaseGrant extends Op { type: 'lease-grant'; id: bigint; ttlS: bigint }
   interface Request {
     /** The operations of both branches that the manifest matches. */
     ops: (Put | Delete | LeaseGrant)[];
@@ -52,14 +73,18 @@ declare namespace kuorum {
   /** `check`, of the kind admission. It allows a request by returning nothing. */
   type Check<Config = any> = (request: Request, config: Config) => undefined | { deny: string; code?: Code } | { warn: string };
 
+  /** By default a warning, with the name of the plugin. It ends with the first result that lacks it. */
+  type Notice = string | { text: string; name?: string; severity?: 'info' | 'warning' | 'critical' } | false | undefined;
   /** By default the next call comes in a minute. */
-  interface Periodic { nextCallInMs?: Integer; reason?: string }
+  interface Periodic { nextCallInMs?: Integer; reason?: string; notice?: Notice | Notice[] }
   interface Member { member: bigint; dbBytes: bigint; inUseBytes: bigint; diskFreeBytes: bigint }
 
   interface CompactionInput {
     ctx: Ctx;
     /** The newest revision that the timeline has up to this Unix time. Undefined if it does not reach back so far. */
     revisionAt(ms: Integer): bigint | undefined;
+    /** The same for a duration before now, such as '7d'. */
+    revisionAgo(duration: string): bigint | undefined;
     /** The revision at past times, the oldest first. */
     timeline: { revision: bigint; atMs: bigint }[];
     liveKeys: bigint;
@@ -94,10 +119,26 @@ declare namespace kuorum {
   type Evaluate<Config = any> = (input: QuotaInput, config: Config) => Periodic & { alarm: Alarm; limits?: PrefixLimit[] };
 
   interface Backup { id: string; base?: string; revision: bigint; takenMs: bigint; bytes: bigint; verified: boolean }
+  /** `existing` is sorted by id. It has the increments too, which have a `base`. */
   interface BackupInput { ctx: Ctx; dbBytes: bigint; writesSinceLast: bigint; existing: Backup[] }
-  type BackupAction = { action: 'none' | 'full' } | { action: 'incremental'; base: string };
+  /** The host chooses an increment's base, whatever `base` says. */
+  type BackupAction = { action: 'none' | 'full' | 'incremental'; base?: string };
   /** `planBackup`, of the kind backup-schedule. */
   type PlanBackup<Config = any> = (input: BackupInput, config: Config) => Periodic & BackupAction & { delete?: string[] };
+
+  /**
+   * The result of `planBackup` for rules such as { full: 'daily at 02:00 in Europe/Berlin', incremental: 'hourly',
+   * keep: '7 daily, 4 weekly, 12 monthly' }. Each slot gets one backup, and a missed one is made up once.
+   */
+  function backups(rules: { full: string; incremental?: string; keep: string }): BackupAction & { delete: string[]; nextCallInMs: number; reason: string };
+  /** Whether now, or this Unix time, lies in a window such as 'Mon-Fri 08:00-18:00 in Europe/Berlin'. */
+  function within(window: string, atMs?: Integer): boolean;
+  /** `month` and `day` count from 1. `weekday` is 1 on Monday, and 7 on Sunday. */
+  function localTime(zone: string, atMs?: Integer): Record<'year' | 'month' | 'day' | 'hour' | 'minute' | 'second' | 'weekday' | 'offsetS', number>;
+  /** The milliseconds of '90s', '30m', '12h', '7d' or '4w'. */
+  function ms(duration: string): bigint;
+  /** In `check`: the newest backup that a member has restored and compared with its store. It may be some seconds behind. */
+  function lastVerifiedBackup(): { revision: bigint; takenMs: bigint; ageMs: bigint } | undefined;
 
   interface Kv {
     key: string;

@@ -1,8 +1,6 @@
-export const defaults = { hours: 24, keep: 7 };
+export const defaults = { full: 'daily at 02:00 in UTC', keep: '7 daily' };
 
 /** @type {kuorum.PlanBackup<typeof defaults>} */
-export function planBackup({ ctx, existing }, { hours, keep }) {
-  const newest = existing.toSorted((a, b) => Number(b.takenMs - a.takenMs));
-  const isDue = newest.length === 0 || ctx.nowMs - newest[0].takenMs >= hours * 3_600_000;
-  return { action: isDue ? 'full' : 'none', delete: newest.slice(keep).map(({ id }) => id), reason: `one every ${hours} hours` };
+export function planBackup(_input, { full, keep }) {
+  return kuorum.backups({ full, keep });
 }

@@ -1,5 +1,10 @@
 export const defaults = { percent: 90 };
 
+/** @param {typeof defaults} config */
+export function configure({ percent }) {
+  if (percent < 1 || percent > 100) throw new RangeError('percent must be from 1 to 100');
+}
+
 /** @type {kuorum.Evaluate<typeof defaults>} */
 export function evaluate({ members, quotaBytes }, { percent }) {
   const fullest = members.reduce((most, { dbBytes }) => (dbBytes > most ? dbBytes : most), 0n);

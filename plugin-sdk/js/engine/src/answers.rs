@@ -3,6 +3,7 @@
 use kuorum_plugin_sdk::admission::{Code, Verdict};
 use kuorum_plugin_sdk::backup_schedule::{self, Action};
 use kuorum_plugin_sdk::compaction;
+use kuorum_plugin_sdk::host::notices::{self, Severity};
 use kuorum_plugin_sdk::quota::{Alarm, Decision, PrefixLimit};
 use rquickjs::{Coerced, Error, Exception, Function, Object, Result, Type, TypedArray, Value};
 
@@ -14,7 +15,7 @@ const EXACT_MAX: f64 = 9_007_199_254_740_991.0;
 pub(crate) struct Named<'js>(pub(crate) &'static str, pub(crate) Value<'js>);
 
 impl<'js> Named<'js> {
-    fn expected(&self, what: &str) -> Error {
+    pub(crate) fn expected(&self, what: &str) -> Error {
         let Self(name, value) = self;
         let found = match value.type_of() {
             Type::Promise => "a promise: a script can't wait, so leave out async".to_owned(),
@@ -32,7 +33,7 @@ impl<'js> Named<'js> {
             .ok_or_else(|| self.expected("a BigInt or a safe integer within its range"))
     }
 
-    fn text(self) -> Result<String> {
+    pub(crate) fn text(self) -> Result<String> {
         self.1.as_string().and_then(|text| text.to_string().ok()).ok_or_else(|| self.expected("a well-formed string"))
     }
 
@@ -75,10 +76,19 @@ impl<'js> Named<'js> {
         if let Some(unknown) = object.keys::<String>().flatten().find(|key| !names.contains(&key.as_str())) {
             return Err(Exception::throw_type(
                 object.ctx(),
-                &format!("{} has the field {unknown:.60}, which is none of {}", self.0, shape()),
+                &format!(
+                    "{} has the field {unknown:.60}, which is none of {}{}",
+                    self.0,
+                    shape(),
+                    crate::slips::guess(&unknown, &names)
+                ),
             ));
         }
-        let values = names.iter().map(|name| object.get(*name)).collect::<Result<Vec<Value>>>()?;
+        // Reading a field that the configuration lacks would be a slip.
+        let value = |name: &&str| {
+            if object.contains_key(*name)? { object.get(*name) } else { Ok(Value::new_undefined(object.ctx().clone())) }
+        };
+        let values = names.iter().map(value).collect::<Result<Vec<Value>>>()?;
         Ok(std::array::from_fn(|at| Self(names[at], values[at].clone())))
     }
 }
@@ -100,9 +110,15 @@ pub(crate) fn verdict(answer: Value<'_>) -> Result<Verdict> {
     Ok(Verdict::deny(code.optional(|it| it.choice(&codes))?.unwrap_or(Code::InvalidArgument), deny.message()?))
 }
 
-pub(crate) fn compaction(answer: Value<'_>) -> Result<compaction::Plan> {
-    let [to, members, next, reason] =
-        Named("the result of planCompaction", answer).fields(["compactTo", "defragment", "nextCallInMs", "reason"])?;
+pub(crate) fn compaction(answer: Value<'_>, plugin: &str) -> Result<compaction::Plan> {
+    let [to, members, next, reason, notice] = Named("the result of planCompaction", answer).fields([
+        "compactTo",
+        "defragment",
+        "nextCallInMs",
+        "reason",
+        "notice",
+    ])?;
+    raise_all(notice, plugin)?;
     Ok(compaction::Plan {
         compact_to: to.optional(Named::integer)?,
         defragment: members.optional(|it| it.list(Named::integer))?.unwrap_or_default(),
@@ -111,9 +127,10 @@ pub(crate) fn compaction(answer: Value<'_>) -> Result<compaction::Plan> {
     })
 }
 
-pub(crate) fn quota(answer: Value<'_>) -> Result<Decision> {
-    let [alarm, limits, next, reason] =
-        Named("the result of evaluate", answer).fields(["alarm", "limits", "nextCallInMs", "reason"])?;
+pub(crate) fn quota(answer: Value<'_>, plugin: &str) -> Result<Decision> {
+    let [alarm, limits, next, reason, notice] =
+        Named("the result of evaluate", answer).fields(["alarm", "limits", "nextCallInMs", "reason", "notice"])?;
+    raise_all(notice, plugin)?;
     let limit = |limit: Named<'_>| {
         let [prefix, keys, bytes] = limit.fields(["prefix", "maxKeys", "maxBytes"])?;
         Ok(PrefixLimit {
@@ -130,14 +147,42 @@ pub(crate) fn quota(answer: Value<'_>) -> Result<Decision> {
     })
 }
 
-pub(crate) fn backups(answer: Value<'_>) -> Result<backup_schedule::Plan> {
-    let [action, base, delete, next, reason] =
-        Named("the result of planBackup", answer).fields(["action", "base", "delete", "nextCallInMs", "reason"])?;
+pub(crate) fn backups(answer: Value<'_>, plugin: &str) -> Result<backup_schedule::Plan> {
+    let [action, base, delete, next, reason, notice] = Named("the result of planBackup", answer).fields([
+        "action",
+        "base",
+        "delete",
+        "nextCallInMs",
+        "reason",
+        "notice",
+    ])?;
+    raise_all(notice, plugin)?;
     let action = action.choice(&[("none", Some(Action::None)), ("full", Some(Action::Full)), ("incremental", None)])?;
     Ok(backup_schedule::Plan {
-        action: action.map_or_else(|| base.text().map(Action::Incremental), Ok)?,
+        action: action
+            .map_or_else(|| base.optional(Named::text).map(|base| Action::Incremental(base.unwrap_or_default())), Ok)?,
         delete: delete.optional(|it| it.list(Named::text))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
         reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
+}
+
+/// Passes on a notice, or an array of them. One without a name has that of the plugin.
+fn raise_all(notice: Named<'_>, plugin: &str) -> Result<()> {
+    if notice.1.is_array() { notice.list(|notice| raise(notice, plugin)).map(drop) } else { raise(notice, plugin) }
+}
+
+fn raise(notice: Named<'_>, plugin: &str) -> Result<()> {
+    // `isLate && 'text'` gives false.
+    if notice.1.is_undefined() || notice.1.is_null() || notice.1.as_bool() == Some(false) {
+        return Ok(());
+    }
+    if notice.1.is_string() {
+        return notice.message().map(|text| notices::raise(plugin, Severity::Warning, &text));
+    }
+    let [name, severity, text] = notice.fields(["name", "severity", "text"])?;
+    let severities = [("info", Severity::Info), ("warning", Severity::Warning), ("critical", Severity::Critical)];
+    let severity = severity.optional(|it| it.choice(&severities))?.unwrap_or(Severity::Warning);
+    notices::raise(name.optional(Named::text)?.as_deref().unwrap_or(plugin), severity, &text.message()?);
+    Ok(())
 }

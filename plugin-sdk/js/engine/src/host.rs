@@ -5,30 +5,34 @@ use std::collections::BTreeMap;
 
 use kuorum_plugin_sdk::Ctx as CallContext;
 use kuorum_plugin_sdk::admission::{Op, Request};
+use kuorum_plugin_sdk::backup_schedule::Backup;
 use kuorum_plugin_sdk::compaction::Mark;
 use kuorum_plugin_sdk::host::delete_impact::{self, Impact};
 use kuorum_plugin_sdk::host::kv_read::{self, Kv, ReadError, Scan};
 use kuorum_plugin_sdk::host::log::{self, Level};
-use kuorum_plugin_sdk::host::{metrics, request_values};
+use kuorum_plugin_sdk::host::{backup_status, metrics, request_values};
 use rquickjs::function::Func;
 use rquickjs::{Coerced, Ctx, Error, Exception, IntoJs as _, Object, Result, TypedArray, Value};
 
 use crate::answers::Named;
-use crate::inputs::{self, Input as _};
+use crate::inputs::{self, Input as _, define};
+use crate::{calendar, kubernetes, slips};
 
 /// The most that the host returns at once.
 const READ_BYTES_MAX: u32 = 64 << 10;
 const ROWS_MAX: u32 = 1_000;
 
 thread_local! {
-    static NOW_MS: Cell<u64> = const { Cell::new(0) };
+    /// `None` until the first call.
+    pub(crate) static NOW_MS: Cell<Option<u64>> = const { Cell::new(None) };
+    static EXISTING: RefCell<Vec<Backup>> = const { RefCell::new(Vec::new()) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
     static REQUEST: RefCell<Option<Request>> = const { RefCell::new(None) };
     static TIMELINE: RefCell<Vec<Mark>> = const { RefCell::new(Vec::new()) };
 }
 
 pub(crate) fn begin(ctx: &CallContext) {
-    NOW_MS.set(ctx.now_ms);
+    NOW_MS.set(Some(ctx.now_ms));
     RANDOM.set(ctx.seed);
 }
 
@@ -40,8 +44,15 @@ pub(crate) fn set_timeline(marks: &[Mark]) {
     TIMELINE.set(marks.to_vec());
 }
 
-fn revision_at<'js>(js: Ctx<'js>, time: Value<'js>) -> Result<Value<'js>> {
-    let ms: i128 = Named("the time", time).integer()?;
+pub(crate) fn set_existing(backups: &[Backup]) {
+    EXISTING.set(backups.to_vec());
+}
+
+fn revision_ago<'js>(js: Ctx<'js>, duration: Value<'js>) -> Result<Value<'js>> {
+    revision_at(js, i128::from(NOW_MS.get().unwrap_or(0)) - i128::from(calendar::duration_ms(duration)?))
+}
+
+fn revision_at(js: Ctx<'_>, ms: i128) -> Result<Value<'_>> {
     TIMELINE
         .with_borrow(|marks| marks.iter().rfind(|mark| i128::from(mark.at_ms) <= ms).map(|mark| mark.revision))
         .to_js(&js)
@@ -51,7 +62,7 @@ fn revision_at<'js>(js: Ctx<'js>, time: Value<'js>) -> Result<Value<'js>> {
 #[expect(unsafe_code, reason = "rquickjs's C code calls it by this name")]
 #[unsafe(no_mangle)]
 extern "C" fn __rquickjs_host_now_us() -> f64 {
-    NOW_MS.get() as f64 * 1_000.0
+    NOW_MS.get().unwrap_or(0) as f64 * 1_000.0
 }
 
 /// SplitMix64.
@@ -70,7 +81,32 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("metric", Func::new(metric))?;
     natives.set("details", Func::new(|js: Ctx<'js>| with_request(&js, |request| inputs::details(&js, request))))?;
     natives.set("timeline", Func::new(|js: Ctx<'js>| TIMELINE.with_borrow(|marks| marks.to_js(&js))))?;
-    natives.set("revisionAt", Func::new(revision_at))?;
+    natives.set(
+        "revisionAt",
+        Func::new(|js: Ctx<'js>, time: Value<'js>| revision_at(js, Named("the time", time).integer()?)),
+    )?;
+    natives.set("revisionAgo", Func::new(revision_ago))?;
+    natives.set("existing", Func::new(|js: Ctx<'js>| EXISTING.with_borrow(|backups| backups.to_js(&js))))?;
+    natives.set("ms", Func::new(|js: Ctx<'js>, text: Value<'js>| calendar::duration_ms(text)?.to_js(&js)))?;
+    natives.set("localTime", Func::new(calendar::local_time))?;
+    natives.set("within", Func::new(calendar::within))?;
+    natives.set("backups", Func::new(calendar::backups))?;
+    natives.set(
+        "lastVerifiedBackup",
+        Func::new(|js: Ctx<'js>| with_request(&js, |_| backup_status::last_verified().to_js(&js))),
+    )?;
+    natives.set("touches", Func::new(touches))?;
+    natives
+        .set("kubernetes", Func::new(|js: Ctx<'js>, index: u32| kubernetes::object(&js, &read_value(&js, index)?)))?;
+    natives.set("slip", Func::new(slips::report))?;
+    natives.set("unknown", Func::new(slips::unknown))?;
+    natives.set("absent", Func::new(slips::absent))?;
+    natives.set(
+        "guess",
+        Func::new(|name: String, known: Vec<String>| {
+            slips::guess(&name, &Vec::from_iter(known.iter().map(String::as_str)))
+        }),
+    )?;
     natives.set("value", Func::new(value))?;
     natives.set("key", Func::new(key))?;
     natives.set("get", Func::new(get))?;
@@ -119,15 +155,25 @@ fn with_request<T>(js: &Ctx<'_>, read: impl FnOnce(&Request) -> Result<T>) -> Re
 }
 
 fn value<'js>(js: Ctx<'js>, index: u32, as_text: bool) -> Result<Value<'js>> {
-    with_request(&js, |request| {
+    let value = read_value(&js, index)?;
+    if as_text { value.to_js(&js) } else { bytes(&js, &value) }
+}
+
+fn touches<'js>(js: Ctx<'js>, index: usize, prefix: Value<'js>) -> Result<bool> {
+    let prefix = Named("the prefix", prefix).key()?;
+    with_request(&js, |request| Ok(request.ops.get(index).is_some_and(|op| op.touches(prefix))))
+}
+
+fn read_value(js: &Ctx<'_>, index: u32) -> Result<Vec<u8>> {
+    with_request(js, |request| {
         let Some(Op::Put(put)) = request.ops.get(index as usize) else {
-            return Err(Exception::throw_type(&js, "only a put has a value"));
+            return Err(Exception::throw_type(js, "only a put has a value"));
         };
         let mut value = put.value.clone().unwrap_or_default();
         for offset in (value.len() as u32..put.value_bytes).step_by(READ_BYTES_MAX as usize) {
             value.extend(request_values::read(index, offset, READ_BYTES_MAX));
         }
-        if as_text { value.to_js(&js) } else { bytes(&js, &value) }
+        Ok(value)
     })
 }
 
@@ -146,8 +192,8 @@ fn bytes<'js>(js: &Ctx<'js>, bytes: &[u8]) -> Result<Value<'js>> {
 
 fn row<'js>(js: &Ctx<'js>, kv: &Kv) -> Result<Object<'js>> {
     let row: Object = kv.to_js(js)?.get()?;
-    row.set("rawKey", bytes(js, &kv.key)?)?;
-    row.set("rawValue", bytes(js, &kv.value)?)?;
+    define(&row, "rawKey", bytes(js, &kv.key)?)?;
+    define(&row, "rawValue", bytes(js, &kv.value)?)?;
     Ok(row)
 }
 

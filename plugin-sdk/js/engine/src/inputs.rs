@@ -1,10 +1,31 @@
 //! The inputs of a script, as `kuorum.d.ts` declares them. Numbers of 64 bits are BigInts, and keys are strings.
 
+use std::cell::RefCell;
+
 use kuorum_plugin_sdk::admission::{Op, Request, Space};
+use kuorum_plugin_sdk::bindings::host::kuorum::policy::backup_rules::{Due, Outcome};
+use kuorum_plugin_sdk::host::backup_status::VerifiedBackup;
+use kuorum_plugin_sdk::host::calendar::LocalTime;
 use kuorum_plugin_sdk::host::delete_impact::Impact;
 use kuorum_plugin_sdk::host::kv_read::Kv;
 use kuorum_plugin_sdk::{Ctx as CallContext, backup_schedule, compaction, quota};
-use rquickjs::{Array, BigInt, Ctx, IntoJs as _, Object, Persistent, Result, Value};
+use rquickjs::object::Property;
+use rquickjs::{Array, BigInt, Ctx, IntoJs, Object, Persistent, Result, Value};
+
+thread_local! {
+    /// The prototype of all records. It reports the read of an unknown field.
+    pub(crate) static RECORD: RefCell<Option<Persistent<Object<'static>>>> = const { RefCell::new(None) };
+}
+
+pub(crate) fn record<'js>(js: &Ctx<'js>) -> Result<Object<'js>> {
+    let prototype = RECORD.with_borrow(Clone::clone).expect("the prelude has run").restore(js)?;
+    Object::new_proto(js.clone(), Some(&prototype))
+}
+
+/// Adds a field. An assignment would consult the proxy among the prototypes, which is slow.
+pub(crate) fn define<'js>(object: &Object<'js>, name: &str, value: impl IntoJs<'js>) -> Result<()> {
+    object.prop(name, Property::from(value).writable().enumerable().configurable())
+}
 
 pub(crate) trait Input {
     fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>>;
@@ -25,7 +46,7 @@ macro_rules! scalars {
 /// Copies fields into an object.
 macro_rules! fill {
     ($object:ident, $from:expr; $($field:ident $(as $name:ident)?),+) => {{
-        $($object.set([$(stringify!($name),)? stringify!($field)][0], $from.$field.to_js($object.ctx())?)?;)+
+        $(define(&$object, [$(stringify!($name),)? stringify!($field)][0], $from.$field.to_js($object.ctx())?)?;)+
     }};
 }
 
@@ -33,7 +54,7 @@ macro_rules! records {
     ($($type:ty { $($fields:tt)+ })+) => {$(
         impl Input for $type {
             fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
-                let object = Object::new(js.clone())?;
+                let object = record(js)?;
                 fill!(object, self; $($fields)+);
                 Ok(object.into_value())
             }
@@ -49,6 +70,7 @@ scalars! { |it, js|
     String => it.as_str(),
     // The strict check takes far less fuel.
     Vec<u8> => &*str::from_utf8(it).map_or_else(|_| String::from_utf8_lossy(it), Into::into),
+    Due => ["full", "incremental", "none"][*it as usize],
     quota::Alarm => ["none", "warn", "nospace"][*it as usize],
 }
 
@@ -57,6 +79,8 @@ records! {
         raft_index as raftIndex, member, leader, policy_epoch as policyEpoch, deadline_ms as deadlineMs }
     Space { db_bytes as dbBytes, in_use_bytes as inUseBytes, quota_bytes as quotaBytes }
     Impact { keys, bytes }
+    VerifiedBackup { revision, taken_ms as takenMs, age_ms as ageMs }
+    Outcome { due as action, delete, next_call_in_ms as nextCallInMs, reason }
     Kv { key, value, create_revision as createRevision, mod_revision as modRevision, version, lease }
     compaction::Mark { revision, at_ms as atMs }
     compaction::LastRun { to, at_ms as atMs, took_ms as tookMs, freed_bytes as freedBytes }
@@ -69,7 +93,25 @@ records! {
     quota::PrefixUsage { prefix, keys, bytes }
     quota::Input { ctx, quota_bytes as quotaBytes, members, prefixes, growth_bytes_per_s as growthBytesPerS, raised }
     backup_schedule::Backup { id, base, revision, taken_ms as takenMs, bytes, verified }
-    backup_schedule::Input { ctx, db_bytes as dbBytes, writes_since_last as writesSinceLast, existing }
+    backup_schedule::Input { ctx, db_bytes as dbBytes, writes_since_last as writesSinceLast }
+}
+
+impl Input for LocalTime {
+    fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
+        let (Self { year, month, day, hour, minute, second, weekday, offset_s }, object) = (*self, record(js)?);
+        define(&object, "year", year)?;
+        let parts = [
+            ("month", month),
+            ("day", day),
+            ("hour", hour),
+            ("minute", minute),
+            ("second", second),
+            ("weekday", weekday),
+        ];
+        parts.into_iter().try_for_each(|(name, number)| define(&object, name, number))?;
+        define(&object, "offsetS", offset_s)?;
+        Ok(object.into_value())
+    }
 }
 
 impl<T: Input> Input for Option<T> {
@@ -93,8 +135,9 @@ pub(crate) fn request<'js>(
     let (ops, of_op) = (Array::new(js.clone())?, of_op.clone().restore(js)?);
     for (index, op) in request.ops.iter().enumerate() {
         let object = Object::new_proto(js.clone(), Some(&of_op))?;
-        object.set("index", index)?;
-        object.set(
+        define(&object, "index", index)?;
+        define(
+            &object,
             "type",
             match op {
                 Op::Put(_) => "put",
@@ -110,7 +153,7 @@ pub(crate) fn request<'js>(
         ops.set(index, object)?;
     }
     let object = Object::new_proto(js.clone(), Some(&of_request.clone().restore(js)?))?;
-    object.set("ops", ops)?;
+    define(&object, "ops", ops)?;
     Ok(object.into_value())
 }
 

@@ -3,9 +3,13 @@
 //! `inputs` and `answers` convert a call's values, `host` and `prelude.js` make the script's globals, and `heap` undoes each call.
 
 mod answers;
+mod calendar;
 mod heap;
 mod host;
 mod inputs;
+mod kubernetes;
+mod slips;
+mod spelling;
 
 use std::cell::Cell;
 
@@ -39,6 +43,7 @@ struct Script {
     /// JSON.
     config: String,
     counts_deletes: bool,
+    is_strict: bool,
 }
 
 struct Engine {
@@ -62,13 +67,20 @@ impl Plugin for Engine {
         runtime.set_max_stack_size(STACK_BYTES);
         runtime.set_host_promise_rejection_tracker(Some(Box::new(|_, _, _, _| HAS_REJECTED.set(true))));
         let context = Context::full(&runtime).map_err(broken)?;
+        slips::start(&script.file, script.is_strict);
         let started = context.with(|js| {
             let start = || {
                 let (natives, prelude) =
                     (host::natives(&js, script.counts_deletes)?, evaluate(&js, "kuorum", include_str!("prelude.js"))?);
                 prelude.get::<_, Function>("install")?.call::<_, ()>((natives.clone(),))?;
+                inputs::RECORD.set(Some(prelude.get("record")?));
                 let exports = evaluate(&js, &script.file, &script.source)?;
-                let bound: Object = prelude.get::<_, Function>("bind")?.call((exports, script.kind, script.config))?;
+                let bound: Object = prelude.get::<_, Function>("bind")?.call((
+                    exports,
+                    script.kind,
+                    script.config,
+                    script.is_strict,
+                ))?;
                 let prototypes =
                     [prelude.get::<_, Object>("request")?, prelude.get("op")?].map(|it| Persistent::save(&js, it));
                 Ok((bound.get("entry")?, bound.get("config")?, prototypes, Persistent::save(&js, natives)))
@@ -76,6 +88,7 @@ impl Plugin for Engine {
             start().map_err(|error| failure(&js, &script.file, &error))
         });
         let (entry, config, prototypes, _natives) = started?;
+        slips::take_failure().map_or(Ok(()), Err)?;
         runtime.run_gc();
         runtime.set_gc_threshold(usize::try_from(runtime.memory_usage().malloc_size).unwrap_or(0) + GC_BYTES);
         Ok(Self { file: script.file, entry, config, prototypes, _natives, context, snapshot: Snapshot::take() })
@@ -116,12 +129,13 @@ impl Engine {
         &self,
         ctx: &CallContext,
         input: impl for<'js> FnOnce(&Ctx<'js>) -> Result<Value<'js>>,
-        answer: fn(Value<'_>) -> Result<T>,
+        answer: fn(Value<'_>, &str) -> Result<T>,
     ) -> std::result::Result<T, Failure> {
         host::begin(ctx);
         HAS_REJECTED.set(false);
+        let name = self.file.trim_end_matches(".js");
         let mut outcome = self.context.with(|js| {
-            let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?);
+            let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?, name);
             call().map_err(|error| failure(&js, &self.file, &error))
         });
         // Otherwise a check in an async function would pass every write.
@@ -130,14 +144,18 @@ impl Engine {
         }
         // SAFETY: the values of this call have ended with the closure.
         unsafe { self.snapshot.restore() };
-        outcome
+        slips::take_failure().map_or(outcome, Err)
     }
 }
 
 impl Admission for Engine {
     fn check(&mut self, request: &Request) -> std::result::Result<Verdict, Failure> {
         host::set_request(request);
-        self.call(&request.ctx, |js| inputs::request(js, request, &self.prototypes), answers::verdict)
+        self.call(
+            &request.ctx,
+            |js| inputs::request(js, request, &self.prototypes),
+            |answer, _| answers::verdict(answer),
+        )
     }
 }
 
@@ -156,6 +174,7 @@ impl Quota for Engine {
 
 impl BackupSchedule for Engine {
     fn plan_backup(&mut self, input: &backup_schedule::Input) -> std::result::Result<backup_schedule::Plan, Failure> {
+        host::set_existing(&input.existing);
         self.call(&input.ctx, |js| input.to_js(js), answers::backups)
     }
 }

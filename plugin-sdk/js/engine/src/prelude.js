@@ -4,6 +4,8 @@
 const ENTRIES = { admission: 'check', compaction: 'planCompaction', quota: 'evaluate', 'backup-schedule': 'planBackup' };
 const LINES_MAX = 500;
 const DEPTH_MAX = 500;
+// An object with more names is a table.
+const SETTINGS_MAX = 64;
 
 /** @type {Record<string, Function>} The functions of host.rs. */
 let host;
@@ -11,9 +13,40 @@ let host;
 let details;
 /** @type {unknown[]} */
 let timeline;
+/** @type {unknown} */
+let existing;
 let lines = 0;
 
+/** @type {(it: object) => string[]} The names of an object, and those of its prototypes down to the proxy. */
+const namesOf = (it) => (it && it !== Object.prototype ? [...Object.getOwnPropertyNames(it), ...namesOf(Object.getPrototypeOf(it))] : []);
+
+/** @this {object} @param {string} hint */
+function toPrimitive(hint) {
+  if (hint === 'number') host.slip(`an object is used as a number: read one of its fields, ${Object.keys(this).join(', ')}`);
+  return this.toString();
+}
+
+/**
+ * Makes a prototype that sees the reads of names which an object lacks. Other reads cost nothing.
+ * @type {(onRead: (name: string, names: () => string[]) => unknown, base?: object) => object}
+ */
+const trap = (onRead, base = {}) => new Proxy(base, {
+  get(_, name, it) {
+    if (name in base) return Reflect.get(base, name, it);
+    if (name === Symbol.toPrimitive) return toPrimitive;
+    if (typeof name === 'string' && name !== 'toJSON' && name !== 'then') onRead(name.toWellFormed(), () => namesOf(it).filter((known) => known !== 'toJSON'));
+  },
+});
+
+export const record = trap((name, names) => host.unknown('field', name, names));
+const settings = trap((name, names) => host.unknown('setting', name, names));
+const optionalSettings = trap((name, names) => host.absent(name, names));
+const method = trap((name) => host.slip(`a function has no field ${name}: call it, as in op.json().${name}`), Object.create(Function.prototype));
+// Each type of operation lacks some of these.
+const OP_FIELDS = ['key', 'valueBytes', 'lease', 'prevKv', 'rangeEnd', 'id', 'ttlS'];
+
 export const request = {
+  __proto__: record,
   toJSON() { return { ...host.details(), ...this }; },
 };
 for (const name of ['ctx', 'user', 'roles', 'certCn', 'peer', 'conditional', 'space']) {
@@ -22,19 +55,44 @@ for (const name of ['ctx', 'user', 'roles', 'certCn', 'peer', 'conditional', 'sp
 
 /** @type {ThisType<{ index: number }>} */
 export const op = {
+  __proto__: trap((name, names) => OP_FIELDS.includes(name) || host.unknown('field', name, () => [...new Set([...names(), ...OP_FIELDS])].filter((it) => it !== 'value'))),
+  touches(/** @type {unknown} */ prefix) { return host.touches(this.index, prefix); },
+  kubernetes() { return host.kubernetes(this.index); },
   text() { return host.value(this.index, true); },
   json() { return JSON.parse(host.value(this.index, true)); },
   get rawValue() { return host.value(this.index, false); },
   get rawKey() { return host.key(this.index); },
 };
+for (const name of ['text', 'json', 'kubernetes']) Object.setPrototypeOf(Reflect.get(op, name), method);
 // Otherwise a rule on it would see undefined, and pass every write.
 Object.defineProperty(op, 'value', { get() { throw new TypeError('read a value with op.text(), op.json() or op.rawValue'); } });
 
-// A thousand marks cost far more than the rest of a call.
-const history = {
-  timeline: { enumerable: true, get: () => (timeline ??= host.timeline()) },
-  revisionAt: { value: (/** @type {unknown} */ ms) => host.revisionAt(ms) },
+/** @type {Record<string, PropertyDescriptorMap>} A thousand marks or backups cost far more than the rest of a call. */
+const LAZY = {
+  compaction: {
+    timeline: { enumerable: true, get: () => (timeline ??= host.timeline()) },
+    revisionAt: { value: (/** @type {unknown} */ ms) => host.revisionAt(ms) },
+    revisionAgo: { value: (/** @type {unknown} */ duration) => host.revisionAgo(duration) },
+  },
+  'backup-schedule': {
+    existing: { enumerable: true, configurable: true, get: () => (existing ??= host.existing()), set: (list) => { existing = list; } },
+  },
 };
+
+/** QuickJS ignores all options. These honour a time zone, alone or with the hour from 0 to 23. */
+function installZones() {
+  for (const name of /** @type {const} */ (['toLocaleString', 'toLocaleDateString', 'toLocaleTimeString'])) {
+    const format = Date.prototype[name];
+    Date.prototype[name] = function (/** @type {unknown} */ _, /** @type {Intl.DateTimeFormatOptions} */ options = {}) {
+      const { timeZone, hour, hour12, hourCycle, ...rest } = options ?? {};
+      const local = new Date(this.getTime() + (timeZone && this.getTime() > 0 ? 1000 * host.localTime(timeZone, this.getTime()).offsetS : 0));
+      const hasMore = Object.keys(rest).length > 0;
+      if (hour && !hasMore && (hour12 === false || hourCycle === 'h23')) return String(local.getHours()).padStart(2, '0');
+      if (hour || hasMore || hour12 === false) host.slip(`${name} has no locales: use kuorum.localTime(zone) or kuorum.within(window)`);
+      return format.call(local);
+    };
+  }
+}
 
 /** @param {unknown} value */
 function show(value) {
@@ -70,8 +128,11 @@ export function install(natives) {
     return parse(text, reviver);
   };
   Math.random = () => host.random();
+  installZones();
+  const { ms, localTime, within, backups, lastVerifiedBackup } = /** @type {any} */ (host);
   /** @type {typeof kuorum} */
   const calls = {
+    ms, localTime, within, backups, lastVerifiedBackup,
     get: (key) => host.get(key),
     scan: (prefix, options = {}) => host.scan(prefix, options),
     deleteImpact: (limit, of) => host.impact(limit, of?.index),
@@ -80,7 +141,7 @@ export function install(natives) {
     observeUs: metric('observe'),
   };
   const console = { debug: printer(0), log: printer(1), info: printer(1), warn: printer(2), error: printer(3) };
-  Object.assign(globalThis, { kuorum: calls, console, setTimeout: wait, setInterval: wait, queueMicrotask: wait, fetch: wait });
+  Object.assign(globalThis, { kuorum: Object.setPrototypeOf(calls, record), console, setTimeout: wait, setInterval: wait, queueMicrotask: wait, fetch: wait });
 }
 
 /** @type {(key: string, value: unknown, context?: { source?: string }) => unknown} Keeps a large integer exact. */
@@ -90,8 +151,9 @@ const exact = (_, value, { source = '' } = {}) => (Number.isSafeInteger(value) |
 function withDefaults(given, defaults) {
   const type = (/** @type {unknown} */ value) => Object.prototype.toString.call(value).slice(8, -1).replace('BigInt', 'Number');
   if (type(given) !== 'Object') throw new TypeError('the configuration must be an object');
+  const known = Object.keys(defaults);
   for (const [name, value] of Object.entries(given)) {
-    if (!Object.hasOwn(defaults, name)) throw new TypeError(`the configuration has ${name}, which is none of: ${Object.keys(defaults).join(', ')}`);
+    if (!Object.hasOwn(defaults, name)) throw new TypeError(`the configuration has ${name}, which is none of: ${known.join(', ')}${host.guess(name, known)}`);
     if (type(value) !== type(defaults[name] ?? value)) throw new TypeError(`the configuration's ${name} must be of the type ${type(defaults[name])}`);
     if (typeof defaults[name] === 'bigint') given[name] = BigInt(String(value));
     if (type(value) === 'Object' && Object.keys(defaults[name] ?? {}).length > 0) given[name] = withDefaults(value, defaults[name]);
@@ -99,17 +161,29 @@ function withDefaults(given, defaults) {
   return { ...defaults, ...given };
 }
 
-/** @param {Record<string, any>} script @param {string} kind @param {string} json */
-export function bind(script, kind, json) {
+/** Watches the reads of small plain objects in the configuration. @param {any} config @param {object} prototype */
+function watch(config, prototype) {
+  if (!config || Object.getPrototypeOf(config) !== Object.prototype || !Object.isExtensible(config)) return config;
+  const names = Object.keys(config);
+  if (names.length > SETTINGS_MAX) return config;
+  Object.setPrototypeOf(config, prototype);
+  for (const name of names) watch(Object.getOwnPropertyDescriptor(config, name)?.value, optionalSettings);
+  return config;
+}
+
+/** @param {Record<string, any>} script @param {string} kind @param {string} json @param {boolean} isStrict */
+export function bind(script, kind, json, isStrict) {
   for (const [other, name] of Object.entries(ENTRIES)) {
     if (other === kind && typeof script[name] !== 'function') throw new TypeError(`a script of the kind ${kind} needs: export function ${name}`);
     if (other !== kind && name in script) throw new TypeError(`${name} would never be called: put it into a script of the kind ${other}`);
   }
+  const entry = script[ENTRIES[kind]];
+  if (entry.constructor.name.startsWith('Async')) throw new TypeError(`${ENTRIES[kind]} in line ${entry.lineNumber} is async, and a script can't wait: leave out async`);
   const parsed = JSON.parse(json.trim() || '{}', exact);
-  const given = script.defaults ? withDefaults(parsed, script.defaults) : parsed;
-  const config = script.configure?.(given) ?? given;
+  const given = watch(script.defaults ? withDefaults(parsed, script.defaults) : parsed, isStrict || script.defaults ? settings : optionalSettings);
+  const config = watch(script.configure?.(given), isStrict ? settings : optionalSettings) ?? given;
   if (config instanceof Promise) wait();
   if (typeof config === 'boolean') throw new TypeError('configure returns the configuration or nothing: throw an Error to refuse it');
-  const compact = (/** @type {object} */ input) => script.planCompaction(Object.defineProperties(input, history), config);
-  return { entry: kind === 'compaction' ? compact : script[ENTRIES[kind]], config };
+  const withLazy = (/** @type {object} */ input) => entry.call(script, Object.defineProperties(input, LAZY[kind]), config);
+  return { entry: kind in LAZY ? withLazy : entry, config };
 }

@@ -1,0 +1,26 @@
+//! Words the report of an unknown name. The host's lint compiles this file too.
+
+const NAME_CHARS_MAX: usize = 60;
+const LISTED_MAX: usize = 20;
+
+/// A name without its case and its separators.
+pub(crate) fn normalized(name: &str) -> String {
+    name.chars().filter(|it| !matches!(it, '_' | '-')).take(NAME_CHARS_MAX).collect::<String>().to_ascii_lowercase()
+}
+
+/// The known name that is probably meant.
+pub(crate) fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
+    let name = normalized(name);
+    let distances = known.iter().map(|known| (strsim::osa_distance(&name, &normalized(known)), *known));
+    distances.min().filter(|(distance, _)| *distance <= name.len() / 3).map(|(_, known)| known)
+}
+
+/// `what` is "field" or "setting".
+pub(crate) fn unknown(what: &str, name: &str, known: &[&str]) -> String {
+    let advice = match nearest(name, known) {
+        Some(nearest) => format!("did you mean {nearest}?"),
+        None if known.is_empty() => "declare it in `export const defaults`".to_owned(),
+        None => format!("there are {}", known[..known.len().min(LISTED_MAX)].join(", ")),
+    };
+    format!("there is no {what} {name:.NAME_CHARS_MAX$}: {advice}")
+}

@@ -72,6 +72,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".etcdserverpb.RequestHeader.plugin")
         .boxed(".etcdserverpb.RequestHeader.level")
         .boxed(".etcdserverpb.RequestHeader.catalog")
+        .boxed(".etcdserverpb.RequestHeader.outbox")
         .boxed(".etcdserverpb.RequestHeader.quota");
     for message in descriptors.file.iter().flat_map(|file| &file.message_type) {
         if message.name() != "InternalRaftRequest" {

@@ -72,17 +72,20 @@ export interface Plugin {
   name: string; current?: Revision; candidate?: Revision; previous?: Revision;
   changes?: { change: string; revision?: Int64; user?: string; remote?: string; at_ms: Int64 }[];
 }
+export interface CallFailure { kind: string; text?: string; last_ms: Int64; is_ongoing?: boolean; member_name?: string }
 export interface Standing {
+  call_failures?: CallFailure[]; warnings?: string[]; notices?: { notices?: { name: string; severity: string; text?: string }[] }[];
   name: string; revision: Int64; health?: string; kinds?: string[]; version?: string; description?: string;
   backup_loss?: string;
   backup_failures?: { member_name: string; cause: string }[];
 }
+export interface Trial { plans?: { text: string }[]; warnings?: string[]; objections?: string[] }
 export interface Plugins { plugins?: Plugin[]; standings?: Standing[] }
 export interface Inspected {
   policy_epoch?: Int64; plugin: Plugin; standings?: Standing[]; members: { ID: Int64; name?: string }[];
 }
 export interface Manifest {
-  name: string; version?: string; description?: string; kv_read_asked?: Base64[]; http_asked?: string[]; files_asked?: string[];
+  name: string; version?: string; description?: string; kv_read_asked?: Base64[]; http_asked?: string[]; has_notices?: boolean; files_asked?: string[];
 }
 export interface LoadProgress {
   revision: Int64; was_there?: boolean; members: { member_name?: string; acknowledged?: boolean; failure?: string }[];
@@ -119,6 +122,7 @@ export interface Responses {
   'Plugins/Load': LoadProgress;
   'Plugins/List': Plugins;
   'Plugins/Inspect': Inspected;
+  'Plugins/Trial': Trial;
   'Plugins/SetMode': object;
   'Plugins/Rollback': object;
   'Plugins/Tail': TailLine;

@@ -63,8 +63,7 @@ enum Cli {
     #[command(subcommand)]
     Check(check::CheckCommand),
     /// Write, test and operate plugins.
-    ///
-    /// The commands from new to replay run locally and need no cluster.
+    #[command(help_template = plugin::help::template())]
     Plugin(Box<plugin::arguments::PluginArgs>),
     /// Show and set the storage quota of a running cluster.
     Quota(Box<quota::QuotaArgs>),

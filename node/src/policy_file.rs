@@ -20,5 +20,6 @@ pub(crate) mod plan;
 pub(crate) mod policies;
 pub(crate) mod registry;
 pub(crate) mod rollout;
+pub(crate) mod trial;
 pub(crate) mod unmatched;
 pub(crate) mod wildcard;

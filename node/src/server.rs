@@ -287,7 +287,8 @@ impl RunningMember {
             plugin_settings.trusted_keys.clone(),
             plugin_changes.listen(),
         )?);
-        let background = background::start(config, handles, &node, (durability, &stopped))?;
+        let background =
+            background::start(config, handles, &node, plugin_settings.external.clone(), (durability, &stopped))?;
         let backups = backups::start(config, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
         Ok(Self { node, store, raft, backups, background, events, removed, stop, _lock: data.lock })

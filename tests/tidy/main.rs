@@ -126,6 +126,7 @@ const EDGES: [Edge; 8] = [
             "raft/consensus",
             "policy/jobs/periodic_plugins",
             "policy/jobs/backup_plan",
+            "policy/jobs/trial",
             "backup/backup/runner/cataloging",
             "backup/backup/runner/lineage",
             "lifecycle/dir",

@@ -35,6 +35,7 @@ const standingOf = (standings, name, revision) => standings?.find((it) => it.nam
 
 /** @param {Standing} [standing] */
 const healthOf = (standing) => (standing?.backup_failures ? 'backups fail' : standing?.backup_loss ? 'backups lost'
+  : standing?.health === 'PLUGIN_HEALTH_OK' && standing.call_failures?.some((it) => it.is_ongoing) ? 'failing'
   : enumName(standing?.health, 'preparing').replace('tried', 'quarantined'));
 
 /** Whether a member could not prepare a revision. @param {Revision} revision */
@@ -91,7 +92,7 @@ export function Policy({ params: { name = '' }, identity }) {
       ${inspected.data && html`<div class="buttons"><a class="button" href=${href('upload', { from: name })}>Change configuration</a><a class="button" href=${href('upload')}>Upload a revision</a></div>`}
     </div>
     ${whenLoaded(inspected, draw)}
-    ${question && html`<${ChangeDialog} question=${question} onChange=${inspected.reload} onClose=${() => setQuestion(undefined)} />`}`;
+    ${question && html`<${question.verb === 'Activate' ? ActivateDialog : ChangeDialog} question=${question} onChange=${inspected.reload} onClose=${() => setQuestion(undefined)} />`}`;
 }
 
 /**
@@ -117,6 +118,7 @@ function RevisionCard({ slot, revision, seen, members, ask }) {
   const grants = [...http.map((it) => `${it.name}=${it.url}`), ...files.map((it) => `${it.name}=${it.directory}`)];
   return html`<${Card} title="${slot}: revision ${revision.number}" aside=${html`<${Mode} mode=${revision.mode} />`}>
     ${[...failures].map((failure) => html`<${Notice} tone="critical" title="It can't be activated:">${visible(failure)}<//>`)}
+    <${Findings} standing=${standingOf(seen.standings, name, revision)} />
     <${Facts} facts=${[
       ['Health', health],
       ['Version', visible(standingOf(seen.standings, name, revision)?.version)],
@@ -131,8 +133,34 @@ function RevisionCard({ slot, revision, seen, members, ask }) {
   <//>`;
 }
 
-/** The change is refused if the policies are no longer those that the user saw. @param {{ question: Question, onChange: () => void, onClose: () => void }} props */
-function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose }) {
+/** The last failure of a revision on any member, its likely mistakes, and its notices. @param {{ standing?: Standing }} props */
+function Findings({ standing }) {
+  const failure = standing?.call_failures?.[0];
+  return html`${failure && html`<${Notice} tone=${failure.is_ongoing ? 'critical' : 'warning'}
+      title="${failure.is_ongoing ? 'It fails' : 'It last failed'} on ${visible(failure.member_name)} (${failure.kind}, ${time(failure.last_ms)}):">${visible(failure.text)}<//>`}
+    ${standing?.warnings?.map((text) => html`<${Notice} tone="warning" title="A likely mistake:">${visible(text)}<//>`)}
+    ${standing?.notices?.flatMap((raised) => raised.notices ?? []).map((it) =>
+      html`<${Notice} tone=${it.severity === 'critical' ? 'critical' : 'warning'} title="Notice ${visible(it.name)}:">${visible(it.text)}<//>`)}`;
+}
+
+/** @typedef {{ question: Question, onChange: () => void, onClose: () => void }} DialogProps */
+
+/** Tries the revision, and shows what it would do first. @param {DialogProps} props */
+function ActivateDialog(props) {
+  const { data, error } = useCall('Plugins/Trial', { name: props.question.seen.plugin.name, revision: props.question.revision.number });
+  const [isForced, setForced] = useState(false);
+  const needsForce = Boolean(error ?? data?.objections);
+  return html`<${ChangeDialog} ...${props} isDisabled=${needsForce ? !isForced : !data}>
+    <${Failure} error=${error} />
+    ${data?.plans?.map((plan) => html`<p>It would first ${visible(plan.text)}.</p>`)}
+    ${data?.objections?.map((text) => html`<${Notice} tone="critical" title="Its trial has failed:">${visible(text)}<//>`)}
+    ${data?.warnings?.map((text) => html`<${Notice} tone="warning" title="Warning:">${visible(text)}<//>`)}
+    ${needsForce && html`<label class="check"><input type="checkbox" checked=${isForced} onChange=${() => setForced(!isForced)} /> Enforce it all the same</label>`}
+  <//>`;
+}
+
+/** The change is refused if the policies are no longer those that the user saw. @param {DialogProps & { isDisabled?: boolean, children?: unknown }} props */
+function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose, isDisabled, children }) {
   const [allowsMissing, setAllowsMissing] = useState(false);
   const action = useAction();
   const [[mode, effect], { name, current }] = [CHANGES[verb], seen.plugin];
@@ -147,10 +175,11 @@ function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose })
   const unready = seen.members.length - (revision.acks ?? []).filter((ack) => !ack.failure).length;
   const [before, after] = [current, revision].map((it) => fromText(it?.config ?? '{}'));
   return html`<${Confirm} title="${verb} ${verb === 'Roll back' ? 'to ' : ''}revision ${revision.number} of ${name}?" verb=${verb} isDangerous=${endsEnforcement}
-    action=${action} onConfirm=${() => action.run(confirm)} onClose=${onClose}>
+    isDisabled=${isDisabled} action=${action} onConfirm=${() => action.run(confirm)} onClose=${onClose}>
     <p>${effect} ${endsEnforcement && html`<b>Its policy will no longer be enforced.</b>`}</p>
     ${replaces && html`<p>It replaces revision ${current.number}, with ${current.sha256 === revision.sha256 ? 'the same' : 'another'} component${before === after && ' and the same configuration'}.</p>`}
     ${replaces && before !== after && !isSecret('', before + after) && html`<${ValueDiff} before=${before} after=${after} />`}
+    ${children}
     ${unready > 0 && verb !== 'Turn off' && html`<label class="check"><input type="checkbox" checked=${allowsMissing} onChange=${() => setAllowsMissing(!allowsMissing)} />
       Go on, although it is not ready on ${plural(unready, 'member')}</label>`}
   <//>`;

@@ -30,7 +30,7 @@ async function upload(file) {
   const bytes = new Uint8Array(await file.arrayBuffer());
   // Other files would stay in the cluster as unused components.
   const head = new TextDecoder().decode(bytes.subarray(0, 1024));
-  if (!head.startsWith('\0asm') && !head.trimStart().startsWith('/* kuorum')) {
+  if (!head.startsWith('\0asm') && !/^\s*\/[/*]/.test(head)) {
     throw new Error(`${file.name} is not WebAssembly; choose the file that \`kuorum plugin build\` wrote, or a script that begins with its manifest`);
   }
   const sha256 = btoa(fromArray(new Uint8Array(await crypto.subtle.digest('SHA-256', bytes))));
@@ -76,7 +76,8 @@ function ChooseFile() {
 
 /** @param {{ component: Component }} props */
 function LoadForm({ component: { sha256, manifest, last } }) {
-  const { name, kv_read_asked: prefixes = [], http_asked: servers = [], files_asked: directories = [] } = manifest;
+  const { name, kv_read_asked: prefixes = [], http_asked: asked = [], files_asked: directories = [] } = manifest;
+  const servers = [...new Set([...asked, ...(manifest.has_notices ? ['webhook', 'alertmanager'] : [])])];
   const isSame = last?.sha256 === sha256;
   // Indented only if that leaves every character as it is.
   const indented = (/** @type {string} */ json) => (visible(json, '\n\t') === json ? linesOf(fromText(json), 'json') : json);
@@ -104,7 +105,7 @@ function LoadForm({ component: { sha256, manifest, last } }) {
     <input type="checkbox" checked=${reads.includes(prefix)} onChange=${() => setReads(reads.includes(prefix) ? reads.filter((it) => it !== prefix) : [...reads, prefix])} />
     Let it read <span class="key">${show(fromWire(prefix)) || 'all keys'}</span></label>`;
   const server = (/** @type {typeof http[0]} */ it, /** @type {number} */ at) => html`
-    <label>URL of its server ${visible(it.name)} <input ...${bind(it.url, (url) => setHttp(http.with(at, { ...it, url })))} /></label>
+    <label>${asked.includes(it.name) ? `URL of its server ${visible(it.name)}` : `URL of the ${it.name} for its notices, if any`} <input ...${bind(it.url, (url) => setHttp(http.with(at, { ...it, url })))} /></label>
     <label>Entry of the members' credentials file for it <input ...${bind(it.credentials ?? '', (credentials) => setHttp(http.with(at, { ...it, credentials })))} /></label>`;
   const directory = (/** @type {typeof files[0]} */ it, /** @type {number} */ at) =>
     html`<label>The members' name for its directory ${visible(it.name)} <input ...${bind(it.directory, (text) => setFiles(files.with(at, { ...it, directory: text })))} /></label>`;

@@ -227,6 +227,17 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, plugin: guard}
             exp_annotations: {summary: "Plugin guard keeps failing on m0: kuorum plugin inspect tells why"}
+  - name: a policy that fails
+    interval: 1m
+    input_series:
+      - {series: 'plugin_failing{job="kuorum", cluster="a", instance="m0", plugin="week", kind="compaction", error="week.js:6"}', values: 1}
+      - {series: 'plugin_failing{job="kuorum", cluster="a", instance="m1", plugin="week", kind="compaction", error="week.js:6"}', values: 1}
+    alert_rule_test:
+      - alertname: KuorumPolicyFails
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, plugin: week, kind: compaction, error: "week.js:6"}
+            exp_annotations: {summary: "Plugin week fails (compaction): week.js:6"}
   - name: damaged and repaired values
     interval: 1m
     input_series:

@@ -84,6 +84,11 @@ groups:
         for: 5m
         annotations:
           summary: "Plugin {{ $labels.plugin }} keeps failing on {{ $labels.instance }}: kuorum plugin inspect tells why"
+      - alert: KuorumPolicyFails
+        # Every member exports the failures of all.
+        expr: max without (instance, pod) (plugin_failing) == 1
+        annotations:
+          summary: "Plugin {{ $labels.plugin }} fails ({{ $labels.kind }}): {{ $labels.error }}"
       - alert: KuorumNoQuorum
         # One member that is cut off sees no quorum either.
         expr: min without (instance, pod) (kuorum_problem{code="no-quorum"}) > 1

@@ -11,6 +11,7 @@ mod cases;
 mod configure;
 mod export;
 mod grants;
+pub(super) mod help;
 mod language;
 mod load;
 mod local_host;
@@ -80,7 +81,7 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
         PluginCommand::Export(on) => export::export(&on.cluster, output, &on.args),
         PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
-        PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),
+        PluginCommand::Activate(on) => on.cluster.run(async |member| mode::activate(member, output, &on.args).await),
         PluginCommand::Off { name, revision, expected_epoch, cluster } => {
             let change = ChangeArgs { name, expected_epoch, allow_missing_members: false };
             set_mode(&cluster, PluginMode::Off, &SetModeArgs { revision, change })

@@ -104,6 +104,9 @@ fn show(shown: &QuotaShowResponse) {
     if let Some(decision) = decision {
         output::line(&decision_text(decision));
     }
+    if !shown.plugin_failure.is_empty() {
+        output::line(&shown.plugin_failure);
+    }
     for member in &shown.full_members {
         if *member == kuorum_state::alarm::LOW_DISKS {
             output::line(
@@ -183,6 +186,7 @@ fn as_json(shown: &QuotaShowResponse) -> Value {
     json!({
         "quota_bytes": shown.quota_bytes,
         "is_set": shown.is_set,
+        "plugin_failure": shown.plugin_failure,
         "is_inherited": shown.is_inherited,
         "etcd_bytes": Some(shown.etcd_bytes).filter(|bytes| *bytes > 0),
         "members": shown.members.iter().map(member).collect::<Vec<_>>(),

@@ -206,6 +206,18 @@ impl MemberConnection {
         response.map(Response::into_inner).map_err(|status| self.error_of(&status))
     }
 
+    /// Makes a call that older builds lack. Returns `None` if the member does.
+    pub(crate) async fn call_if_known<T>(
+        &mut self,
+        call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
+    ) -> Result<Option<T>> {
+        match self.in_time(call(&mut self.client.clone())).await? {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(self.error_of(&status)),
+        }
+    }
+
     /// Makes a linearizable read. Without a quorum it warns, and passes true for a serializable one.
     pub(crate) async fn read<T>(
         &self,

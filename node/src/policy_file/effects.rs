@@ -42,7 +42,15 @@ pub(crate) fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
         let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
         warnings.push(format!("{name} is no longer enforced{ends}"));
     }
-    for (name, (new, _)) in &after.0 {
+    for (name, (new, kinds)) in &after.0 {
+        let lost = before
+            .0
+            .get(name)
+            .into_iter()
+            .flat_map(|(_, old)| old)
+            .filter(|old| !kinds.is_empty() && !kinds.contains(old));
+        warnings
+            .extend(lost.map(|kind| format!("{name} is no longer of the kind {}; {}", kind.as_str(), end_of(*kind))));
         // The current revision is the last one that was enforced, even if it is off for a while.
         let Some(current) = state.get(name).and_then(|plugin| plugin.current.as_ref()) else { continue };
         let mut fields = diff::weakening_fields(&plan::content_of(name, current), new);

@@ -52,12 +52,16 @@ impl InitialPolicies {
         block_on(async {
             let mut connection = MemberConnection::over_socket(socket, CALL_TIMEOUT).await?;
             let state = rollout::read_state(&mut connection).await?;
-            let flags = RolloutFlags { expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
+            // The keys that a plugin reads can only be written once the cluster serves.
+            let trial = super::trial::TrialFlags { force: true };
+            let flags =
+                RolloutFlags { trial, expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
-            for warning in plan.effects() {
+            let warnings = Rollout { flags, before_step }.run(&mut connection, &self.0, &plan).await?.warnings();
+            for warning in plan.effects().into_iter().chain(warnings) {
                 warn!("an initial policy may not do what it seems to", problem = warning);
             }
-            Rollout { flags, before_step }.run(&mut connection, &self.0, &plan).await.map(drop)
+            Ok(())
         })
     }
 

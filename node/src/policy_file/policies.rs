@@ -78,7 +78,8 @@ impl WantedPlugin {
         wildcard::check_manifest(&manifest);
         kv_read.iter().for_each(|prefix| wildcard::check("kv_read", prefix));
         let scope = PluginScope::of(&component).map_err(in_component)?;
-        let (has_config, warnings) = (config.is_some(), missing_grants(&manifest, &kv_read, &outside));
+        let kinds = Vec::from_iter(PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)));
+        let (has_config, warnings) = (config.is_some(), missing_grants(&manifest, &kinds, &kv_read, &outside));
         let content = PluginLoad {
             name,
             sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
@@ -95,7 +96,6 @@ impl WantedPlugin {
         };
         check_load(&content).map_err(Error::msg)?;
         unmatched::warn(&component, &manifest, &content.config);
-        let kinds = PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect();
         Ok(Self { place, content, mode, component: Some(component), kinds, has_config, warnings })
     }
 }
@@ -110,7 +110,12 @@ pub(crate) fn config_text(flags: &ConfigFlags) -> Result<String> {
     Ok(text)
 }
 
-fn missing_grants(manifest: &Manifest, kv_read: &[Bytes], outside: &PluginOutside) -> Vec<String> {
+fn missing_grants(
+    manifest: &Manifest,
+    kinds: &[PolicyKind],
+    kv_read: &[Bytes],
+    outside: &PluginOutside,
+) -> Vec<String> {
     let prefixes: Vec<Bytes> = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
     let (name, external) = (&manifest.name, manifest.external_not_granted(outside));
     let mut warnings = Vec::new();
@@ -120,7 +125,7 @@ fn missing_grants(manifest: &Manifest, kv_read: &[Bytes], outside: &PluginOutsid
             output::prefixes_text(&prefixes)
         ));
     }
-    if !external.is_empty() {
+    if !external.is_empty() && kinds.contains(&PolicyKind::BackupTarget) {
         warnings.push(format!("{name} asks for servers or directories that it is not granted: {}", external.join(" ")));
     }
     warnings
@@ -156,25 +161,28 @@ impl TrialHost {
     }
 }
 
-/// Checks plugins on a [`TrialHost`].
+/// Checks plugins on a [`TrialHost`]. Returns the likely mistakes that their files show.
 pub(crate) fn try_out<'a>(
     plugins: impl Iterator<Item = &'a WantedPlugin>,
     external: Option<&ExternalConfig>,
-) -> Result<()> {
+) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {
-        return Ok(());
+        return Ok(warnings);
     }
     let host = TrialHost::start(external)?;
     for wanted in plugins {
         let place = &wanted.place;
         match host.prepare(wanted)? {
-            Ok(_) => {}
+            Ok(prepared) => {
+                warnings.extend(prepared.warnings().iter().map(|text| format!("{}: {text}", wanted.content.name)))
+            }
             Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
                 output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));
             }
             Err(error) => bail!("{place}: {error}"),
         }
     }
-    Ok(())
+    Ok(warnings)
 }

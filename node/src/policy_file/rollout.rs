@@ -16,6 +16,7 @@ use kuorum_state::policy::plugins::PluginChangeError;
 use super::effects::InForce;
 use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
+use super::trial::{TrialFlags, Tried};
 use super::{diff, loading};
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat};
@@ -42,6 +43,8 @@ pub(crate) struct RolloutFlags {
     /// The time to wait for the members to prepare a revision, at most 600.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub(crate) wait: Duration,
+    #[command(flatten)]
+    pub(crate) trial: TrialFlags,
 }
 
 impl RolloutFlags {
@@ -67,6 +70,22 @@ pub(crate) struct Rollout<'a> {
     pub(crate) flags: RolloutFlags,
     /// Called with a description of each change before it is made. An error stops the rollout.
     pub(crate) before_step: &'a dyn Fn(&str) -> Result<()>,
+}
+
+pub(crate) struct RolloutOutcome {
+    /// The policy epoch at which the cluster was seen to be as the policies say.
+    pub(crate) epoch: u64,
+    pub(crate) trials: Vec<Tried>,
+}
+
+impl RolloutOutcome {
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.trials.iter().flat_map(|tried| tried.warnings.clone()).collect()
+    }
+
+    pub(crate) fn plans_json(&self) -> Vec<serde_json::Value> {
+        self.trials.iter().flat_map(Tried::plans_json).collect()
+    }
 }
 
 pub(crate) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
@@ -106,7 +125,7 @@ pub(crate) async fn await_limits(
         }
         if waited.elapsed() > timeout {
             bail!(
-                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin tail {name}` on the leader"
+                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin inspect {name}`"
             );
         }
         tokio::time::sleep(LIMITS_POLL).await;
@@ -114,26 +133,26 @@ pub(crate) async fn await_limits(
 }
 
 impl Rollout<'_> {
-    /// Returns the policy epoch at which the cluster was seen to be as the policies say.
     pub(crate) async fn run(
         &self,
         connection: &mut MemberConnection,
         policies: &Policies,
         plan: &Plan<'_>,
-    ) -> Result<u64> {
+    ) -> Result<RolloutOutcome> {
         let mut epoch = plan.state.epoch;
         if plan.raises_quota() {
             self.set_quota(connection, plan.quota).await?;
         }
         let mut loaded = Vec::new();
-        for plugin in plan.plugins.iter().filter(|plugin| plugin.needs_load()) {
-            if let Err(error) = self.prepare(connection, plugin, &mut loaded).await {
+        let trials = match self.prepare_all(connection, plan, &mut loaded).await {
+            Ok(trials) => trials,
+            Err(error) => {
                 return Err(match self.undo(connection, plan, &loaded).await {
                     Ok(()) => error,
                     Err(second) => anyhow!("{error:#}; what was loaded could not be taken back: {second:#}"),
                 });
             }
-        }
+        };
         // Only now do all revisions have their numbers.
         let state = read_state(connection).await?;
         let rest = Plan::of(policies, &state, plan.unnamed);
@@ -156,8 +175,34 @@ impl Rollout<'_> {
         if !Plan::of(policies, &state, plan.unnamed).is_empty() {
             bail!(CHANGED_MEANWHILE);
         }
-        await_limits(connection, self.flags.wait, |name| policies.get(name).is_some()).await?;
-        Ok(state.epoch)
+        let is_forced = |name: &str| trials.iter().any(|tried| tried.name == name && tried.is_forced);
+        await_limits(connection, self.flags.wait, |name| policies.get(name).is_some() && !is_forced(name)).await?;
+        Ok(RolloutOutcome { epoch: state.epoch, trials })
+    }
+
+    /// Prepares the revisions, and tries those that are new or are to be enforced.
+    async fn prepare_all(
+        &self,
+        connection: &mut MemberConnection,
+        plan: &Plan<'_>,
+        loaded: &mut Vec<(String, u64)>,
+    ) -> Result<Vec<Tried>> {
+        let mut trials = Vec::new();
+        for plugin in &plan.plugins {
+            if plugin.needs_load() {
+                self.prepare(connection, plugin, loaded).await?;
+            }
+            let new = loaded.iter().find(|(name, _)| name == plugin.name()).map(|(_, revision)| *revision);
+            let begins = plugin
+                .target
+                .filter(|target| plugin.wanted.mode == PluginMode::Enforce && target.mode() != PluginMode::Enforce);
+            let Some(revision) = new.or(begins.map(|target| target.number)) else { continue };
+            let tried = self.flags.trial.try_revision(connection, plugin.name(), revision).await;
+            let tried = tried.map_err(|error| anyhow!("{}: {error:#}; no mode was changed", plugin.wanted.place))?;
+            tried.lines().try_for_each(|line| (self.before_step)(&line))?;
+            trials.push(tried);
+        }
+        Ok(trials)
     }
 
     /// Takes back the new revisions and a raised quota.

@@ -12,7 +12,8 @@ use kuorum_config::{AutoCompaction, Config};
 use kuorum_lifecycle::running::comparison::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};
-use kuorum_policy::jobs::{JobContext, compaction_plan, quota};
+use kuorum_plugin_host::ExternalConfig;
+use kuorum_policy::jobs::{compaction_plan, notices, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
@@ -31,6 +32,7 @@ pub(super) fn start(
     config: &Config,
     handles: &SharedHandles,
     node: &Arc<Node>,
+    external: ExternalConfig,
     (durability, stop): (Sender<()>, &Receiver<()>),
 ) -> std::io::Result<BackgroundThreads> {
     let (state, space) = (&handles.state, &handles.space);
@@ -61,23 +63,17 @@ pub(super) fn start(
         started: handles.started,
         stop: stop.clone(),
     })?;
-    Ok(BackgroundThreads { clock, scheduler: start_scheduler(config, handles, Arc::clone(node))? })
+    Ok(BackgroundThreads { clock, scheduler: start_scheduler(config, handles, Arc::clone(node), external)? })
 }
 
-fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) -> std::io::Result<Scheduler> {
-    let (member, fallback) = (handles.header_fields.member_id, handles.fallback.clone());
-    let context = Arc::new(JobContext {
-        store: node.store.clone(),
-        consensus: node.consensus.clone(),
-        admitter: node.admitter.clone(),
-        member,
-        members: node.members.clone(),
-        alarms: node.alarms.clone(),
-        registry: node.plugins.clone(),
-        loaded_plugins: node.loaded_plugins.clone(),
-        compacted: node.background.compacted(),
-        started: handles.started,
-    });
+fn start_scheduler(
+    config: &Config,
+    handles: &SharedHandles,
+    node: Arc<Node>,
+    external: ExternalConfig,
+) -> std::io::Result<Scheduler> {
+    let (fallback, cluster_id) = (handles.fallback.clone(), handles.header_fields.cluster_id.0);
+    let context = Arc::new(node.job_context());
     let credentials = handles.tls.peers.clone();
     let compactions = config.gates.compact_hash_check.then_some(config.upkeep.compact_hash_check_interval);
     let intervals = CheckIntervals { compactions, full: config.upkeep.corrupt_check_interval };
@@ -85,6 +81,7 @@ fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) ->
         tokio::join!(
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), Arc::clone(&node)),
+            notices::run(Arc::clone(&context), Arc::clone(&node), external, cluster_id),
             super::monitoring::probe_peers(&node),
             comparison::run(Arc::clone(&node.local), credentials, intervals),
         );

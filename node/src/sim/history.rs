@@ -277,6 +277,7 @@ impl History {
             | Command::Version(_)
             | Command::Auth(_)
             | Command::Catalog(_)
+            | Command::Outbox(_)
             | Command::Mark(_) => 0,
         };
         self.revision += i64::from(self.changed);

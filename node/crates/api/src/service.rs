@@ -12,7 +12,7 @@
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`], [`member_space`] and [`backup_health`] are the peer RPCs. [`peer_calls`] lends them to [`kuorum_lifecycle`].
+//! - [`peer_rpc`], [`member_space`] and [`plugin_health`] are the peer RPCs. [`peer_calls`] lends them to [`kuorum_lifecycle`].
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -20,7 +20,6 @@ pub mod activity;
 pub mod auth;
 pub mod authorization;
 pub mod backup;
-mod backup_health;
 pub(crate) mod caller;
 pub mod cluster;
 mod corrupt_reads;
@@ -42,6 +41,7 @@ pub mod monitor;
 mod peer_calls;
 pub mod peer_rpc;
 pub mod plugin;
+mod plugin_health;
 pub mod quota;
 pub mod range_encoding;
 pub(crate) mod range_stream;
@@ -63,6 +63,7 @@ use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::running::LocalNode;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_net::tls::MemberTls;
+use kuorum_policy::jobs::JobContext;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::kuorum::v1::BackupTarget;
@@ -154,6 +155,21 @@ pub fn upload_slots() -> StreamSlots {
 }
 
 impl Node {
+    pub fn job_context(&self) -> JobContext {
+        JobContext {
+            store: self.store.clone(),
+            consensus: self.consensus.clone(),
+            admitter: self.admitter.clone(),
+            member: self.header_fields.member_id,
+            members: self.members.clone(),
+            alarms: self.alarms.clone(),
+            registry: self.plugins.clone(),
+            loaded_plugins: self.loaded_plugins.clone(),
+            compacted: self.background.compacted(),
+            started: self.started,
+        }
+    }
+
     pub(crate) fn sizes(&self) -> StoreSizes {
         self.store.get().sizes()
     }

@@ -113,6 +113,7 @@ methods! {
     (QuotaShow, "/kuorum.v1.Plugins/ShowQuota", Unary, Root),
     (UpgradeStatus, "/kuorum.v1.Upgrade/Status", Unary, Root),
     (UpgradeFinalize, "/kuorum.v1.Upgrade/Finalize", Unary, Root),
+    (PluginTrial, "/kuorum.v1.Plugins/Trial", Unary, Root),
     (PluginDescribe, "/kuorum.v1.Plugins/Describe", Unary, Root),
     (KeysChildren, "/kuorum.v1.Keys/Children", Unary, Anyone),
     (KeysSearch, "/kuorum.v1.Keys/Search", Unary, Anyone),

@@ -9,6 +9,7 @@
 //! A test generates `docs/reference/metrics.md` from them.
 
 mod backup;
+mod failing;
 mod group;
 mod latency;
 mod method;
@@ -25,6 +26,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use ::metrics::Counter;
 pub use backup::BackupMetrics;
+pub use failing::FailingPlugin;
 pub use group::{
     ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, RepairMetrics,
     ServerMetrics, WatchLagMetrics, WatchMetrics,
@@ -56,6 +58,8 @@ pub struct Metrics {
     pub latencies: Latencies,
     /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
+    // A lock, since any I/O worker may assess the cluster.
+    failing: Mutex<BTreeSet<FailingPlugin>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
     watch_lag: OnceLock<WatchLagMetrics>,
     repairs: OnceLock<RepairMetrics>,
@@ -170,6 +174,7 @@ impl Metrics {
             methods: MethodCounts::register(&registrar, extensive),
             latencies: Latencies::default(),
             alarms: Mutex::default(),
+            failing: Mutex::default(),
             client_buffer: OnceLock::new(),
             watch_lag: OnceLock::new(),
             repairs: OnceLock::new(),
@@ -286,6 +291,10 @@ impl Metrics {
         exported.extend(raised);
     }
 
+    pub fn set_failing_plugins(&self, failing: BTreeSet<FailingPlugin>) {
+        *self.failing.lock() = failing;
+    }
+
     /// The counter of calls missing from the audit log. The first call registers it.
     pub fn audit_lines_lost(&self) -> &Counter {
         let help = "Calls missing from the audit log because it could not be written in time.";
@@ -359,6 +368,7 @@ impl Metrics {
         self.registrar.fold_counters();
         let mut text = self.handle.render();
         self.latencies.append(&mut text);
+        failing::append(&mut text, &self.failing.lock());
         process::append(&mut text);
         text
     }

@@ -165,7 +165,7 @@ impl Answer {
         match is_corrupt {
             // A build without repair exits without a turn.
             true if is_writing && has_log && build.has_repair => Health::Corrupt,
-            false if is_writing && report.serves_reads => Health::Healthy,
+            false if is_writing && report.serves_reads && !report.is_preparing_guard => Health::Healthy,
             true | false => Health::Impaired,
         }
     }

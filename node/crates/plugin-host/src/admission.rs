@@ -15,6 +15,8 @@ use wasmtime::Store;
 
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
+use super::guard_quarantine::Thread;
+use super::host_calls::backup_status::LastBackup;
 use super::host_calls::delete_impact::{DeleteBound, DeletedKeys, Impact};
 use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
@@ -30,10 +32,6 @@ const WARM_MAX: usize = 16;
 /// is 1/[`WARM_DIVISOR`] of their memory.
 const WARM_BYTES_MAX: u64 = 1 << 30;
 const WARM_DIVISOR: u64 = 16;
-
-/// A request with more operations, or more bytes of keys and values, counts as large.
-const LARGE_OPERATIONS: usize = 128;
-const LARGE_BYTES: usize = 64 << 10;
 
 /// The input of an admission call.
 pub struct AdmissionInput<'a> {
@@ -51,6 +49,7 @@ pub struct AdmissionInput<'a> {
     pub ops: &'a [Op<'a>],
     /// The impact of the request's deletes that earlier calls have checked. A large lease takes several calls.
     pub deleted_before: Impact,
+    pub last_verified_backup: Option<LastBackup>,
 }
 
 /// An operation of a request.
@@ -234,10 +233,13 @@ impl PreparedPlugin {
     }
 
     /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a new
-    /// instance after a trap. Based on the plugin's limits and its recent call times.
+    /// instance after a trap, and the control requests before a quarantine.
+    /// Based on the plugin's limits and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
-        self.0.may_take_long || self.0.template.plugin.slowness.is_slow()
+        self.0.may_take_long
+            || self.0.template.plugin.slowness.is_slow()
+            || self.breaker(PolicyKind::Admission).is_about_to_open()
     }
 
     /// Whether the plugin can see more of a value than its first `bytes` bytes.
@@ -258,7 +260,9 @@ impl PreparedPlugin {
 
     /// Calls the plugin on a thread that may block. At least one operation should match.
     pub fn admission(&self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        self.admission_with(input, |template| template.start(SETUP))
+        self.unless_quarantined(input, Thread::MayBlock, || {
+            self.admission_with(input, |template| template.start(SETUP))
+        })
     }
 
     /// Calls the plugin on an I/O worker.
@@ -266,41 +270,27 @@ impl PreparedPlugin {
     /// # Errors
     /// `StartsSlowly` if the call has to move to a thread pool.
     pub fn admission_inline(&self, input: &AdmissionInput<'_>) -> CallResult<AdmissionResult> {
-        self.admission_with(input, InstanceTemplate::start_inline)
+        self.unless_quarantined(input, Thread::IoWorker, || self.admission_with(input, InstanceTemplate::start_inline))
     }
 
-    /// Calls the plugin through its circuit breaker. `start` makes a new instance if none is warm.
+    /// Calls the plugin, and counts the call. `start` makes a new instance if none is warm.
     fn admission_with(
         &self,
         input: &AdmissionInput<'_>,
         start: impl FnOnce(&InstanceTemplate) -> CallResult<LiveInstance>,
     ) -> CallResult<AdmissionResult> {
-        use PluginFailure::{OutOfFuel, OutOfTime, Trapped};
         let inner = &*self.0;
         if inner.template.admission.is_none() {
             return Err(PluginFailure::NotImplemented);
         }
-        let breaker = self.breaker(PolicyKind::Admission);
-        if !breaker.permits(engine::now) {
-            return Err(PluginFailure::Quarantined);
-        }
         let outcome = self.check(input, start);
         if outcome == Err(PluginFailure::StartsSlowly) {
-            breaker.withdraw();
             return outcome;
         }
         let lacks_memory = matches!(outcome, Err(PluginFailure::OutOfMemory { .. }));
         // Written only on change, since all I/O workers read it.
         if inner.lacks_memory.load(Ordering::Relaxed) != lacks_memory {
             inner.lacks_memory.store(lacks_memory, Ordering::Relaxed);
-        }
-        match &outcome {
-            // Any client can send a request that is too large for a plugin. That must not open the circuit breaker.
-            Err(failure @ (OutOfFuel { .. } | OutOfTime { .. } | Trapped { .. })) if is_large(input.ops) => {
-                breaker.withdraw();
-                failure.count(&inner.template.plugin.counts);
-            }
-            outcome => self.record_outcome(PolicyKind::Admission, outcome.as_ref().err()),
         }
         inner.template.plugin.counts.admissions.increment(1);
         outcome
@@ -362,6 +352,7 @@ impl PreparedPlugin {
         let inner = &*self.0;
         let template = &inner.template;
         let call = instance::begin(store, CallKind::Admission, Some(&input.ctx));
+        call.last_verified_backup = input.last_verified_backup.and_then(|backup| backup.at(input.ctx.now_ms));
         let mut ops = Vec::with_capacity(input.ops.len());
         for op in input.ops.iter().filter(|op| inner.rules.match_op(op)) {
             call.values.push(match op {
@@ -415,17 +406,6 @@ impl Verdict {
 /// through no fault of this request.
 pub(super) fn is_exhausted(is_used: bool, outcome: &CallResult<AdmissionResult>) -> bool {
     is_used && matches!(outcome, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
-}
-
-fn is_large(ops: &[Op<'_>]) -> bool {
-    let bytes = |op: &Op<'_>| match op {
-        Op::Put { key, value, .. } => key.len() + value.len(),
-        Op::Delete { key, range_end } | Op::PlainDelete { key, range_end } => {
-            key.len() + range_end.map_or(0, <[u8]>::len)
-        }
-        Op::LeaseGrant { .. } => 0,
-    };
-    ops.len() > LARGE_OPERATIONS || ops.iter().map(bytes).sum::<usize>() > LARGE_BYTES
 }
 
 /// The operation as the plugin sees it.

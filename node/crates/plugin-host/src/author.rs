@@ -1,12 +1,14 @@
 //! Tools for plugin authors: build a component from a core module and a manifest, describe it, and call single instances of it
 //! against an in-memory store.
 //!
-//! Only the commands of `cli::plugin` use this, never a running node. The checks are a node's own, so no member rejects the
+//! The commands of `cli::plugin` use this, and a member uses the instances for trials.
+//! The checks are a node's own, so no member rejects the
 //! format of a plugin that passes here.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kuorum_proto::kuorum::v1::PluginNotice;
 use wasmparser::Parser;
 
 use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
@@ -80,11 +82,24 @@ impl PreparedPlugin {
     pub fn test_instance(&self) -> CallResult<TestInstance<'_>> {
         Ok(TestInstance { prepared: self, live: self.0.template.start(SETUP)?, is_used: false })
     }
+
+    /// The same for a trial on a member. Its calls leave no log lines and no metrics.
+    pub fn trial_instance(&self) -> CallResult<TestInstance<'_>> {
+        let mut live = self.0.template.instantiate(SETUP)?;
+        live.store.data_mut().is_trial = true;
+        self.0.template.configure(&mut live, SETUP)?;
+        Ok(TestInstance { prepared: self, live, is_used: false })
+    }
 }
 
 impl TestInstance<'_> {
     pub fn prepared(&self) -> &PreparedPlugin {
         self.prepared
+    }
+
+    /// The notices that the last call has raised.
+    pub fn notices(&self) -> &[PluginNotice] {
+        self.live.notices()
     }
 
     pub fn start_cost(&self) -> CallCost {

@@ -1,5 +1,6 @@
 //! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
+use super::host_calls::backup_rules::ScheduleInput;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
@@ -17,7 +18,11 @@ impl PreparedPlugin {
             return Err(PluginFailure::NotImplemented);
         }
         let calls = &self.counts().backup_schedules;
-        self.call_fresh(PolicyKind::BackupSchedule, calls, |live| self.plan_backup_in(live, input))
+        let newest_ms = input.existing.iter().map(|backup| backup.taken_ms).max().unwrap_or(0);
+        self.call_fresh(PolicyKind::BackupSchedule, calls, |live| {
+            self.plan_backup_in(live, input)
+                .inspect(|_| self.history().record_notices(PolicyKind::BackupSchedule, live.notices(), newest_ms))
+        })
     }
 
     /// Calls this instance.
@@ -25,7 +30,8 @@ impl PreparedPlugin {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = live;
-        instance::begin(store, CallKind::Periodic, Some(&input.ctx));
+        instance::begin(store, CallKind::Periodic, Some(&input.ctx)).schedule_input =
+            self.0.plans_by_rules.then(|| ScheduleInput::of(input));
         store.set_hostcall_fuel(PLAN_BYTES_MAX);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;

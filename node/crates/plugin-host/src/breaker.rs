@@ -48,6 +48,23 @@ impl CircuitBreaker {
         self.failures.load(Ordering::Relaxed) < FAILURES_MAX || self.begin_probe(now())
     }
 
+    #[inline]
+    pub(super) fn is_open(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) >= FAILURES_MAX
+    }
+
+    /// Whether the next failure would open it.
+    #[inline]
+    pub(super) fn is_about_to_open(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) == FAILURES_MAX - 1
+    }
+
+    /// Records a failure unless that would open the breaker. Returns whether it did.
+    pub(super) fn record_failure_unless_last(&self) -> bool {
+        let count = |failures: u32| (failures < FAILURES_MAX - 1).then(|| failures + 1);
+        self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
+    }
+
     #[cold]
     fn begin_probe(&self, now: Instant) -> bool {
         let mut cooldown = self.cooldown.lock();

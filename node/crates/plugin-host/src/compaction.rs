@@ -19,7 +19,10 @@ const DEFRAGMENT_MAX: usize = 64;
 impl PreparedPlugin {
     pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {
         let calls = &self.counts().compactions.count;
-        self.call_fresh(PolicyKind::Compaction, calls, |live| self.plan_in(live, input))
+        self.call_fresh(PolicyKind::Compaction, calls, |live| {
+            self.plan_in(live, input)
+                .inspect(|_| self.history().record_notices(PolicyKind::Compaction, live.notices(), 0))
+        })
     }
 
     /// Calls this instance.

@@ -22,6 +22,7 @@ mod early_response;
 mod https;
 mod proxy;
 mod read_ahead;
+mod receiver;
 mod server;
 mod sigv4;
 mod upload;
@@ -39,6 +40,7 @@ pub(super) use self::client::HttpFailure;
 pub(super) use self::directory::{GrantedDirectory, Writer};
 pub(super) use self::download::StreamedDownload;
 pub(super) use self::read_ahead::ReadAhead;
+pub use self::receiver::NoticeFormat;
 pub(super) use self::server::GrantedServer;
 pub(super) use self::upload::{StreamedUpload, UploadError};
 
@@ -68,7 +70,12 @@ impl ExternalConfig {
 
     /// Resolves a plugin's grants. The error describes the first grant that this member cannot provide.
     pub(super) fn resolve(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<ExternalAccess, String> {
-        let server = |grant: &PluginHttpGrant| Ok((grant.name.clone(), Arc::new(self.server(grant, manifest)?)));
+        let server = |grant: &PluginHttpGrant| {
+            let requested = manifest.http.iter().find(|requested| requested.name == grant.name);
+            // A receiver of notices is only checked here. It has no method that the plugin could use.
+            let methods = requested.map(|requested| requested.methods.clone()).unwrap_or_default();
+            Ok((grant.name.clone(), Arc::new(self.server(grant, methods)?)))
+        };
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
         Ok(ExternalAccess {
             servers: granted.http.iter().map(server).collect::<Result<_, String>>()?,
@@ -76,12 +83,10 @@ impl ExternalConfig {
         })
     }
 
-    fn server(&self, grant: &PluginHttpGrant, manifest: &Manifest) -> Result<GrantedServer, String> {
+    fn server(&self, grant: &PluginHttpGrant, methods: Vec<String>) -> Result<GrantedServer, String> {
         let PluginHttpGrant { name, url, credentials } = grant;
         let describe = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
         let base_url = BaseUrl::parse(url).map_err(describe)?;
-        let requested = manifest.http.iter().find(|requested| requested.name == *name);
-        let methods = requested.map(|requested| requested.methods.clone()).unwrap_or_default();
         let secrets = match credentials.as_str() {
             "" => None,
             entry => {

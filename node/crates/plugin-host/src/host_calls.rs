@@ -4,12 +4,17 @@
 //! that backup target plugins also wait for network and disk I/O. That time does not count against the plugin's deadline, and
 //! has its own limit.
 
+pub(super) mod backup_rules;
+pub(super) mod backup_status;
+mod calendar;
 pub(super) mod delete_impact;
+pub(super) mod diagnostics;
 pub(super) mod files;
 pub(super) mod http_stream;
 mod kv_read;
 mod log;
 mod metrics;
+pub(super) mod notices;
 mod outbound_http;
 mod request_values;
 pub(super) mod wasi;

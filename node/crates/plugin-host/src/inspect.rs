@@ -29,6 +29,8 @@ const LOCALS_MAX: u64 = 20_000;
 const NESTING_MAX: usize = 10_000;
 /// Interfaces of our package in one file. A plugin exports at most six.
 const INTERFACES_MAX: usize = 64;
+/// The interfaces of feature level 5.
+const HELPERS: [&str; 5] = ["backup-rules", "backup-status", "calendar", "diagnostics", "notices"];
 /// The size of a page in Wasm.
 const PAGE_BYTES: u64 = 64 * 1024;
 
@@ -61,6 +63,8 @@ pub(super) struct Inspected {
     /// Whether the file imports `delete-impact`.
     pub(super) counts_deletes: bool,
     pub(super) imports_wasi: bool,
+    /// Whether it uses anything that members of feature level 4 lack.
+    pub(super) uses_helpers: bool,
 }
 
 /// Counts over the whole file.
@@ -78,6 +82,7 @@ struct FileTotals {
     interfaces: BTreeSet<String>,
     counts_deletes: bool,
     imports_wasi: bool,
+    uses_helpers: bool,
 }
 
 /// Inspects the file. The error is one sentence.
@@ -97,6 +102,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
             interfaces: ["lifecycle", script.kind.as_str()].map(super::interface).into(),
             counts_deletes: script.counts_deletes(),
             imports_wasi: false,
+            uses_helpers: script.uses_helpers(),
         });
     } else {
         return Err(format!(
@@ -117,6 +123,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
         interfaces: totals.interfaces,
         counts_deletes: totals.counts_deletes,
         imports_wasi: totals.imports_wasi,
+        uses_helpers: totals.uses_helpers,
     })
 }
 
@@ -207,6 +214,7 @@ impl FileTotals {
     fn add_import(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
         let name = name.map_err(parse_error)?;
         self.imports_wasi |= name.starts_with("wasi");
+        self.uses_helpers |= HELPERS.iter().any(|helper| name == super::interface(helper));
         self.counts_deletes |= name == super::interface("delete-impact");
         Ok(())
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use ::metrics::Histogram;
 use bytes::Bytes;
 use kuorum_base::metrics;
+use kuorum_proto::kuorum::v1::PluginNotice;
 use rustix::time::{ClockId, clock_gettime};
 use wasmtime::component::{Instance, InstancePre, ResourceTable};
 use wasmtime::{Store, Trap, UpdateDeadline};
@@ -20,11 +21,14 @@ use super::advice::{self, Limit};
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
+use super::bindings::kuorum::policy::backup_status::VerifiedBackup;
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine::{self, EpochTicker};
 use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
+use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
+use super::host_calls::diagnostics::Warnings;
 use super::host_calls::wasi::WasiState;
 use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
 use super::kv::{KvReader, ReadNeedsPool};
@@ -49,6 +53,8 @@ pub(super) struct RevisionShared {
     pub(super) number: u64,
     /// Whether it is a script, or imports WASI.
     pub(super) has_runtime: bool,
+    pub(super) is_target: bool,
+    pub(super) warnings: Warnings,
     pub(super) grants: Prefixes,
     pub(super) access: ExternalAccess,
     pub(super) limits: PluginLimits,
@@ -91,6 +97,9 @@ pub(super) struct CallState {
     /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
     pub(super) deletes: CountedDeletes,
+    pub(super) last_verified_backup: Option<VerifiedBackup>,
+    pub(super) schedule_input: Option<ScheduleInput>,
+    pub(super) notices: Vec<PluginNotice>,
     pub(super) host_calls: u32,
     pub(super) copied_bytes: usize,
     pub(super) read_bytes: usize,
@@ -109,6 +118,8 @@ impl CallState {
         (self.host_calls, self.copied_bytes, self.read_bytes) = (0, 0, 0);
         (self.io_time, self.io_time_pending) = (Duration::ZERO, Duration::ZERO);
         (self.backoff, self.http_failure) = (Backoff::default(), None);
+        self.schedule_input = None;
+        self.notices.clear();
         self.reads.clear();
         self.written.clear();
         self.values.clear();
@@ -126,11 +137,13 @@ pub(super) struct HostState {
     pub(super) read_ahead: ReadAhead,
     pub(super) limiter: StoreLimiter,
     pub(super) wasi: WasiState,
+    /// Its calls leave no log lines and no metrics.
+    pub(super) is_trial: bool,
     grace: DeadlineGrace,
 }
 
 impl HostState {
-    fn new(plugin: &Arc<RevisionShared>) -> Self {
+    pub(super) fn new(plugin: &Arc<RevisionShared>) -> Self {
         let mut writers = ResourceTable::new();
         writers.set_max_capacity(WRITERS_MAX);
         let mut streams = ResourceTable::new();
@@ -143,6 +156,7 @@ impl HostState {
             read_ahead: ReadAhead::default(),
             limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
             wasi: WasiState::default(),
+            is_trial: false,
             grace: DeadlineGrace::default(),
         }
     }
@@ -288,6 +302,14 @@ impl PluginFailure {
         Self::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() }
     }
 
+    /// The message for a sentence that already says that the plugin has failed.
+    pub fn reason(&self) -> String {
+        match self {
+            Self::Internal(text) | Self::Permanent(text) if !text.is_empty() => text.clone(),
+            other => other.to_string(),
+        }
+    }
+
     /// The message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
@@ -373,6 +395,13 @@ pub(super) struct LiveInstance {
     pub(super) instance: Instance,
     /// The cost of its start functions and of `configure`.
     pub(super) spent: CallCost,
+}
+
+impl LiveInstance {
+    /// The notices that the last call has raised.
+    pub(super) fn notices(&self) -> &[PluginNotice] {
+        &self.store.data().call.notices
+    }
 }
 
 impl InstanceTemplate {
@@ -493,9 +522,11 @@ impl InstanceTemplate {
         let memory_bytes = store.data().limiter.memory_bytes();
         let (outcome, spent) = self.run(store, self.plugin.limits.budget(), call);
         let outcome = outcome.map_err(|failure| store.data().with_symptom(failure, memory_bytes));
-        seconds.record(spent.elapsed.as_secs_f64());
-        if store.data().call.kind == CallKind::Admission {
-            self.plugin.slowness.record(spent.elapsed);
+        if !store.data().is_trial {
+            seconds.record(spent.elapsed.as_secs_f64());
+            if store.data().call.kind == CallKind::Admission {
+                self.plugin.slowness.record(spent.elapsed);
+            }
         }
         outcome?.map(|result| (result, spent)).map_err(PluginFailure::of_plugin)
     }

@@ -21,11 +21,26 @@ mod backup_target;
 mod bindings;
 mod breaker;
 mod cache;
+/// The SDK's own source, so that a plugin's tests and its host agree.
+#[path = "../../../../plugin-sdk/src/calendar"]
+#[expect(unreachable_pub, reason = "the built-in plugins use these items through the SDK")]
+mod calendar {
+    pub(crate) mod backup_rules;
+    pub(crate) mod calls;
+    pub(crate) mod chains;
+    mod schedule;
+    mod zone;
+
+    use crate::bindings::kuorum::policy::backup_rules::{Due, Outcome};
+    use crate::bindings::kuorum::policy::calendar::LocalTime;
+}
+mod call_history;
 mod compaction;
 mod compile;
 mod componentize;
 mod engine;
 mod external;
+mod guard_quarantine;
 mod host_calls;
 mod inspect;
 mod instance;
@@ -34,6 +49,8 @@ mod limits;
 mod manifest;
 pub mod quota;
 mod rules;
+mod sample_request;
+mod scope;
 mod script;
 pub mod simulated;
 mod slowness;
@@ -49,7 +66,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use kuorum_proto::kuorum::v1::PluginOutside;
+use kuorum_proto::kuorum::v1::{PluginHttpGrant, PluginOutside};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use wasmtime::component::types::ComponentItem;
@@ -63,17 +80,22 @@ pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
 pub use self::breaker::BreakerState;
+pub use self::call_history::{CallHistory, DELIVERY};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
-pub use self::external::ExternalConfig;
+pub use self::external::{ExternalConfig, NoticeFormat};
 pub use self::host_calls::PluginLogListener;
+pub use self::host_calls::backup_status::LastBackup;
 pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
+pub use self::host_calls::notices::{is_same_notice, notices_text};
 pub use self::inspect::{Interfaces, read_interfaces};
 pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
 pub use self::kv::{KvError, KvPair, KvReader};
 pub use self::limits::{PluginLimits, RequestedLimits};
 pub use self::manifest::{Manifest, ManifestKey, MatchRule, OnFailure, OpKind, check_name};
 pub use self::rules::MatchRules;
+pub use self::sample_request::{SampleRequest, Surroundings};
+pub use self::scope::PluginScope;
 pub use self::script::{SCRIPT_MARK, is_script};
 
 use kuorum_base::{debug, info, metrics, warn};
@@ -85,6 +107,8 @@ use self::cache::{CacheLookup, CodeCache};
 use self::compile::{CompileError, one_line};
 use self::engine::WasmRuntime;
 use self::external::ExternalAccess;
+use self::guard_quarantine::GuardQuarantine;
+use self::host_calls::diagnostics::{Warning, Warnings};
 use self::host_calls::{LogRateLimit, UserMetrics, wasi};
 use self::instance::{CallResult, HostState, InstanceTemplate, LiveInstance, RevisionShared};
 use self::limits::{SETUP, TotalMemory};
@@ -111,6 +135,11 @@ impl PolicyKind {
     /// Every kind, in the order of the variants.
     pub const ALL: [Self; 5] =
         [Self::Compaction, Self::Quota, Self::Admission, Self::BackupSchedule, Self::BackupTarget];
+
+    /// Whether the host calls it by the clock, for a plan.
+    pub fn is_periodic(self) -> bool {
+        matches!(self, Self::Compaction | Self::Quota | Self::BackupSchedule)
+    }
 
     /// The name of the kind's interface.
     pub fn as_str(self) -> &'static str {
@@ -260,6 +289,15 @@ impl PluginHost {
         };
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
         let template = self.template((revision, config), access, limits, (&component, &kinds))?;
+        for (name, text) in manifest.unusable(&revision.external, &kinds) {
+            template
+                .plugin
+                .warnings
+                .add(Warning { line: script.as_ref().map_or(0, |script| script.line_of(name)), text });
+        }
+        for warning in script.iter().flat_map(|script| script.lint(&manifest)) {
+            template.plugin.warnings.add(warning);
+        }
 
         let mut first = template.instantiate(SETUP).map_err(PrepareError::Start)?;
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
@@ -282,6 +320,16 @@ impl PluginHost {
         let inline_value = manifest.admission.as_ref().map_or(InlineValue::None, |admission| admission.value);
         let reads_values = self.imports(&component, "request-values");
         let prepared = Arc::new(PreparedInner {
+            receivers: revision
+                .external
+                .http
+                .iter()
+                .filter(|grant| manifest.is_receiver(grant, &kinds))
+                .cloned()
+                .collect(),
+            raises_notices: script
+                .map_or_else(|| self.imports(&component, "notices"), |script| script.raises_notices()),
+            plans_by_rules: self.imports(&component, "backup-rules"),
             template,
             manifest,
             kinds,
@@ -291,6 +339,8 @@ impl PluginHost {
             counts_deletes: inspected.counts_deletes,
             may_take_long,
             breakers: Default::default(),
+            quarantine: GuardQuarantine::default(),
+            history: CallHistory::default(),
             pool,
             lacks_memory: AtomicBool::new(false),
         });
@@ -389,6 +439,8 @@ impl PluginHost {
             number: revision.number,
             has_runtime: is_script(&revision.component)
                 || component.component_type().imports(component.engine()).any(|(name, _)| wasi::has(name)),
+            is_target: kinds.contains(&PolicyKind::BackupTarget),
+            warnings: Warnings::default(),
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),
             access,
             limits,
@@ -500,75 +552,6 @@ fn check_kinds(kinds: &[PolicyKind], manifest: &Manifest) -> Result<(), String> 
     }
 }
 
-/// The requests and kinds that a plugin handles, as known from its file before it is compiled.
-pub struct PluginScope {
-    /// The admission rules. `None` if this is no admission plugin.
-    rules: Option<MatchRules>,
-    on_failure: OnFailure,
-    /// The kinds whose interfaces the file exports.
-    kinds: Vec<PolicyKind>,
-    has_plain_deletes: bool,
-    counts_deletes: bool,
-    needs_runtime: bool,
-}
-
-impl PluginScope {
-    /// Reads the manifest of a file. The error is for the operator.
-    pub fn of(file: &[u8]) -> Result<Self, String> {
-        let inspected = inspect::inspect(file)?;
-        let is_exported = |kind: &PolicyKind| inspected.interfaces.contains(&interface(kind.as_str()));
-        let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();
-        let admission = Manifest::parse(&inspected.manifest)?.admission;
-        let on_failure = admission.as_ref().map_or(OnFailure::Closed, |admission| admission.on_failure);
-        let mut rules = admission.iter().flat_map(|admission| &admission.rules);
-        let has_plain_deletes = rules.any(|rule| rule.selects(OpKind::PlainDelete));
-        let rules = admission.map(|admission| MatchRules::of(&admission.rules));
-        let needs_runtime = inspected.imports_wasi || inspected.format == inspect::WasmFormat::Script;
-        Ok(Self {
-            rules,
-            on_failure,
-            kinds,
-            has_plain_deletes,
-            needs_runtime,
-            counts_deletes: inspected.counts_deletes,
-        })
-    }
-
-    /// Whether the file imports `delete-impact`.
-    pub fn counts_deletes(&self) -> bool {
-        self.counts_deletes
-    }
-
-    /// Whether the plugin matches plain deletes or counts deletes. Older builds enforce neither.
-    pub fn guards_deletes(&self) -> bool {
-        self.has_plain_deletes || self.counts_deletes
-    }
-
-    /// Whether the file is a script or imports WASI. Older builds run neither.
-    pub fn needs_runtime(&self) -> bool {
-        self.needs_runtime
-    }
-
-    /// Whether the file declares this kind.
-    pub fn declares(&self, kind: PolicyKind) -> bool {
-        match kind {
-            // For admission the manifest decides, since it also says whether requests pass until the plugin is ready.
-            PolicyKind::Admission => self.rules.is_some(),
-            kind => self.kinds.contains(&kind),
-        }
-    }
-
-    /// Whether the plugin must be called for a request with this operation.
-    pub fn matches(&self, op: &Op<'_>) -> bool {
-        self.rules.as_ref().is_some_and(|rules| rules.match_op(op))
-    }
-
-    /// Whether matching requests pass when the plugin cannot be called.
-    pub fn fails_open(&self) -> bool {
-        self.on_failure == OnFailure::Open
-    }
-}
-
 /// A revision that is ready for calls. Cheap to clone. Dropping the last clone frees the instances.
 #[derive(Clone)]
 pub struct PreparedPlugin(Arc<PreparedInner>);
@@ -587,6 +570,12 @@ struct PreparedInner {
     may_take_long: bool,
     /// One for each kind, in the order of [`PolicyKind::ALL`].
     breakers: [CircuitBreaker; PolicyKind::ALL.len()],
+    quarantine: GuardQuarantine,
+    history: CallHistory,
+    receivers: Vec<PluginHttpGrant>,
+    raises_notices: bool,
+    /// Whether the plugin imports `backup-rules`, so that the input must be kept during a call.
+    plans_by_rules: bool,
     pool: InstancePool,
     /// Whether the last admission call failed for lack of memory. The next one then does not wait for memory.
     lacks_memory: AtomicBool,
@@ -610,6 +599,24 @@ impl PreparedPlugin {
     /// Whether it is a script, or imports WASI.
     pub fn has_runtime(&self) -> bool {
         self.0.template.plugin.has_runtime
+    }
+
+    /// The grants that its notices are posted to.
+    pub fn receivers(&self) -> impl Iterator<Item = &PluginHttpGrant> {
+        self.0.receivers.iter()
+    }
+
+    pub fn raises_notices(&self) -> bool {
+        self.0.raises_notices
+    }
+
+    /// The likely mistakes that its source, its grants and its calls so far have shown.
+    pub fn warnings(&self) -> Vec<String> {
+        self.0.template.plugin.warnings.texts()
+    }
+
+    pub fn history(&self) -> &CallHistory {
+        &self.0.history
     }
 
     /// The effective limits.
@@ -652,12 +659,23 @@ impl PreparedPlugin {
         outcome
     }
 
+    /// Puts a failure on record, but not against the circuit breaker.
+    fn count_failure(&self, kind: PolicyKind, failure: &PluginFailure) {
+        failure.count(self.counts());
+        // The errors that a target returns are its server's, and show as failed backups.
+        match kind == PolicyKind::BackupTarget && !failure.is_fault() {
+            true => self.history().end_failure(kind.as_str()),
+            false => self.history().record_failure(kind.as_str(), failure.reason()),
+        }
+    }
+
     /// Reports a call's outcome to the circuit breaker, and logs when that opens or closes it.
     fn record_outcome(&self, kind: PolicyKind, failure: Option<&PluginFailure>) {
         let breaker = self.breaker(kind);
         let plugin = &self.0.template.plugin;
-        if let Some(failure) = failure {
-            failure.count(&plugin.counts);
+        match failure {
+            Some(failure) => self.count_failure(kind, failure),
+            None => self.history().end_failure(kind.as_str()),
         }
         if matches!(failure, Some(PluginFailure::OutOfMemory { .. })) {
             // Other plugins hold the memory. This one must not be quarantined when they release it.

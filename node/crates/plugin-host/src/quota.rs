@@ -1,6 +1,7 @@
 //! Calls quota plugins, which decide the alarm level and the limits on prefixes.
 
 use kuorum_base::bounds;
+use kuorum_proto::kuorum::v1::PluginNotice;
 
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
@@ -19,7 +20,9 @@ pub struct QuotaResult {
 impl PreparedPlugin {
     pub fn quota(&self, input: &Input<'_>) -> CallResult<QuotaResult> {
         let calls = &self.counts().quotas.count;
-        self.call_fresh(PolicyKind::Quota, calls, |live| self.decide_in(live, input))
+        self.call_fresh(PolicyKind::Quota, calls, |live| {
+            self.decide_in(live, input).inspect(|_| self.history().record_notices(PolicyKind::Quota, live.notices(), 0))
+        })
     }
 
     /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
@@ -38,6 +41,20 @@ impl PreparedPlugin {
         bounds::check_prefix_limits(decision.limits.iter().map(|limit| &limit.prefix[..]))
             .map_err(PluginFailure::Permanent)?;
         decision.reason = super::compile::one_line(&decision.reason);
+        if !self.0.raises_notices && self.receivers().next().is_some() {
+            store.data_mut().call.notices.extend(alarm_notice(self.name(), &decision));
+        }
         Ok(QuotaResult { decision, spent })
     }
+}
+
+/// The notice of a plugin that raises none itself. Such a plugin needs no host call that older members lack.
+fn alarm_notice(plugin: &str, decision: &Decision) -> Option<PluginNotice> {
+    let (severity, state) = match decision.alarm {
+        Alarm::None => return None,
+        Alarm::Warn => ("warning", "space is running out"),
+        Alarm::Nospace => ("critical", "puts are refused for lack of space"),
+    };
+    let text = if decision.reason.is_empty() { state.to_owned() } else { format!("{state}: {}", decision.reason) };
+    Some(PluginNotice { name: plugin.to_owned(), severity: severity.to_owned(), text })
 }

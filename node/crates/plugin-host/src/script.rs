@@ -3,11 +3,18 @@
 //! The cluster stores the script itself as the plugin's file, so signatures, exports and backups cover it. Each member runs it in
 //! the engine that its binary carries, which is compiled once for all scripts. That engine's source is in `plugin-sdk/js/engine`.
 
+mod lint;
+#[path = "../../../../plugin-sdk/js/engine/src/spelling.rs"]
+mod spelling;
+mod tokens;
+
 use std::io::Read as _;
 use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
+use self::tokens::Tokens;
+use super::host_calls::diagnostics::Warning;
 use super::{Manifest, PolicyKind};
 
 pub const SCRIPT_MARK: &str = "/* kuorum";
@@ -23,13 +30,38 @@ pub(super) static ENGINE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 pub(super) struct Script<'a> {
     source: &'a str,
+    tokens: Tokens<'a>,
+    /// Whether a slip fails the call, and "delete" matches every delete.
+    is_strict: bool,
+    has_comment_above: bool,
     pub(super) kind: PolicyKind,
     /// The same JSON as in a component's section.
     pub(super) manifest: Value,
 }
 
 pub fn is_script(file: &[u8]) -> bool {
-    file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file).trim_ascii_start().starts_with(SCRIPT_MARK.as_bytes())
+    manifest_start(file).is_some()
+}
+
+/// The position of the manifest. Only other comments may stand above it, such as a licence.
+fn manifest_start(file: &[u8]) -> Option<usize> {
+    let mut rest = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file).trim_ascii_start();
+    while !rest.starts_with(SCRIPT_MARK.as_bytes()) {
+        let comment_bytes = match rest {
+            [b'/', b'/', ..] => rest.iter().position(|byte| matches!(byte, b'\n' | b'\r'))?,
+            [b'/', b'*', inside @ ..] => inside.windows(2).position(|pair| pair == b"*/")? + "/**/".len(),
+            _ => return None,
+        };
+        rest = rest[comment_bytes..].trim_ascii_start();
+    }
+    Some(file.len() - rest.len())
+}
+
+/// Lets the rules of a manifest that name "delete" match every delete.
+fn widen_deletes(manifest: &mut Value) {
+    let rules = manifest.pointer_mut("/admission/match").and_then(Value::as_array_mut).into_iter().flatten();
+    let ops = rules.filter_map(|rule| rule.get_mut("ops")?.as_array_mut()).flatten();
+    ops.filter(|op| *op == "delete").for_each(|op| *op = json!("plain-delete"));
 }
 
 impl<'a> Script<'a> {
@@ -44,16 +76,20 @@ impl<'a> Script<'a> {
         let source = str::from_utf8(file).map_err(|error| no_text(error.valid_up_to()))?;
         source.find('\0').map_or(Ok(()), |at| Err(no_text(at)))?;
         let source = source.trim_start_matches('\u{feff}');
+        let (above, rest) = source.split_at(manifest_start(source.as_bytes()).unwrap_or(0));
         let (header, _) =
-            source.split_once("*/").ok_or("the manifest at the top of the script has no end: close it with */")?;
+            rest.split_once("*/").ok_or("the manifest at the top of the script has no end: close it with */")?;
         // The lines keep their numbers.
-        let header = header.replacen(SCRIPT_MARK, "", 1).replace("\r\n", "\n").replace('\r', "\n");
+        let header = above.replace(|it| !matches!(it, '\n' | '\r'), " ") + &header.replacen(SCRIPT_MARK, "", 1);
+        let header = header.replace("\r\n", "\n").replace('\r', "\n");
         let mut manifest: serde_json::Map<String, Value> =
             toml::from_str(&header).map_err(|error| Manifest::toml_error(&header, &error))?;
         let named = manifest.remove("kind").unwrap_or_default();
         let kind = PolicyKind::ALL.into_iter().find(|kind| named == kind.as_str() && *kind != PolicyKind::BackupTarget);
         let kind = kind
             .ok_or(r#"the script's manifest needs kind = "admission", "compaction", "quota" or "backup-schedule""#)?;
+        let is_strict = manifest.remove("strict").map_or(Some(false), |strict| strict.as_bool());
+        let is_strict = is_strict.ok_or("the script's manifest: strict must be true or false")?;
         manifest.entry("version").or_insert(json!("0"));
         if let Some(limits) =
             manifest.entry("limits").or_insert(json!({})).as_object_mut().filter(|_| kind != PolicyKind::Admission)
@@ -62,11 +98,58 @@ impl<'a> Script<'a> {
                 limits.entry(name).or_insert(json!(limit));
             }
         }
-        let manifest = Value::Object(manifest);
+        let mut manifest = Value::Object(manifest);
+        if is_strict {
+            widen_deletes(&mut manifest);
+        }
         // An error of the JSON text would name a place that is not in the file.
         serde_json::from_value::<Manifest>(manifest.clone())
             .map_err(|error| format!("the script's manifest: {error}"))?;
-        Ok(Self { source, kind, manifest })
+        Ok(Self {
+            source,
+            tokens: Tokens::of(source),
+            is_strict,
+            has_comment_above: !above.trim().is_empty(),
+            kind,
+            manifest,
+        })
+    }
+
+    /// Whether it uses anything that the engine of 0.2.0 lacks.
+    pub(super) fn uses_helpers(&self) -> bool {
+        let has_call = ["backups", "within", "localTime", "ms", "lastVerifiedBackup"]
+            .iter()
+            .any(|name| self.tokens.has(&["kuorum", ".", name]));
+        let has_method = ["touches", "kubernetes"].iter().any(|name| self.tokens.has(&[".", name, "("]));
+        let has_input = self.tokens.has(&["revisionAgo"]) && !self.tokens.declares("revisionAgo");
+        self.is_strict || self.has_comment_above || has_call || has_method || has_input || self.raises_notices()
+    }
+
+    /// Whether a result may have the field `notice`.
+    pub(super) fn raises_notices(&self) -> bool {
+        let fields = [
+            &["notice", ":"][..],
+            &["'notice'", ":"],
+            &["\"notice\"", ":"],
+            &[".", "notice", "="],
+            &[",", "notice", "}"],
+            &[",", "notice", ","],
+            &["{", "notice"],
+        ];
+        self.kind.is_periodic() && fields.iter().any(|field| self.tokens.has(field))
+    }
+
+    /// The likely mistakes that its text shows.
+    pub(super) fn lint(&self, manifest: &Manifest) -> Vec<Warning> {
+        lint::warnings(&self.tokens, self.kind, manifest)
+    }
+
+    /// The first line with this quoted text, or 0.
+    pub(super) fn line_of(&self, text: &str) -> u32 {
+        (1..)
+            .zip(self.source.lines())
+            .find(|(_, line)| line.split(['"', '\'']).any(|part| part == text))
+            .map_or(0, |(number, _)| number)
     }
 
     /// A script has no imports that would tell. The engine offers that call only if this holds.
@@ -77,8 +160,9 @@ impl<'a> Script<'a> {
     /// The engine's configuration, which has the script and the script's own.
     pub(super) fn engine_config(&self, name: &str, config: &str) -> String {
         let (file, kind, counts_deletes) = (format!("{name}.js"), self.kind.as_str(), self.counts_deletes());
-        json!({ "file": file, "kind": kind, "source": self.source, "config": config, "counts_deletes": counts_deletes })
-            .to_string()
+        json!({ "file": file, "kind": kind, "source": self.source, "config": config, "counts_deletes": counts_deletes,
+            "is_strict": self.is_strict })
+        .to_string()
     }
 }
 
@@ -89,13 +173,19 @@ mod tests {
     #[test]
     fn a_manifest_is_read_however_the_file_is_saved_and_its_faults_are_named() {
         let script = "/* kuorum\nname = \"a\"\nkind = \"quota\"\n*/\n";
-        for saved in [script.to_owned(), format!("\u{feff}\n{}", script.replace('\n', "\r\n"))] {
+        for saved in [
+            script.to_owned(),
+            format!("// Copyright\n/* Licence\n */\n{script}"),
+            format!("\u{feff}\n{}", script.replace('\n', "\r\n")),
+        ] {
             assert_eq!(describe_component(saved.as_bytes()).unwrap().1, [PolicyKind::Quota]);
         }
         for (from, to, why) in [
             ("\"quota\"", "quota", "line 3"),
             ("quota", "backup-target", "needs kind ="),
             ("quota", "admission", "has no [admission]"),
+            ("kind", "strict = 1\nkind", "true or false"),
+            ("/* kuorum\nname =", "/* a\n*/ // b\n/* kuorum\nname", "line 4"),
             ("name", "nmae", "unknown field `nmae`"),
             ("*/", "", "has no end"),
             ("*/", "*/\n\0", "line 5 is not UTF-8"),

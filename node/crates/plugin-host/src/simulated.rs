@@ -13,6 +13,8 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use kuorum_proto::kuorum::v1::PluginNotice;
+
 use super::breaker::CircuitBreaker;
 use super::compaction::{Input, Plan};
 use super::instance::{CallCost, CallResult, LiveInstance, PluginFailure};
@@ -44,6 +46,7 @@ pub struct KeepsState;
 
 pub struct SimulatedCall<R> {
     pub outcome: CallResult<R>,
+    pub notices: Vec<PluginNotice>,
     /// The CPU time that a member would need.
     pub cpu_ms: u64,
     /// The cost of simulating the call, in fuel.
@@ -74,6 +77,12 @@ struct FaultStreak {
     last: PluginFailure,
     faults: u32,
     skips_left: u32,
+}
+
+#[derive(Debug)]
+struct Answer<R> {
+    answer: R,
+    notices: Vec<PluginNotice>,
 }
 
 type Simulated<R> = Result<SimulatedCall<R>, KeepsState>;
@@ -109,7 +118,14 @@ impl<'a> SimulatedPlugin<'a> {
         let now = self.origin + Duration::from_millis(now_ms);
         if !self.breaker.permits(|| now) {
             let outcome = Err(PluginFailure::Quarantined);
-            return Ok(SimulatedCall { outcome, cpu_ms: 0, work: 0, is_assumed: false, quarantine: None });
+            return Ok(SimulatedCall {
+                outcome,
+                notices: Vec::new(),
+                cpu_ms: 0,
+                work: 0,
+                is_assumed: false,
+                quarantine: None,
+            });
         }
         let (mut work, fuel_max) = (0, self.prepared.limits().fuel);
         let assumed = self.streak.as_mut().and_then(FaultStreak::skip);
@@ -117,7 +133,8 @@ impl<'a> SimulatedPlugin<'a> {
         let outcome = match assumed {
             Some(failure) => Err(failure),
             None => self.answer(&mut work, |live, work| {
-                let outcome = call(live);
+                let outcome =
+                    call(live).map(|(answer, spent)| (Answer { answer, notices: live.notices().to_vec() }, spent));
                 let fuel = match &outcome {
                     Ok((_, spent)) => spent.fuel,
                     Err(PluginFailure::OutOfTime { deadline_ms }) => u64::from(*deadline_ms) * FUEL_PER_MS,
@@ -140,7 +157,11 @@ impl<'a> SimulatedPlugin<'a> {
             None => self.breaker.record_success().then_some(false),
         };
         let cpu_ms = outcome.as_ref().map_or(0, |(_, spent)| (self.start_fuel + spent.fuel) / FUEL_PER_MS);
-        Ok(SimulatedCall { outcome: outcome.map(|(answer, _)| answer), cpu_ms, work, is_assumed, quarantine })
+        let (outcome, notices) = match outcome {
+            Ok((Answer { answer, notices }, _)) => (Ok(answer), notices),
+            Err(failure) => (Err(failure), Vec::new()),
+        };
+        Ok(SimulatedCall { outcome, notices, cpu_ms, work, is_assumed, quarantine })
     }
 
     /// The answer that a new instance gives. Adds the cost of finding it to `work`.

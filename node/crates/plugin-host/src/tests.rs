@@ -67,6 +67,7 @@ pub(super) fn admission_input<'a>(ops: &'a [Op<'a>]) -> AdmissionInput<'a> {
         conditional: false,
         space: Space { db_bytes: 1, in_use_bytes: 1, quota_bytes: 2 << 30 },
         ops,
+        last_verified_backup: None,
         deleted_before: Default::default(),
     }
 }

@@ -1,13 +1,16 @@
 //! The background work that plugins decide.
 //!
-//! [`preparation`] is a thread that compiles and starts plugins. [`compaction_plan`] and [`quota`] are futures that share one
-//! thread with other jobs, so plugin calls and disk reads go through [`blocking`]. [`backup_plan`] runs on the backup thread.
+//! [`preparation`] is a thread that compiles and starts plugins. [`compaction_plan`], [`quota`] and [`notices`] are futures that
+//! share one thread with other jobs, so plugin calls and disk reads go through [`blocking`].
+//! [`backup_plan`] runs on the backup thread.
 
 pub mod backup_plan;
 pub mod compaction_plan;
+pub mod notices;
 pub(crate) mod periodic_plugins;
 pub mod preparation;
 pub mod quota;
+pub mod trial;
 
 use std::time::Instant;
 

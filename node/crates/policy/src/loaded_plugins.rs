@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::{self, Stopwatch};
-use kuorum_plugin_host::{Ctx, Op, PluginScope, PolicyKind, PreparedPlugin};
-use kuorum_proto::kuorum::v1::{PluginMode, PluginRevision};
+use kuorum_plugin_host::{Ctx, LastBackup, Op, PluginScope, PolicyKind, PreparedPlugin};
+use kuorum_proto::kuorum::v1::{PluginMode, PluginNotice, PluginRevision};
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plugins::{ActiveRevision, PluginRegistry};
@@ -136,6 +136,27 @@ impl ActivePlugin {
         }
     }
 
+    pub(crate) fn prepared(&self) -> Option<&PreparedPlugin> {
+        self.state.outcome.as_ref()?.as_ref().ok()
+    }
+
+    /// Whether its kinds are known.
+    pub(crate) fn is_known(&self) -> bool {
+        self.state.scope.is_some() || self.state.outcome.is_some()
+    }
+
+    /// The notices of its last answer.
+    pub(crate) fn notices(&self, kind: PolicyKind) -> Vec<PluginNotice> {
+        self.prepared().map(|prepared| prepared.history().notices_of(kind)).unwrap_or_default()
+    }
+
+    /// Records that this member does not call it for now.
+    pub(crate) fn suspend(&self, kind: PolicyKind) {
+        if let Some(prepared) = self.prepared() {
+            prepared.history().suspend(kind);
+        }
+    }
+
     /// Whether the plugin must check a request with this operation.
     #[inline]
     pub(crate) fn matches(&self, op: &Op<'_>) -> bool {
@@ -190,7 +211,7 @@ impl PluginTable {
     }
 
     /// Every plugin, once for each kind that it implements.
-    fn all(&self) -> impl Iterator<Item = &Arc<ActivePlugin>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ActivePlugin>> {
         self.0.iter().flatten()
     }
 }
@@ -209,6 +230,8 @@ struct LoadedState {
     has_admission: AtomicBool,
     broadcaster: Broadcaster,
     recorders: Recorders,
+    /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.
+    last_verified_backup: RwLock<Option<LastBackup>>,
 }
 
 impl LoadedPlugins {
@@ -246,6 +269,19 @@ impl LoadedPlugins {
     /// `None` until the revision's manifest is read.
     pub fn scope(&self, identity: &[u8]) -> Option<Arc<PluginScope>> {
         self.0.state.lock().get(identity)?.scope.clone()
+    }
+
+    /// `None` unless the revision is ready on this member.
+    pub fn prepared(&self, identity: &[u8]) -> Option<PreparedPlugin> {
+        self.0.state.lock().get(identity)?.outcome.clone()?.ok()
+    }
+
+    pub fn last_verified_backup(&self) -> Option<LastBackup> {
+        *self.0.last_verified_backup.read()
+    }
+
+    pub fn set_last_verified_backup(&self, backup: Option<LastBackup>) {
+        *self.0.last_verified_backup.write() = backup;
     }
 
     // ---- the prepare thread
@@ -286,13 +322,12 @@ impl LoadedPlugins {
         drop(removed);
     }
 
-    /// Frees the spare instances of plugins that are off.
+    /// Frees the spare instances of plugins that are off, and ends their failures and notices.
     pub(crate) fn free_spares<'a>(&self, off: impl Iterator<Item = &'a Bytes>) {
-        for identity in off {
-            let outcome = self.0.state.lock().get(identity).and_then(|state| state.outcome.clone());
-            if let Some(Ok(prepared)) = outcome {
-                prepared.free_instances();
-            }
+        for prepared in off.filter_map(|identity| self.prepared(identity)) {
+            prepared.free_instances();
+            prepared.kinds().iter().for_each(|kind| prepared.history().suspend(*kind));
+            prepared.history().end_failure(kuorum_plugin_host::DELIVERY);
         }
     }
 

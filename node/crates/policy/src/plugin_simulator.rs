@@ -22,7 +22,8 @@ mod tests;
 use std::time::Duration;
 
 use kuorum_plugin_host::simulated::{InstanceUse, KeepsState, SimulatedCall, SimulatedPlugin};
-use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin};
+use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, is_same_notice};
+use kuorum_proto::kuorum::v1::PluginNotice;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::compaction::CompactionSchedule;
 use kuorum_state::policy::held_back::HeldBack;
@@ -33,7 +34,7 @@ use kuorum_store::mvcc::revision::Revision;
 use self::backups::BackupJob;
 use self::compaction::CompactionJob;
 use self::load::Conditions;
-pub use self::load::{Load, Pattern, Phase};
+pub use self::load::{Load, ManualBackup, Pattern, Phase};
 use self::quota::QuotaJob;
 pub use self::report::{AlarmLevel, Event, EventKind, Report, Sample, SimulatedBackup, Tally};
 use self::store::StoreModel;
@@ -82,6 +83,8 @@ struct Cluster<'a> {
     /// The work done so far, in fuel.
     work: u64,
     report: Report,
+    /// The standing notices, by kind.
+    notices: [Vec<PluginNotice>; PolicyKind::ALL.len()],
 }
 
 impl<'a> Simulation<'a> {
@@ -121,12 +124,17 @@ impl<'a> Simulation<'a> {
     /// Runs what is due. Returns the time at which the next job is.
     fn run_jobs(&mut self) -> Result<u64, KeepsState> {
         let (cluster, mut due_ms) = (&mut self.cluster, u64::MAX);
+        if cluster.conditions.is_cluster_down {
+            self.compaction.iter_mut().for_each(CompactionJob::restart);
+            self.backups.iter_mut().for_each(BackupJob::restart);
+            return Ok(due_ms);
+        }
         if let Some(job) = &mut self.compaction {
             due_ms = due_ms.min(job.poll(cluster)?);
         }
         let due = self.auto_compaction.due(cluster.now_ms, cluster.store.revision());
         if let Some(to) = due.filter(|to| *to > cluster.store.compacted) {
-            if self.compaction.as_ref().is_none_or(|job| job.is_failing) {
+            if self.compaction.as_ref().is_none_or(|job| job.falls_back(cluster)) {
                 cluster.compact(EventKind::AutoCompaction, to, "");
             } else {
                 self.auto_compaction.postpone();
@@ -175,6 +183,7 @@ impl<'a> Cluster<'a> {
             writes_per_s: 0,
             growth_bytes_per_s: 0,
             work: 0,
+            notices: Default::default(),
             report: Report::new(load.start_ms, duration_ms),
         };
         cluster.advance(0);
@@ -243,7 +252,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Counts a call, and reports its failure. Returns the answer and its CPU time.
-    fn finish_call<R>(&mut self, call: SimulatedCall<R>) -> (Result<R, PluginFailure>, u64) {
+    fn finish_call<R>(&mut self, kind: PolicyKind, call: SimulatedCall<R>) -> (Result<R, PluginFailure>, u64) {
         self.work += call.work;
         self.report.calls += 1;
         self.report.assumed_failures += u64::from(call.is_assumed);
@@ -256,6 +265,9 @@ impl<'a> Cluster<'a> {
             };
             self.record(EventKind::Failure, cause, || Event::saying(failure.brief()));
         }
+        if call.outcome.is_ok() {
+            self.follow_notices(kind, call.notices);
+        }
         match call.quarantine {
             Some(true) => {
                 self.record(EventKind::Quarantine, "", || Event::saying(PluginFailure::Quarantined.to_string()))
@@ -264,6 +276,19 @@ impl<'a> Cluster<'a> {
             None => {}
         }
         (call.outcome, call.cpu_ms)
+    }
+
+    fn follow_notices(&mut self, kind: PolicyKind, raised: Vec<PluginNotice>) {
+        let before = std::mem::take(&mut self.notices[kind as usize]);
+        for ended in before.iter().filter(|old| raised.iter().all(|new| new.name != old.name)) {
+            self.record(EventKind::NoticeEnded, "", || Event::saying(ended.name.clone()));
+        }
+        for PluginNotice { name, severity, text } in
+            raised.iter().filter(|new| !before.iter().any(|old| is_same_notice(old, new)))
+        {
+            self.record(EventKind::Notice, "", || Event::saying(format!("{name} ({severity}): {text}")));
+        }
+        self.notices[kind as usize] = raised;
     }
 
     fn hold_back(&mut self, parts: impl IntoIterator<Item = HeldBack>) {

@@ -15,8 +15,8 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
-    BackupCatalogCommand, LevelCommand, PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command,
-    quota_command,
+    BackupCatalogCommand, LevelCommand, NoticeOutbox, PluginChange, PluginCommand, QuotaCommand, TimelineMark,
+    plugin_command, quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::RangeQuery;
@@ -275,6 +275,11 @@ impl Admitter {
         Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), AdmissionStamp::default())
     }
 
+    /// Admits the leader's record of notices. It must pass on a full store, which they may be about.
+    pub fn outbox(outbox: NoticeOutbox) -> Admitted {
+        Admitted(Command::Outbox(Box::new(outbox)), AdmissionStamp::default())
+    }
+
     /// Admits a change of the catalog of backups. A member makes it itself, so there is nothing to check.
     pub fn catalog(command: BackupCatalogCommand) -> Admitted {
         Admitted(Command::Catalog(Box::new(command)), AdmissionStamp::default())
@@ -398,6 +403,7 @@ impl Command {
             Self::Mark(mark) => mark.encoded_len(),
             Self::Quota(change) => change.encoded_len(),
             Self::Catalog(change) => change.encoded_len(),
+            Self::Outbox(outbox) => outbox.encoded_len(),
             Self::Level(change) => change.encoded_len(),
             Self::Membership(change) => change.encode(0).len(),
         }

@@ -291,6 +291,7 @@ impl Applier {
             | Command::Auth(_)
             | Command::Plugin(_)
             | Command::Catalog(_)
+            | Command::Outbox(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -426,6 +427,10 @@ impl Applier {
                 self.writer.sys_put(policy::catalog::RECORD_KEY, record);
                 Ok(Reply::Empty)
             }
+            Command::Outbox(outbox) => {
+                self.writer.sys_put(policy::outbox::RECORD_KEY, self.registry.outbox().replace(*outbox));
+                Ok(Reply::Empty)
+            }
             Command::Quota(change) => self.quota(*change),
             Command::Membership(change) => self.membership(&change),
         }
@@ -458,6 +463,7 @@ impl Applier {
             | Command::Auth(_)
             | Command::Plugin(_)
             | Command::Catalog(_)
+            | Command::Outbox(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -514,6 +520,7 @@ impl Applier {
             | Command::Version(_)
             | Command::Auth(_)
             | Command::Catalog(_)
+            | Command::Outbox(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)
@@ -703,6 +710,7 @@ pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Plugi
     check(registry.timeline().recover(&record(timeline::RECORD_KEY)?), "the timeline record")?;
     check(registry.quota().recover(&record(policy::quota::RECORD_KEY)?), "the quota record")?;
     check(registry.catalog().recover(&record(policy::catalog::RECORD_KEY)?), "the catalog of backups")?;
+    check(registry.outbox().recover(&record(policy::outbox::RECORD_KEY)?), "the outbox of notices")?;
     check(registry.epoch().recover(store.sys_get(epoch::RECORD_KEY)?.as_deref()), "the policy epoch record")
 }
 

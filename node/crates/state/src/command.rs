@@ -18,7 +18,7 @@ use kuorum_proto::etcdserverpb::{
     TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
-    BackupCatalogCommand, DeleteBound, LevelCommand, PluginCommand, QuotaCommand, TimelineMark,
+    BackupCatalogCommand, DeleteBound, LevelCommand, NoticeOutbox, PluginCommand, QuotaCommand, TimelineMark,
 };
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use kuorum_wal::EntryKind;
@@ -97,6 +97,7 @@ pub enum Command {
     Quota(Box<QuotaCommand>),
     /// A change of the backups that should exist.
     Catalog(Box<BackupCatalogCommand>),
+    Outbox(Box<NoticeOutbox>),
     /// Raises the feature level.
     Level(Box<LevelCommand>),
     /// A membership change. Its entry is a ConfChange, because Raft must see it.
@@ -150,7 +151,7 @@ impl Command {
         let has_placeholder = match self {
             Self::Plugin(_) | Self::Mark(_) | Self::Quota(_) => level.require(Feature::PlaceholderRequest).is_ok(),
             // A build of level 0 gets this entry only if it is refused, and skips it.
-            Self::Level(_) | Self::Catalog(_) => true,
+            Self::Level(_) | Self::Catalog(_) | Self::Outbox(_) => true,
             _ => false,
         };
         if has_placeholder {
@@ -178,6 +179,7 @@ impl Command {
             Self::Mark(mark) => header.mark = Some(mark),
             Self::Quota(change) => header.quota = Some(change),
             Self::Catalog(change) => header.catalog = Some(change),
+            Self::Outbox(outbox) => header.outbox = Some(outbox),
             Self::Level(change) => header.level = Some(change),
             Self::Membership(change) => return change.encode(request_id),
         }
@@ -211,6 +213,7 @@ impl Command {
             Self::Mark(_) => "TimelineMark",
             Self::Quota(_) => "Quota",
             Self::Catalog(_) => "BackupCatalog",
+            Self::Outbox(_) => "NoticeOutbox",
             Self::Level(_) => "FeatureLevel",
             Self::Membership(_) => "Membership",
         }
@@ -266,6 +269,8 @@ impl Command {
             Self::Mark(mark)
         } else if let Some(change) = header.quota.take() {
             Self::Quota(change)
+        } else if let Some(outbox) = header.outbox.take() {
+            Self::Outbox(outbox)
         } else if let Some(change) = header.catalog.take() {
             Self::Catalog(change)
         } else if let Some(change) = header.level.take() {

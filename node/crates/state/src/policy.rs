@@ -7,6 +7,7 @@ pub mod catalog;
 pub mod compaction;
 pub mod epoch;
 pub mod held_back;
+pub mod outbox;
 pub mod plan;
 pub mod plugins;
 pub mod quota;

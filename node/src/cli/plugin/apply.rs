@@ -13,7 +13,7 @@ use crate::client::output::{self, OutputFormat};
 use crate::policy_file::diff;
 use crate::policy_file::plan::{self, Plan, Unnamed};
 use crate::policy_file::policies::{self, Policies};
-use crate::policy_file::rollout::{Rollout, RolloutFlags, await_limits};
+use crate::policy_file::rollout::{Rollout, RolloutFlags, RolloutOutcome, await_limits};
 
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {
@@ -54,7 +54,11 @@ pub(super) async fn apply(
     plan::check_is_whole(policies, &state, unnamed)?;
     init_logging(Level::Error)?;
     let _token = connection.keep_token_alive();
-    policies::try_out(plan.new_revisions(), None)?;
+    let local_warnings = policies::try_out(plan.new_revisions(), None)?;
+    // Otherwise the members' trials have them.
+    if arguments.dry_run {
+        plan.warnings.extend(local_warnings);
+    }
     if format == OutputFormat::Table {
         diff::lines(&plan).iter().for_each(|line| output::line(line));
     }
@@ -62,14 +66,17 @@ pub(super) async fn apply(
         // The last run may have been interrupted just before this.
         await_limits(connection, arguments.rollout.wait, |name| policies.get(name).is_some()).await?;
     }
-    let epoch = match arguments.dry_run || plan.is_empty() {
-        true => state.epoch,
+    let done = match arguments.dry_run || plan.is_empty() {
+        true => RolloutOutcome { epoch: state.epoch, trials: Vec::new() },
         false => {
             let rollout = Rollout { flags: arguments.rollout, before_step: &|step| show_step(format, step) };
             rollout.run(connection, policies, &plan).await?
         }
     };
-    let mut value = diff::json(&plan);
+    output::warn(&done.warnings());
+    plan.warnings.extend(done.warnings());
+    let (mut value, epoch) = (diff::json(&plan), done.epoch);
+    value["first_plans"] = done.plans_json().into();
     (value["dry_run"], value["policy_epoch"]) = (arguments.dry_run.into(), epoch.into());
     let outcome = match (plan.is_empty(), arguments.dry_run) {
         (true, _) => "nothing to change".to_owned(),

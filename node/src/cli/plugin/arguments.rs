@@ -19,6 +19,7 @@ use crate::client::units::{duration, positive};
 use crate::policy_file::content::{ComponentLocation, ConfigFlags, location};
 use crate::policy_file::registry::Reference;
 use crate::policy_file::rollout::wait;
+use crate::policy_file::trial::TrialFlags;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct PluginArgs {
@@ -67,7 +68,8 @@ pub(super) enum PluginCommand {
     Bench(BenchArgs),
     /// Run a compaction, quota or backup-schedule plugin on a virtual clock, through a member's guard rails.
     ///
-    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time.
+    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time. Fails if
+    /// a call fails.
     Simulate(Box<super::simulate::SimulateArgs>),
     /// Run a component on the requests of a recording, and show those that it decides differently.
     ///
@@ -75,7 +77,8 @@ pub(super) enum PluginCommand {
     Replay(ReplayArgs),
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
     ///
-    /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the diff.
+    /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the diff,
+    /// and tries the plugin without effects.
     Load(Box<OnCluster<LoadArgs>>),
     /// Bring the cluster to what a policy file says: plugins, configurations, grants, modes and the quota.
     ///
@@ -96,7 +99,9 @@ pub(super) enum PluginCommand {
     /// After a `load` that made no candidate, an enforced revision stays enforced, unless --revision names it.
     Shadow(OnCluster<SetModeArgs>),
     /// Enforce the candidate, or else the current revision.
-    Activate(OnCluster<SetModeArgs>),
+    ///
+    /// Tries it before, and shows what it would do first: to which revision it compacts, and which backups it deletes.
+    Activate(OnCluster<ActivateArgs>),
     /// Stop calling a plugin.
     Off {
         /// The name of the plugin.
@@ -317,6 +322,8 @@ pub(super) struct LoadArgs {
     /// The time to wait for the members to prepare it, at most 600.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub(super) wait: Duration,
+    #[command(flatten)]
+    pub(super) trial: TrialFlags,
 }
 
 #[derive(Args, Debug)]
@@ -332,6 +339,17 @@ pub(super) struct SetModeArgs {
     pub(super) revision: Option<u64>,
     #[command(flatten)]
     pub(super) change: ChangeArgs,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct ActivateArgs {
+    #[command(flatten)]
+    pub(super) set: SetModeArgs,
+    #[command(flatten)]
+    pub(super) trial: TrialFlags,
+    /// Only try the revision, and show what it would do first.
+    #[arg(long)]
+    pub(super) dry_run: bool,
 }
 
 #[derive(Args, Debug)]

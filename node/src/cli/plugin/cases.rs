@@ -76,6 +76,8 @@ pub(super) struct AdmissionCase {
     #[serde(default)]
     user: Option<String>,
     #[serde(default)]
+    last_verified_backup: Option<kuorum_plugin_host::LastBackup>,
+    #[serde(default)]
     roles: Vec<String>,
     #[serde(default)]
     cert_cn: Option<String>,
@@ -313,6 +315,7 @@ impl AdmissionCase {
             expect: None,
             ctx: CtxCase::default(),
             user: None,
+            last_verified_backup: None,
             roles: Vec::new(),
             cert_cn: None,
             peer: loopback(),
@@ -353,6 +356,7 @@ impl AdmissionCase {
             conditional: self.conditional,
             space: Space { db_bytes, in_use_bytes, quota_bytes },
             ops: &ops,
+            last_verified_backup: self.last_verified_backup,
             deleted_before: Default::default(),
         })
     }

@@ -48,17 +48,19 @@ pub(super) async fn configure(
     let policies = Policies { plugins: vec![wanted], ..Policies::default() };
     let mut plan = Plan::of(&policies, &state, Unnamed::Keep);
     (plan.others, plan.warnings) = (Vec::new(), Vec::new());
-    let mut changes = json!([]);
+    let (mut changes, mut first_plans, mut warnings) = (json!([]), Vec::new(), plan.effects());
     if is_changed {
         let _token = connection.keep_token_alive();
         let rollout = Rollout { flags: *flags, before_step: &|_| Ok(()) };
-        rollout.run(connection, &policies, &plan).await?;
+        let done = rollout.run(connection, &policies, &plan).await?;
+        warnings.extend(done.warnings());
+        first_plans = done.plans_json();
+        done.trials.iter().for_each(|tried| tried.show_plans(format));
         changes = diff::json(&plan)["plugins"][0]["changes"].take();
         if format == OutputFormat::Table {
             diff::lines(&plan).iter().for_each(|line| output::line(line));
         }
     }
-    let warnings = plan.effects();
     output::warn(&warnings);
     let state = rollout::read_plugins(connection).await?;
     let plugin = state.get(name).ok_or_else(missing)?;
@@ -79,6 +81,7 @@ pub(super) async fn configure(
         "changed": is_changed,
         "changes": changes,
         "warnings": warnings,
+        "first_plans": first_plans,
         "revision": now.number,
         "policy_epoch": epoch,
         "plugin": view::plugin(plugin, &state.standings),

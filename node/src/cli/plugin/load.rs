@@ -24,6 +24,7 @@ use crate::policy_file::effects::{self, InForce};
 use crate::policy_file::loading::{self, is_ready, label, state, upload};
 use crate::policy_file::plan::{self, ClusterState};
 use crate::policy_file::rollout::read_plugins;
+use crate::policy_file::trial::Tried;
 use crate::policy_file::{builtin, policies, registry, unmatched, wildcard};
 
 pub(super) async fn load(
@@ -91,7 +92,7 @@ impl Attempt<'_> {
                 let prefixes = output::prefixes_text(&not_granted);
                 output::say(&format!("{name} asks to read what it is not granted (--kv-read): {prefixes}"));
             }
-            if !external_not_granted.is_empty() {
+            if !external_not_granted.is_empty() && self.kinds.contains(&PolicyKind::BackupTarget) {
                 let names = external_not_granted.join(" ");
                 output::say(&format!("{name} asks for servers or directories that it is not granted: {names}"));
             }
@@ -101,12 +102,31 @@ impl Attempt<'_> {
         let last = last.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
         // A revision that some member has prepared, or is still preparing, may yet be activated.
         let is_refused = !last.members.iter().any(is_ready) && last.members.iter().any(|member| member.acknowledged);
-        let warnings = if is_refused { Vec::new() } else { self.warn(&content, &last) };
-        let ready = self.show(&content, &last, uploaded, &warnings);
+        let mut tried = if last.members.iter().any(is_ready) {
+            self.try_loaded(connection, &last).await?
+        } else {
+            Tried::default()
+        };
+        output::warn(&tried.warnings);
+        if !is_refused {
+            tried.warnings.extend(self.warn(&content, &last));
+        }
+        tried.show_plans(self.output);
+        let ready = self.show(&content, &last, uploaded, &tried);
         if is_refused && !last.was_there {
             loading::withdraw(connection, self.state, &last.name, last.revision).await?;
         }
         Ok(ready)
+    }
+
+    /// Tries the revision, and withdraws a new one that fails its trial.
+    async fn try_loaded(&self, connection: &mut MemberConnection, last: &PluginLoadProgress) -> Result<Tried> {
+        let tried = self.load.trial.try_revision(connection, &last.name, last.revision).await;
+        if let Some(refusal) = tried.as_ref().err().filter(|_| !last.was_there) {
+            let withdrawn = loading::withdraw(connection, self.state, &last.name, last.revision).await;
+            withdrawn.map_err(|error| anyhow!("{refusal:#}; it could not be taken back: {error:#}"))?;
+        }
+        tried
     }
 
     /// Adds the files that the flags name, and what the plugin keeps. Checks the result against the manifest.
@@ -164,7 +184,7 @@ impl Attempt<'_> {
     }
 
     /// Returns whether all members are ready.
-    fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, warnings: &[String]) -> bool {
+    fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, tried: &Tried) -> bool {
         let (PluginLoad { name, sha256, source, .. }, output) = (content, self.output);
         let (not_granted, external_not_granted) = self.not_granted(content);
         let changes = self.before.as_ref().map(|before| diff::between(before, content)).unwrap_or_default();
@@ -190,7 +210,8 @@ impl Attempt<'_> {
                 "policy_epoch": last.policy_epoch,
                 "ready": ready,
                 "changes": changes.into_iter().map(FieldChange::json).collect::<Vec<_>>(),
-                "warnings": warnings,
+                "warnings": tried.warnings,
+                "first_plans": tried.plans_json(),
                 "members": last.members.iter().map(member).collect::<Vec<_>>(),
             })),
             OutputFormat::Table if ready => {

@@ -9,13 +9,48 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::policy::plugins::revision_to_shadow;
 use serde_json::json;
 
-use super::arguments::{ChangeArgs, SetModeArgs};
+use super::arguments::{ActivateArgs, ChangeArgs, SetModeArgs};
 use super::view;
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat, mode_text};
 use crate::policy_file::effects::{self, InForce};
 use crate::policy_file::plan::{self, ClusterState};
 use crate::policy_file::rollout::{await_limits, read_plugins};
+use crate::policy_file::trial::{TrialFlags, Tried};
+
+pub(super) async fn activate(
+    connection: &mut MemberConnection,
+    output: OutputFormat,
+    args: &ActivateArgs,
+) -> Result<bool> {
+    let (SetModeArgs { revision, change }, before) = (&args.set, read_plugins(connection).await?);
+    let slots = before.get(&change.name).into_iter().flat_map(|plugin| [&plugin.candidate, &plugin.current]);
+    let chosen = slots.flatten().find(|found| revision.is_none_or(|number| number == found.number));
+    let tried = match chosen {
+        Some(chosen) => {
+            // A second run changes nothing, so it has nothing to refuse.
+            let force = args.trial.force || (chosen.mode() == PluginMode::Enforce && !args.dry_run);
+            TrialFlags { force }.try_revision(connection, &change.name, chosen.number).await?
+        }
+        None if args.dry_run => bail!("{} has no such revision to try: see `kuorum plugin list`", change.name),
+        // The member words the refusal.
+        None => Tried::default(),
+    };
+    tried.show_plans(output);
+    if args.dry_run {
+        return show_unchanged(output, &before, &change.name, &tried);
+    }
+    let request = PluginSetModeRequest {
+        name: change.name.clone(),
+        mode: PluginMode::Enforce.into(),
+        // A candidate that is loaded meanwhile has not been tried.
+        revision: chosen.map(|chosen| chosen.number).or(*revision).unwrap_or(0),
+        expected_policy_epoch: change.expected_epoch.or(Some(before.epoch)),
+        allow_missing_members: change.allow_missing_members,
+    };
+    let response = connection.call(async |client| client.set_mode(request).await).await?;
+    finish(connection, output, &before, response, tried).await
+}
 
 pub(super) async fn set(
     connection: &mut MemberConnection,
@@ -34,11 +69,7 @@ pub(super) async fn set(
             let warning = format!(
                 "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add --revision {number}"
             );
-            return show(
-                output,
-                PluginChangeResponse { policy_epoch: before.epoch, plugin: Some(plugin.clone()) },
-                &[warning],
-            );
+            return show_unchanged(output, &before, name, &Tried { warnings: vec![warning], ..Tried::default() });
         }
     }
     let request = PluginSetModeRequest {
@@ -49,7 +80,7 @@ pub(super) async fn set(
         allow_missing_members: *allow_missing_members,
     };
     let response = connection.call(async |client| client.set_mode(request).await).await?;
-    finish(connection, output, &before, response).await
+    finish(connection, output, &before, response, Tried::default()).await
 }
 
 pub(super) async fn roll_back(
@@ -68,7 +99,7 @@ pub(super) async fn roll_back(
         allow_missing_members: change.allow_missing_members,
     };
     let response = connection.call(async |client| client.rollback(request).await).await?;
-    finish(connection, output, &before, response).await
+    finish(connection, output, &before, response, Tried::default()).await
 }
 
 pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
@@ -98,9 +129,10 @@ async fn finish(
     output: OutputFormat,
     before: &ClusterState,
     response: PluginChangeResponse,
+    mut tried: Tried,
 ) -> Result<bool> {
     let Some(Plugin { name, current, candidate, .. }) = response.plugin.clone() else {
-        return show(output, response, &[]);
+        return show(output, response, &tried);
     };
     let (mut after, mut warnings) = (InForce::of(before), Vec::new());
     let ended = current.as_ref().filter(|current| after.0.contains_key(&name) && current.mode() != PluginMode::Enforce);
@@ -118,17 +150,27 @@ async fn finish(
         after.0.insert(name, (content, kinds));
     }
     warnings.extend(effects::of_change(before, &after));
-    if concerns_limits {
-        await_limits(connection, connection.timeout, |_| true).await.inspect_err(|_| output::warn(&warnings))?;
+    tried.warnings.extend(warnings);
+    if concerns_limits && !tried.is_forced {
+        await_limits(connection, connection.timeout, |_| true).await.inspect_err(|_| output::warn(&tried.warnings))?;
     }
-    show(output, response, &warnings)
+    show(output, response, &tried)
 }
 
-fn show(output: OutputFormat, response: PluginChangeResponse, warnings: &[String]) -> Result<bool> {
-    output::warn(warnings);
+fn show_unchanged(output: OutputFormat, state: &ClusterState, name: &str, tried: &Tried) -> Result<bool> {
+    show(output, PluginChangeResponse { policy_epoch: state.epoch, plugin: state.get(name).cloned() }, tried)
+}
+
+fn show(output: OutputFormat, response: PluginChangeResponse, tried: &Tried) -> Result<bool> {
+    output::warn(&tried.warnings);
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
-    let value = json!({ "policy_epoch": policy_epoch, "plugin": view::plugin(&plugin, &[]), "warnings": warnings });
+    let value = json!({
+        "policy_epoch": policy_epoch,
+        "plugin": view::plugin(&plugin, &[]),
+        "warnings": tried.warnings,
+        "first_plans": tried.plans_json(),
+    });
     output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
     Ok(true)
 }

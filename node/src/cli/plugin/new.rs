@@ -57,6 +57,9 @@ on_failure = "closed"
 const INLINE_VALUE: &str =
     "# How much of each value the plugin gets: \"none\", \"all\" or { first = 64 }.\nvalue = \"none\"\n";
 
+const SOME_DELETES: &str =
+    "#   \"delete\"        only the deletes of a transaction that also puts a key or deletes a range\n";
+
 /// For periodic plugins in Go and Python.
 const RUNTIME_LIMITS: &str = "
 # For a long timeline, or thousands of backups.
@@ -103,7 +106,7 @@ impl Template {
             }
             PolicyKind::BackupSchedule => {
                 let source = include_str!("../../../../plugin-sdk/examples/tiny_backup_schedule.rs");
-                (source, r#"{"hours": 24, "keep": 7}"#, "")
+                (source, r#"{"full": "daily at 02:00 in UTC", "keep": "7 daily"}"#, "")
             }
             PolicyKind::BackupTarget => {
                 (include_str!("../../../../plugin-sdk/examples/tiny_backup_target.rs"), "{}", TARGET_MANIFEST)
@@ -165,10 +168,19 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
 
 fn script(name: &str, kind: PolicyKind) -> String {
     let (template, kind) = (Template::of(kind), kind.as_str());
-    // A script reads values on demand.
-    let (settings, description) = (template.manifest.replace(INLINE_VALUE, ""), template.description());
+    // A script reads values on demand, and a strict one has one word for all deletes.
+    let (settings, description) = (
+        template
+            .manifest
+            .replace(INLINE_VALUE, "")
+            .replace(SOME_DELETES, "")
+            .replace("\"plain-delete\"", "\"delete\"      "),
+        template.description(),
+    );
     let source = language::text_of(&format!("js/templates/{kind}.js"));
-    format!("{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\ndescription = {description:?}\n{settings}*/\n{source}")
+    format!(
+        "{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\nstrict = true\ndescription = {description:?}\n{settings}*/\n{source}"
+    )
 }
 
 /// Provides the SDK. Returns its path, and the project's files.

@@ -11,11 +11,12 @@ use std::collections::btree_map::Entry;
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
+    is_same_notice,
 };
 use kuorum_policy::loaded_plugins::recorded;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
-    PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
+    PluginNotice, PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -55,7 +56,8 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let name = replay.alias.clone().unwrap_or_else(|| new.manifest().name.clone());
     let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));
-    let mut comparison = Comparison { output, name, new, old, counts: ReplayCounts::default() };
+    let mut comparison =
+        Comparison { output, name, new, old, counts: ReplayCounts::default(), notices: Default::default() };
     let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
@@ -70,6 +72,7 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
             }
         }
     }
+    output::warn(&comparison.new.prepared.warnings());
     Ok(comparison.report())
 }
 
@@ -132,6 +135,8 @@ struct Comparison<'a> {
     /// `None` compares with the recorded outcomes.
     old: Option<Instances<'a>>,
     counts: ReplayCounts,
+    /// The new plugin's standing notices, by kind.
+    notices: [Vec<PluginNotice>; PolicyKind::ALL.len()],
 }
 
 impl Comparison<'_> {
@@ -188,9 +193,14 @@ impl Comparison<'_> {
     /// Compares the answers to an input of a kind other than admission.
     fn input(&mut self, input: &PluginRecordedQuestion) -> Result<Option<Difference>> {
         let new = self.new.prepared;
-        let Some((kind, new_answer)) = call_fresh(new, input)? else { return Ok(None) };
+        let Some(PeriodicAnswer { kind, answer: new_answer, notices }) = call_fresh(new, input)? else {
+            return Ok(None);
+        };
+        if new_answer.is_ok() {
+            self.show_notices(kind, notices);
+        }
         let old_answer = match &self.old {
-            Some(old) => call_fresh(old.prepared, input)?.map(|(_, answer)| answer),
+            Some(old) => call_fresh(old.prepared, input)?.map(|old| old.answer),
             None => (input.plugin == self.name).then(|| recorded_answer(input)),
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
@@ -213,6 +223,17 @@ impl Comparison<'_> {
             old: text(old_answer),
             new: text(new_answer),
         }))
+    }
+
+    /// Prints the notices that begin or change. They are not compared, since they decide nothing.
+    fn show_notices(&mut self, kind: PolicyKind, raised: Vec<PluginNotice>) {
+        let standing = &mut self.notices[kind as usize];
+        for PluginNotice { name, severity, text } in
+            raised.iter().filter(|new| !standing.iter().any(|old| is_same_notice(old, new)))
+        {
+            output::say(&format!("the new plugin would raise the notice {name} ({severity}): {text}"));
+        }
+        *standing = raised;
     }
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
@@ -305,11 +326,14 @@ fn decide_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
     }
 }
 
+struct PeriodicAnswer {
+    kind: PolicyKind,
+    answer: CallResult<Value>,
+    notices: Vec<PluginNotice>,
+}
+
 /// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
-fn call_fresh(
-    prepared: &PreparedPlugin,
-    input: &PluginRecordedQuestion,
-) -> Result<Option<(PolicyKind, CallResult<Value>)>> {
+fn call_fresh(prepared: &PreparedPlugin, input: &PluginRecordedQuestion) -> Result<Option<PeriodicAnswer>> {
     let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == input.kind) else {
         return Ok(None);
     };
@@ -330,7 +354,8 @@ fn call_fresh(
         // Requests have records of their own, and backup targets have no answers to compare.
         PolicyKind::Admission | PolicyKind::BackupTarget => return Ok(None),
     };
-    Ok(Some((kind, answer.map(without_reason).map_err(|failure| failure.to_string()))))
+    let answer = answer.map(without_reason).map_err(|failure| failure.to_string());
+    Ok(Some(PeriodicAnswer { kind, answer, notices: instance.notices().to_vec() }))
 }
 
 fn read<Q: DeserializeOwned>(input: &PluginRecordedQuestion) -> Result<Q> {

@@ -87,7 +87,7 @@ pub(super) fn write_file(file: &Path, text: &str) -> Result<()> {
     fs::write(file, text).with_context(|| file.display().to_string())
 }
 
-/// The package and the dependencies of the SDK's Cargo.toml, with the workspace's line for each `KEY.workspace = true`.
+/// The package, features and dependencies of the SDK's Cargo.toml, with the workspace's line for each `KEY.workspace = true`.
 fn without_workspace(package: &str) -> String {
     let mut text = MARK.to_owned();
     let mut table = "";
@@ -99,7 +99,7 @@ fn without_workspace(package: &str) -> String {
             let mut lines = WORKSPACE.lines().skip_while(|line| *line != table.replace('[', "[workspace."));
             lines.find(|line| line.split_once(" = ").is_some_and(|(name, _)| name == key))
         });
-        if ["[package]", "[dependencies]"].contains(&table) {
+        if ["[package]", "[features]", "[dependencies]"].contains(&table) || table.ends_with(".dependencies]") {
             text.extend([inherited.unwrap_or(line), "\n"]);
         }
         if line == "[package]" {

@@ -4,9 +4,11 @@ use anyhow::{Context as _, Result};
 use kuorum_base::clock::date;
 use kuorum_base::hex;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginBackupFailure, PluginChange, PluginHealth, PluginInspectRequest, PluginInspectResponse, PluginLimits,
-    PluginListRequest, PluginMember, PluginRevision, PluginStanding, QuotaAlarm,
+    Plugin, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginInspectRequest,
+    PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember, PluginMode, PluginRevision, PluginStanding,
+    QuotaAlarm,
 };
+use kuorum_state::policy::plugins::revisions_of;
 use serde_json::json;
 
 use super::{grants, view};
@@ -30,6 +32,19 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
             let rows = response.plugins.iter().map(|plugin| row(plugin, &response.standings));
             output::headed_table(&["NAME", "CURRENT", "CANDIDATE", "PREVIOUS", "HEALTH", "LAST CHANGE"], rows);
             output::line(&format!("policy epoch {}", response.policy_epoch));
+            for (name, revision) in
+                response.plugins.iter().flat_map(revisions_of).filter(|(_, it)| it.mode() != PluginMode::Off)
+            {
+                if let Some(failure) = output::status_of(&response.standings, name, revision.number)
+                    .and_then(|it| it.call_failures.first())
+                {
+                    output::line(&format!(
+                        "last failure of {name}, revision {}: {}",
+                        revision.number,
+                        call_failure_text(failure)
+                    ));
+                }
+            }
             if let Some(decision) = response.decision.filter(|decision| decision.alarm() != QuotaAlarm::None) {
                 output::line(&decision_text(&decision));
             }
@@ -62,7 +77,7 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
 
 /// A revision's health, with the earliest failure of its backups.
 fn health_text(status: &PluginStanding) -> String {
-    let here = view::health_text(status.health());
+    let here = view::health_text(status);
     let loss = (!status.backup_loss.is_empty()).then(|| "backups lost (see `kuorum backup list`)".to_owned());
     let problems = status.backup_failures.first().map(backup_failure_text).into_iter().chain(loss);
     match problems.reduce(|failure, loss| format!("{failure}, {loss}")) {
@@ -70,6 +85,12 @@ fn health_text(status: &PluginStanding) -> String {
         Some(failure) if status.health() == PluginHealth::Ok => failure,
         Some(failure) => format!("{here}, {failure}"),
     }
+}
+
+fn call_failure_text(failure: &PluginCallFailure) -> String {
+    let PluginCallFailure { kind, text, last_ms, count, member_id, member_name, .. } = failure;
+    let state = if failure.is_ongoing { format!("{count} in a row") } else { "over".to_owned() };
+    format!("{text} ({kind} on {}, {}, {state})", member_label(*member_id, member_name, false), date::text(*last_ms))
 }
 
 fn backup_failure_text(failure: &PluginBackupFailure) -> String {
@@ -160,6 +181,11 @@ fn describe(label: &str, revision: &PluginRevision, members: &[PluginMember], st
         };
         row("health here", format!("{}{failures}", health_text(status)));
         status.backup_failures.iter().skip(1).for_each(|failure| row("", backup_failure_text(failure)));
+        status.call_failures.iter().for_each(|failure| row("last failure", call_failure_text(failure)));
+        status.warnings.iter().for_each(|warning| row("warning", warning.clone()));
+        for notice in status.notices.iter().flat_map(|raised| &raised.notices) {
+            row("notice", format!("{} ({}): {}", notice.name, notice.severity, notice.text));
+        }
     }
     for member in members {
         let ack = revision.acks.iter().find(|ack| ack.member_id == member.id);

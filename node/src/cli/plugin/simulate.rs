@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
-use kuorum_policy::plugin_simulator::{self, Report};
+use kuorum_policy::plugin_simulator::{self, EventKind, Report};
 use kuorum_proto::kuorum::v1::PluginOutside;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -58,11 +58,12 @@ struct Outcome<'a> {
     /// The load, in a sentence.
     load: String,
     quota_bytes: u64,
+    warnings: Vec<String>,
     #[serde(flatten)]
     report: Report,
 }
 
-/// Returns false if the simulation ended early.
+/// Returns false if the simulation ended early, or a call failed.
 pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool> {
     let is_svg_output = args.svg.as_deref() == Some(Path::new("-"));
     if is_svg_output && format == OutputFormat::Json {
@@ -75,7 +76,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
     let mut recorded = args.recording.as_deref().map(recorded::read).transpose()?;
     let stored = recorded.as_mut().map(|recorded| std::mem::take(&mut recorded.stored)).unwrap_or_default();
     let described = args.described.clone().or(args.load.as_deref().map(LoadDescription::read).transpose()?);
-    let (load, load_text) = described.resolve(recorded, kinds.contains(&PolicyKind::Compaction))?;
+    let (load, load_text) = described.resolve(recorded, &kinds)?;
 
     init_logging(Level::Fatal)?;
     let cache = CodeCacheDir::open()?;
@@ -91,6 +92,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
         load: load_text,
         quota_bytes: load.quota_bytes,
         report: plugin_simulator::run(&prepared, &load, args.period.0),
+        warnings: prepared.warnings(),
     };
 
     match format {
@@ -109,7 +111,16 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
              shorten --for, or have the plugin called less often"
         ));
     }
-    Ok(complete)
+    output::warn(&outcome.warnings);
+    let failures = Vec::from_iter(outcome.report.totals.iter().filter(|tally| tally.first.what == EventKind::Failure));
+    if let Some(first) = failures.first() {
+        let count: u64 = failures.iter().map(|tally| tally.count).sum();
+        output::say(&format!(
+            "kuorum plugin simulate: {count} of {calls} calls failed; the first: {}",
+            first.first.text
+        ));
+    }
+    Ok(complete && failures.is_empty())
 }
 
 fn period(text: &str) -> Result<Span, String> {

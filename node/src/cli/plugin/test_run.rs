@@ -15,7 +15,7 @@ use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PolicyKind, PrepareError,
-    PreparedPlugin, TestInstance, Verdict, backups, describe_component,
+    PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
 };
 use kuorum_proto::kuorum::v1::PluginLimits;
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
     let target_result =
         kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared, target, with_memory));
-    Ok(report(output, &manifest, &kinds, &results, target_result))
+    Ok(report(output, &prepared, &results, target_result))
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
@@ -121,7 +121,7 @@ enum Case<'a> {
 impl Case<'_> {
     fn call(&self, instance: &mut TestInstance<'_>) -> CaseAnswer {
         match self.try_call(instance) {
-            Ok((text, spent)) => CaseAnswer { text, failed: false, spent },
+            Ok((text, spent)) => CaseAnswer { text: text + &notices_text(instance.notices()), failed: false, spent },
             Err(failure) => {
                 CaseAnswer { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
             }
@@ -224,6 +224,7 @@ pub(super) fn verdict_text(verdict: &Verdict) -> String {
 fn backup_text(plan: &backups::Plan) -> String {
     let action = match &plan.action {
         backups::Action::Full => "full".to_owned(),
+        backups::Action::Incremental(base) if base.is_empty() => "increment".to_owned(),
         backups::Action::Incremental(base) => format!("increment on {base}"),
         backups::Action::None => "nothing".to_owned(),
     };
@@ -314,8 +315,7 @@ pub(super) fn micros(elapsed: Duration) -> f64 {
 /// Prints the cases and their answers. Returns whether the test passed.
 fn report(
     output: OutputFormat,
-    manifest: &Manifest,
-    kinds: &[PolicyKind],
+    prepared: &PreparedPlugin,
     results: &[CaseResult],
     target_result: Option<Result<LargeBackup, String>>,
 ) -> bool {
@@ -323,7 +323,8 @@ fn report(
     let problems: Vec<String> =
         problems.chain(target_result.iter().filter_map(|it| it.as_ref().err().cloned())).collect();
     let large_backup = target_result.and_then(Result::ok);
-    let warnings: Vec<&String> = large_backup.iter().filter_map(|large| large.problem.as_ref()).collect();
+    let (manifest, kinds, mut warnings) = (prepared.manifest(), prepared.kinds(), prepared.warnings());
+    warnings.extend(large_backup.iter().filter_map(|large| large.problem.clone()));
     let passed = problems.is_empty();
     match output {
         OutputFormat::Json => output::json(&json!({

@@ -2,18 +2,20 @@
 
 use kuorum_base::hex;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginAck, PluginBackupFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside, PluginRevision,
-    PluginStanding,
+    Plugin, PluginAck, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside,
+    PluginRevision, PluginStanding,
 };
 use serde_json::{Value, json};
 
 use super::grants;
 use crate::client::output::{keys, mode_text, status_of};
+use crate::policy_file::trial::notice_json;
 
-pub(super) fn health_text(health: PluginHealth) -> &'static str {
-    match health {
+pub(super) fn health_text(status: &PluginStanding) -> &'static str {
+    match status.health() {
         PluginHealth::Preparing => "preparing",
         PluginHealth::Failed => "failed",
+        PluginHealth::Ok if status.call_failures.iter().any(|failure| failure.is_ongoing) => "failing",
         PluginHealth::Ok => "ok",
         PluginHealth::Quarantined => "quarantined",
         PluginHealth::Tried => "tried",
@@ -47,6 +49,14 @@ fn backup_failure(failure: &PluginBackupFailure) -> Value {
     json!({ "id": format!("{member_id:x}"), "name": member_name, "cause": cause, "since_ms": since_ms, "last_ms": last_ms })
 }
 
+fn call_failure(failure: &PluginCallFailure) -> Value {
+    let PluginCallFailure { kind, text, since_ms, last_ms, count, is_ongoing, member_id, member_name } = failure;
+    json!({
+        "id": format!("{member_id:x}"), "name": member_name, "kind": kind, "text": text,
+        "since_ms": since_ms, "last_ms": last_ms, "count": count, "is_ongoing": is_ongoing,
+    })
+}
+
 fn limits(limits: Option<PluginLimits>) -> Value {
     let PluginLimits { fuel, memory_bytes, deadline_ms } = limits.unwrap_or_default();
     json!({ "fuel": fuel, "memory_bytes": memory_bytes, "deadline_ms": deadline_ms })
@@ -67,8 +77,11 @@ pub(super) fn author(change: &PluginChange) -> &str {
 
 fn status(status: &PluginStanding) -> Value {
     json!({
-        "health": health_text(status.health()),
+        "health": health_text(status),
         "failures": status.failures,
+        "call_failures": status.call_failures.iter().map(call_failure).collect::<Vec<_>>(),
+        "warnings": status.warnings,
+        "notices": status.notices.iter().flat_map(|raised| &raised.notices).map(notice_json).collect::<Vec<_>>(),
         "backup_loss": status.backup_loss,
         "kinds": status.kinds,
         "version": status.version,

@@ -62,7 +62,7 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The calls that the page makes. It can make no other, so a fault in it can't change members or users.
-const METHODS: [Method; 23] = [
+const METHODS: [Method; 24] = [
     Method::Authenticate,
     Method::Range,
     Method::Txn,
@@ -78,6 +78,7 @@ const METHODS: [Method; 23] = [
     Method::MonitorIdentity,
     Method::PluginUpload,
     Method::PluginDescribe,
+    Method::PluginTrial,
     Method::PluginLoad,
     Method::PluginList,
     Method::PluginInspect,

@@ -14,7 +14,7 @@ use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 
-use self::HealthProbe::{DataCorruption, LinearizableRead, NonLearner, SerializableRead};
+use self::HealthProbe::{AdmissionPlugins, DataCorruption, LinearizableRead, NonLearner, SerializableRead};
 use super::{TEXT, error, not_found, plain_text, query_values, typed};
 use crate::service::{Node, errors};
 
@@ -27,10 +27,12 @@ enum HealthProbe {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// Kuorum's own. It has a line and a metric only when it fails, so that a ready member answers as etcd does.
+    AdmissionPlugins,
 }
 
 const LIVEZ: &[HealthProbe] = &[SerializableRead];
-const READYZ: &[HealthProbe] = &[DataCorruption, SerializableRead, LinearizableRead, NonLearner];
+const READYZ: &[HealthProbe] = &[DataCorruption, SerializableRead, LinearizableRead, NonLearner, AdmissionPlugins];
 
 impl HealthProbe {
     fn name(self) -> &'static str {
@@ -39,6 +41,7 @@ impl HealthProbe {
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::AdmissionPlugins => "admission_plugins",
         }
     }
 
@@ -54,6 +57,10 @@ impl HealthProbe {
             Self::SerializableRead => read(node, true).await.err(),
             Self::LinearizableRead => read(node, false).await.err().or_else(|| founding_reason(node)),
             Self::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
+            Self::AdmissionPlugins => node
+                .loaded_plugins
+                .preparing_guard()
+                .map(|_| "an enforced admission plugin is being compiled".to_owned()),
         };
         ProbeOutcome { check: self, failure: reason }
     }
@@ -103,6 +110,9 @@ async fn run(node: &Node, name: &'static str, checks: &[HealthProbe], query: Opt
     let mut outcomes = Vec::with_capacity(checks.len());
     for check in checks {
         let outcome = check.run(node).await;
+        if *check == AdmissionPlugins && outcome.failure.is_none() {
+            continue;
+        }
         metrics::get().count_health_check(name, check.name(), outcome.failure.is_none());
         outcomes.push(outcome);
     }
@@ -204,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_probe_says_ok_and_details_only_when_asked() {
-        let outcomes: Vec<ProbeOutcome> = READYZ.iter().map(|check| passed(*check)).collect();
+        let outcomes: Vec<ProbeOutcome> =
+            READYZ.iter().filter(|check| **check != AdmissionPlugins).map(|check| passed(*check)).collect();
         assert_eq!(text(describe("readyz", &outcomes, false)), (200, "ok\n".into()));
         let verbose =
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";

@@ -126,6 +126,7 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::QuotaShow => unary(call, messages, quota::show),
         Method::UpgradeStatus => unary(call, messages, upgrade::status),
         Method::UpgradeFinalize => unary(call, messages, upgrade::finalize),
+        Method::PluginTrial => unary(call, messages, plugin::trial::run),
         Method::PluginDescribe => unary(call, messages, plugin::describe),
         Method::KeysChildren => unary(call, messages, keys::children),
         Method::KeysSearch => unary(call, messages, keys::search),

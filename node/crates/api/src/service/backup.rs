@@ -69,7 +69,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
 }
 
 /// Has the target listed anew. After the timeout, the previous listing stays.
-async fn refresh(node: &Node, timeout: Duration) {
+pub(super) async fn refresh(node: &Node, timeout: Duration) {
     let (listed, is_listed) = oneshot::channel();
     // The caller may have gone.
     node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kuorum_base::metrics;
 use kuorum_policy::jobs::compaction_plan::MemberRpcs;
 use kuorum_proto::etcdserverpb::{DefragmentRequest, DefragmentResponse};
-use kuorum_proto::kuorum::v1::{SpaceRequest, SpaceResponse};
+use kuorum_proto::kuorum::v1::{PluginStanding, SpaceRequest, SpaceResponse};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use tokio::task::JoinSet;
@@ -23,6 +23,10 @@ const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
 impl MemberRpcs for Node {
     async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
         spaces(self, members).await
+    }
+
+    async fn standings(self: &Arc<Self>) -> Vec<PluginStanding> {
+        super::plugin_health::ask_members(self).await.into_iter().flat_map(|health| health.standings).collect()
     }
 
     async fn defragment(&self, member: MemberId) -> Result<()> {

@@ -6,6 +6,7 @@
 pub mod events;
 mod health;
 pub(crate) mod own_state;
+mod plugin_problems;
 mod problems;
 mod quorum_loss;
 mod remedies;
@@ -20,6 +21,7 @@ use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{files, metrics};
 pub(super) use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
+use kuorum_plugin_host::LastBackup;
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
@@ -111,6 +113,9 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     let last_backup = backups().filter_map(|backups| backups.last.clone()).max_by_key(|it| (it.revision, it.taken_ms));
     let verified = backups().filter_map(|backups| backups.last_verified.clone());
     let last_verified_backup = verified.max_by_key(|it| (it.revision, it.taken_ms));
+    node.loaded_plugins.set_last_verified_backup(
+        last_verified_backup.as_ref().map(|it| LastBackup { revision: it.revision, taken_ms: it.taken_ms }),
+    );
     for member in &mut members {
         member.is_leader = member.id == leader;
         member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
@@ -132,6 +137,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     status.problems = problems::find(&status, &request.endpoint, &[]);
     set_health(&mut status);
     node.monitor.publish(&status);
+    metrics::get().set_failing_plugins(plugin_problems::failing(&status, node.users.auth.is_enabled()));
     status
 }
 
@@ -381,6 +387,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         uptime_ms,
         serves_reads: serves_reads && !node.local.condition.has_resigned(),
         refusing_plugins: node.loaded_plugins.refusing(),
+        is_preparing_guard: node.loaded_plugins.preparing_guard().is_some(),
         fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
         certificates: certificates(node),
         standings: node.loaded_plugins.statuses(&node.plugins.list()),

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, backup_health, cluster, lease, member_space, monitor, upgrade};
+use super::{Node, Result, cluster, lease, member_space, monitor, plugin_health, upgrade};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -193,7 +193,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         PeerMethod::Space => call_local(&node, request, member_space::space_local).await,
         PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
         PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
-        PeerMethod::BackupHealth => call_local(&node, request, backup_health::health_local).await,
+        PeerMethod::BackupHealth => call_local(&node, request, plugin_health::health_local).await,
         PeerMethod::Report => call_local(&node, request, monitor::report_local).await,
         PeerMethod::Value => call_local(&node, request, value_local).await,
         PeerMethod::Entry => call_local(&node, request, entry_local).await,

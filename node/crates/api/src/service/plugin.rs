@@ -3,6 +3,8 @@
 //! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]). This module guarantees that a component
 //! matches its SHA-256: the last chunk is proposed only after the hash is verified.
 
+pub(crate) mod trial;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
-use kuorum_plugin_host::{Manifest, PluginScope, RequestedLimits};
+use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits};
 use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_policy::loaded_plugins::tail::TailListener;
 use kuorum_proto::kuorum::v1::plugin_command::Change;
@@ -34,7 +36,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
-use super::{Node, Result, authorization, backup_health, errors, full_disk, unexpected, upgrade};
+use super::{Node, Result, authorization, errors, full_disk, plugin_health, unexpected, upgrade};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -48,7 +50,7 @@ pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListReq
     }
     let plugins = node.plugins.list();
     let standings = node.loaded_plugins.statuses(&plugins);
-    let standings = backup_health::add_failures(&node, standings).await;
+    let standings = plugin_health::add_failures(&node, standings).await;
     let decision = node.plugins.quota().decision();
     let facts = Some(PolicyFacts {
         feature_level: node.members.level().0,
@@ -70,7 +72,7 @@ pub(crate) async fn inspect(
     let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
     let standings = node.loaded_plugins.statuses([&plugin]);
-    let standings = backup_health::add_failures(&node, standings).await;
+    let standings = plugin_health::add_failures(&node, standings).await;
     Ok(PluginInspectResponse {
         policy_epoch: node.plugins.epoch().get(),
         standings,
@@ -230,7 +232,9 @@ pub(crate) async fn describe(
 ) -> Result<PluginDescribeResponse> {
     let describe = |component: &[u8]| {
         let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
+        let scope = PluginScope::of(component).map_err(Refusal::InvalidPlugin)?;
         Ok(PluginDescribeResponse {
+            has_notices: PolicyKind::ALL.into_iter().any(|kind| kind.is_periodic() && scope.declares(kind)),
             kv_read_asked: manifest.kv_read.iter().map(|prefix| prefix.0.clone().into()).collect(),
             http_asked: manifest.server_names().map(str::to_owned).collect(),
             files_asked: manifest.files.iter().map(|directory| directory.name.clone()).collect(),
@@ -272,16 +276,22 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
         let outside = load.outside.unwrap_or_default();
         manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
         trusted_keys.check(component, &load.signature).map_err(Refusal::NotTrusted)?;
-        Ok((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, manifest.name != load.name))
+        let has_receiver = outside.http.iter().any(|grant| manifest.server_names().all(|name| name != grant.name));
+        let features =
+            [(manifest.name != load.name).then_some(Feature::PluginNames), has_receiver.then_some(Feature::Notices)];
+        Ok((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, features))
     };
-    let (scope, is_renamed) = with_component(node, caller, sha256, check).await?;
-    if is_renamed {
-        upgrade::require(node, Feature::PluginNames).await?;
+    let (scope, features) = with_component(node, caller, sha256, check).await?;
+    for feature in features.into_iter().flatten() {
+        upgrade::require(node, feature).await?;
     }
     require_features(node, &scope).await
 }
 
 async fn require_features(node: &Node, scope: &PluginScope) -> Result<()> {
+    if scope.uses_helpers() {
+        upgrade::require(node, Feature::PolicyHelpers).await?;
+    }
     if scope.needs_runtime() {
         upgrade::require(node, Feature::PluginRuntimes).await?;
     }

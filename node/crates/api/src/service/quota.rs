@@ -44,7 +44,8 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
         node.consensus.read_barrier().await?;
     }
     let members = node.members.list();
-    let spaces = member_space::spaces(&node, members.iter().map(|member| member.id).collect()).await;
+    let spaces = member_space::spaces(&node, members.iter().map(|member| member.id).collect());
+    let (spaces, plugin_failure) = tokio::join!(spaces, super::plugin_health::quota_failure(&node));
     let spaces: BTreeMap<_, _> = spaces.into_iter().collect();
     let fullest = spaces.values().map(|space| space.db_bytes).max().unwrap_or(0);
     let (quota, quota_bytes) = (node.plugins.quota(), node.admitter.quota_bytes());
@@ -63,6 +64,7 @@ pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequ
         is_set: set_bytes.is_some(),
         is_inherited: set_bytes.is_some_and(quota::is_inherited),
         etcd_bytes: etcd_bytes(&node),
+        plugin_failure,
         prefixes: prefixes.into_iter().map(usage).collect(),
         decision,
         full_members: node.alarms.list(AlarmType::Nospace.into()).iter().map(|alarm| alarm.member_id).collect(),

@@ -422,6 +422,7 @@ impl AdmissionCheck<'_> {
             space: Space { db_bytes, in_use_bytes, quota_bytes },
             ops,
             deleted_before,
+            last_verified_backup: node.loaded_plugins.last_verified_backup(),
         };
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };

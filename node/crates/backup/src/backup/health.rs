@@ -45,7 +45,7 @@ impl BackupHealth {
     }
 
     pub(super) fn report(&self) -> BackupHealthResponse {
-        BackupHealthResponse { failure: self.failure.clone(), succeeded_ms: self.succeeded_ms, loss: String::new() }
+        BackupHealthResponse { failure: self.failure.clone(), succeeded_ms: self.succeeded_ms, ..Default::default() }
     }
 }
 

@@ -45,6 +45,7 @@ fn a_voter_is_healthy_only_if_it_serves_writes_and_stays() {
         (answer(|_| ()), Health::Healthy),
         (answer(|it| it.is_stopping = true), Health::Healthy),
         (answer(|it| it.is_leaving = true), Health::Leaving),
+        (answer(|it| it.is_preparing_guard = true), Health::Impaired),
         (answer(|it| it.serves_reads = false), Health::Impaired),
         (answer(|it| it.is_wal_blocked = true), Health::Impaired),
         (answer(|it| it.wal_wait_ms = WAL_WAIT_MS_MAX), Health::Impaired),

@@ -80,7 +80,7 @@ impl HostState {
         let plugin = &self.plugin;
         let listener = plugin.listener.as_ref().filter(|listener| listener.is_listening());
         let is_wanted = logging::is_enabled(level) || listener.is_some();
-        if !is_wanted || !plugin.may_log() {
+        if self.is_trial || !is_wanted || !plugin.may_log() {
             return;
         }
         let mut bytes_left = LINE_BYTES_MAX;

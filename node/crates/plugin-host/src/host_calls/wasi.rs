@@ -4,7 +4,7 @@
 //! |---|---|
 //! | standard output and error | the plugin's log |
 //! | clocks | the call's `now-ms`. A sleep takes no time and advances them, up to the call's deadline. |
-//! | random bytes | from the call's `seed`; in a call of a backup target, from the OS |
+//! | random numbers | from the call's `seed`; in the start and the calls of a backup target, from the OS |
 //! | input, arguments, environment, directories | empty |
 //! | files, sockets | errors |
 //!
@@ -168,17 +168,13 @@ fn call(
             state.sleep(ms)?;
             Val::List((0..).zip(handles).filter(|(_, due)| *due == ms).map(|(index, _)| Val::U32(index)).collect())
         }
-        ("insecure-seed", ..) => Val::Tuple(vec![Val::U64(state.wasi.random()), Val::U64(state.wasi.random())]),
-        ("random" | "insecure", _, []) => Val::U64(state.wasi.random()),
+        ("insecure-seed", ..) => Val::Tuple(vec![state.random_number()?, state.random_number()?]),
+        ("random" | "insecure", _, []) => state.random_number()?,
         ("random" | "insecure", _, [Val::U64(count @ ..=RANDOM_BYTES_MAX)]) => {
             let count = usize::try_from(*count)?;
             state.count_copied(count)?;
-            let mut bytes =
-                Vec::from_iter(std::iter::repeat_with(|| state.wasi.random()).flat_map(u64::to_le_bytes).take(count));
-            // A target may encrypt, and must never repeat a nonce. Its calls have no seed, and are not replayed.
-            if state.call.kind == CallKind::BackupTarget {
-                SystemRandom::new().fill(&mut bytes).map_err(|_| Error::msg("the OS gives no random bytes"))?;
-            }
+            let mut bytes = vec![0; count];
+            state.fill_random(&mut bytes)?;
             Val::List(bytes.into_iter().map(Val::U8).collect())
         }
         _ => denial(ty).ok_or_else(|| Error::msg(format!("this host does not support its call of WASI's {name}")))?,
@@ -211,6 +207,22 @@ fn new_handle(mut store: StoreContextMut<'_, HostState>, representation: u32) ->
 }
 
 impl HostState {
+    fn fill_random(&mut self, bytes: &mut [u8]) -> Result<()> {
+        // A target may encrypt, and must never repeat a nonce. Libraries seed their generators while it starts.
+        if self.call.kind == CallKind::BackupTarget || (self.call.kind == CallKind::Setup && self.plugin.is_target) {
+            return SystemRandom::new().fill(bytes).map_err(|_| Error::msg("the OS gives no random bytes"));
+        }
+        for chunk in bytes.chunks_mut(size_of::<u64>()) {
+            chunk.copy_from_slice(&self.wasi.random().to_le_bytes()[..chunk.len()]);
+        }
+        Ok(())
+    }
+
+    fn random_number(&mut self) -> Result<Val> {
+        let mut bytes = [0; size_of::<u64>()];
+        self.fill_random(&mut bytes).map(|()| Val::U64(u64::from_le_bytes(bytes)))
+    }
+
     fn sleep(&mut self, ms: u32) -> Result<()> {
         let (wasi, deadline_ms) = (&mut self.wasi, self.plugin.limits.deadline_ms);
         wasi.slept_ms = wasi.slept_ms.saturating_add(ms);
@@ -246,6 +258,34 @@ impl HostState {
         if !line.is_empty() {
             self.wasi.lines += 1;
             self.write_line(if is_error { Level::Warn } else { Level::Info }, &String::from_utf8_lossy(&line), &[]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PluginSource;
+    use crate::tests::TestHost;
+    use crate::tests::guest::TestPlugin;
+
+    #[test]
+    fn only_a_target_gets_other_numbers_in_each_instance() {
+        let (test, guard) = (TestHost::new(), TestPlugin::new("guard"));
+        let component = include_bytes!("../../../../../tests/golden/tiny-backup-target.wasm").to_vec().into();
+        let target = test.host.prepare(&PluginSource { component, config: "{}".into(), ..guard.revision() }).unwrap();
+        let guard = test.prepare(&guard).unwrap();
+        for (plugin, kind, differs) in [
+            (&target, CallKind::Setup, true),
+            (&target, CallKind::BackupTarget, true),
+            (&guard, CallKind::Setup, false),
+        ] {
+            let first_number = || {
+                let mut state = HostState::new(&plugin.0.template.plugin);
+                state.call.kind = kind;
+                state.random_number().unwrap()
+            };
+            assert_eq!(first_number() != first_number(), differs);
         }
     }
 }

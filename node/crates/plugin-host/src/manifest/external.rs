@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
-use kuorum_proto::kuorum::v1::PluginOutside;
+use kuorum_proto::kuorum::v1::{PluginHttpGrant, PluginOutside};
 use serde::Deserialize;
 
 use super::{Manifest, check_name};
-use crate::external::BaseUrl;
+use crate::PolicyKind;
+use crate::external::{BaseUrl, NoticeFormat};
 
 /// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
 const METHODS: [&str; 14] = [
@@ -26,6 +27,8 @@ const METHODS: [&str; 14] = [
     "LOCK",
     "UNLOCK",
 ];
+
+const RECEIVERS: &str = "notices go to a grant named webhook or alertmanager";
 
 /// A server that a plugin requests. The operator's grant decides the fields that are missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -71,12 +74,19 @@ impl Manifest {
         }
     }
 
-    /// Checks that the manifest requests every granted server and directory. The error is one sentence.
+    /// Checks that the manifest requests every granted server and directory. A receiver of notices needs no request. The
+    /// error is one sentence.
     pub fn allow_external(&self, granted: &PluginOutside) -> Result<(), String> {
         for grant in &granted.http {
             let requested = self.http.iter().find(|requested| requested.name == grant.name);
-            let requested = requested.ok_or_else(|| format!("the plugin asks for no server {:?}", grant.name))?;
-            requested.admits(&BaseUrl::parse(&grant.url)?)?;
+            match (requested, NoticeFormat::of(grant)) {
+                (Some(requested), _) => requested.admits(&BaseUrl::parse(&grant.url)?)?,
+                (None, Some(_)) => drop(BaseUrl::parse(&grant.url)?),
+                (None, None) if self.http.is_empty() => {
+                    return Err(format!("the plugin asks for no server {:?}: {RECEIVERS}", grant.name));
+                }
+                (None, None) => return Err(format!("the plugin asks for no server {:?}", grant.name)),
+            }
         }
         for grant in &granted.files {
             if !self.files.iter().any(|requested| requested.name == grant.name) {
@@ -88,6 +98,36 @@ impl Manifest {
             Some(name) => Err(format!("{name:?} is granted twice")),
             None => Ok(()),
         }
+    }
+
+    /// Whether the host posts the notices of a plugin of these kinds to a granted server.
+    pub fn is_receiver(&self, grant: &PluginHttpGrant, kinds: &[PolicyKind]) -> bool {
+        let is_targets_own =
+            kinds.contains(&PolicyKind::BackupTarget) && self.server_names().any(|name| name == grant.name);
+        NoticeFormat::of(grant).is_some() && kinds.iter().any(|kind| kind.is_periodic()) && !is_targets_own
+    }
+
+    /// The requests and grants that a plugin of these kinds can't use, each with its name and a sentence.
+    pub(crate) fn unusable<'a>(&'a self, granted: &'a PluginOutside, kinds: &[PolicyKind]) -> Vec<(&'a str, String)> {
+        let (is_periodic, mut all) = (kinds.iter().any(|kind| kind.is_periodic()), Vec::new());
+        if !kinds.contains(&PolicyKind::BackupTarget) {
+            for name in self.server_names().filter(|name| !is_periodic || NoticeFormat::named(name).is_none()) {
+                let advice = if is_periodic { RECEIVERS } else { "remove it from the manifest" };
+                all.push((
+                    name,
+                    format!("the http grant {name} can't be used, since only a backup target sends requests: {advice}"),
+                ));
+            }
+            for RequestedDirectory { name } in &self.files {
+                all.push((name, format!("the files grant {name} can't be used, since only a backup target has files")));
+            }
+        }
+        for PluginHttpGrant { name, .. } in
+            granted.http.iter().filter(|grant| !is_periodic && self.server_names().all(|name| name != grant.name))
+        {
+            all.push((name, format!("the http grant {name} can't be used, since only a compaction, quota or backup-schedule plugin has notices")));
+        }
+        all
     }
 
     /// The names of the requested servers and directories that are not granted.

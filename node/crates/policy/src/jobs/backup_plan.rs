@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
-use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, with_cpu_ms};
+use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, notices_text, with_cpu_ms};
 use kuorum_raft::consensus;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{
@@ -33,6 +32,8 @@ pub const BACKOFF_MS_MAX: u64 = 300_000;
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
 pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
+/// The end of the trouble that `backup list` reports while the schedule fails.
+pub const NO_PLAN: &str = "returned no backup plan, so old backups are not deleted";
 /// The ids of deleted backups in one line of `plugin tail`.
 const SHOWN_IDS_MAX: usize = 64;
 
@@ -56,14 +57,22 @@ pub struct CachedPlan {
     pub(crate) plan: Option<BackupPlan>,
     /// When to call the plugin again.
     pub(crate) until_ms: u64,
+    /// The wall-clock time since which every answer has asked for a full backup.
+    full_since_ms: Option<u64>,
 }
 
 impl CachedPlan {
-    /// The answer to a call that began at `now_ms` and took `cpu_ms`.
-    pub(crate) fn new(plan: Option<BackupPlan>, now_ms: u64, cpu_ms: u64) -> Self {
-        let retry_ms = plan::RETRY_MS.max(plan::throttle_ms(cpu_ms));
-        let pause_ms = plan.as_ref().map_or(retry_ms, |plan| plan::pause_ms(plan.next_call_in_ms, cpu_ms).0);
-        Self { plan, until_ms: now_ms + cpu_ms + pause_ms }
+    /// Takes the answer to a call that was made for this state and took `cpu_ms`. A backup that must wait is not kept for later.
+    /// The plugin is asked again, since it may want none by then.
+    pub(crate) fn update(&mut self, mut plan: Option<BackupPlan>, state: PlanInput<'_>, cpu_ms: u64) {
+        let pause_ms = plan.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
+        let (mut pause_ms, wait_ms) = (plan::on_grid_ms(pause_ms, state.clock_ms), state.ages.wait_ms(state.clock_ms));
+        let is_full = plan.as_ref().is_some_and(|plan| plan.action == BackupAction::Full);
+        self.full_since_ms = is_full.then(|| self.full_since_ms.unwrap_or(state.clock_ms));
+        if let Some(plan) = plan.as_mut().filter(|plan| plan.action != BackupAction::Nothing && wait_ms > 0) {
+            (plan.action, pause_ms) = (BackupAction::Nothing, pause_ms.min(wait_ms));
+        }
+        (self.plan, self.until_ms) = (plan, state.now_ms + pause_ms.max(cpu_ms + plan::throttle_ms(cpu_ms)));
     }
 
     /// Makes the plugin due if its plan calls for a backup. Call it when the set of backups has changed.
@@ -78,6 +87,8 @@ impl CachedPlan {
 #[derive(Clone, Copy)]
 pub struct PlanInput<'a> {
     pub now_ms: u64,
+    /// The wall clock.
+    pub clock_ms: u64,
     pub retention: &'a RetentionClock,
     pub ages: BackupAges,
     pub has_changes: bool,
@@ -120,7 +131,7 @@ impl ScheduleClocks {
     ) -> PlanInput<'a> {
         self.retention.advance(now_ms, clock_ms, keep_ms, backups);
         let (retention, ages) = (&self.retention, self.ages(now_ms));
-        PlanInput { now_ms, retention, ages, has_changes: false, is_urgent: false, backups }
+        PlanInput { now_ms, clock_ms, retention, ages, has_changes: false, is_urgent: false, backups }
     }
 }
 
@@ -128,7 +139,7 @@ impl PlanInput<'_> {
     /// The plan to execute while a plugin is enforced. `planned` is `None` if the plugin has no plan.
     pub(crate) fn enforced_plan(self, planned: Option<&BackupPlan>, schedule: &BuiltinBackupSchedule) -> BackupPlan {
         match planned {
-            Some(plan) => plan.clone().clamp(self.ages, self.retention),
+            Some(plan) => plan.clone().clamp(self.ages, self.retention, self.clock_ms),
             // By a retention clock that has not started, no backup is old enough to be deleted.
             None => PlanInput { retention: &RetentionClock::default(), ..self }.native_plan(schedule),
         }
@@ -140,10 +151,22 @@ impl PlanInput<'_> {
     }
 
     /// The parts of a plugin's plan that are not executed now.
-    pub(crate) fn held_back(self, plan: &BackupPlan, clock_ms: u64, cpu_ms: u64) -> Vec<HeldBack> {
-        let mut held_back = plan.held_back(self.ages, self.retention, self.backups, clock_ms);
+    pub(crate) fn held_back(self, plan: &BackupPlan, cpu_ms: u64) -> Vec<HeldBack> {
+        let mut held_back = plan.held_back(self.ages, self.retention, self.backups, self.clock_ms);
         held_back.extend(plan::pause_ms(plan.next_call_in_ms, cpu_ms).1);
         held_back
+    }
+
+    /// Reads a plugin's answer. Only one backup can be the base of an increment, so the plugin's choice does not count.
+    pub(crate) fn plan_of(self, plan: backups::Plan) -> BackupPlan {
+        let action = match plan.action {
+            backups::Action::Full => BackupAction::Full,
+            backups::Action::Incremental(_) => {
+                BackupAction::Increment(tip(self.backups).map(|tip| tip.id.clone()).unwrap_or_default())
+            }
+            backups::Action::None => BackupAction::Nothing,
+        };
+        BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
     }
 
     /// Makes a plugin's input, and passes it to `call`.
@@ -165,12 +188,21 @@ impl BackupPlanner {
         let shadow = table.in_mode(PolicyKind::BackupSchedule, Enforcement::Shadow);
         let plugins: Vec<&Arc<ActivePlugin>> = shadow.chain(decider).collect();
         self.plans.retain(|key, _| plugins.iter().any(|active| active.schedule_key() == *key));
+        table
+            .in_mode(PolicyKind::BackupSchedule, Enforcement::Enforced)
+            .skip(1)
+            .for_each(|idle| idle.suspend(PolicyKind::BackupSchedule));
         for active in plugins {
             self.call_if_due(active, state);
         }
         let Some(decider) = decider else { return state.native_plan(&self.schedule) };
         let planned = self.plans.get(&decider.schedule_key()).and_then(|cached| cached.plan.as_ref());
         state.enforced_plan(planned, &self.schedule)
+    }
+
+    /// The wall-clock time since which the enforced plugin asks for a full backup.
+    pub fn full_due_since_ms(&self) -> Option<u64> {
+        self.plans.get(&self.plugins.table().decider(PolicyKind::BackupSchedule)?.schedule_key())?.full_since_ms
     }
 
     /// The name of the enforced plugin, if its last call failed.
@@ -196,20 +228,19 @@ impl BackupPlanner {
         }
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
         self.broadcast(active, &outcome, state, cpu_ms);
-        let outcome = outcome.map(|(plan, _)| plan);
-        let before = self.plans.get(&key).and_then(|cached| cached.plan.as_ref());
-        match &outcome {
-            Ok(plan) if before.is_none_or(|before| before.action != plan.action) => {
-                let (plugin, action, reason) = (active.name.as_str(), plan.action.as_str(), plan.reason.as_str());
-                let message = if key.2 { "a plugin plans backups" } else { "a plugin in shadow would plan backups" };
-                info!(message, plugin = plugin, action = action, reason = reason);
-            }
-            Err(reason) if before.is_some() || !self.plans.contains_key(&key) => {
-                warn!("a plugin returned no backup plan", plugin = active.name.as_str(), reason = reason.as_str());
-            }
-            Ok(_) | Err(_) => {}
+        let (is_first, plugin) = (!self.plans.contains_key(&key), active.name.as_str());
+        let cached = self.plans.entry(key).or_default();
+        let before = cached.plan.take();
+        if let Some(reason) = outcome.as_ref().err().filter(|_| is_first || before.is_some()) {
+            warn!("a plugin returned no backup plan", plugin = plugin, reason = reason.as_str());
         }
-        self.plans.insert(key, CachedPlan::new(outcome.ok(), state.now_ms, cpu_ms));
+        cached.update(outcome.ok().map(|(plan, _)| plan), state, cpu_ms);
+        if let Some(plan) = cached.plan.as_ref().filter(|plan| before.is_none_or(|before| before.action != plan.action))
+        {
+            let message =
+                if active.is_enforced() { "a plugin plans backups" } else { "a plugin in shadow would plan backups" };
+            info!(message, plugin = plugin, action = plan.action.as_str(), reason = plan.reason.as_str());
+        }
     }
 
     /// Tells `plugin tail` the answer, and what is held back of it.
@@ -220,8 +251,8 @@ impl BackupPlanner {
         }
         match outcome {
             Ok((plan, spent)) => {
-                let text =
-                    tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, unix_ms(), cpu_ms));
+                let text = tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, cpu_ms))
+                    + &notices_text(&active.notices(PolicyKind::BackupSchedule));
                 broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, *spent)));
             }
             Err(reason) => broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(reason)),
@@ -237,11 +268,11 @@ impl BackupPlanner {
         let store = self.store.get();
         let status = self.consensus.status();
         let ctx = loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random());
-        state.with_input(ctx, store.sizes().allocated_bytes, |input| {
+        state.with_input(Ctx { now_ms: state.clock_ms, ..ctx }, store.sizes().allocated_bytes, |input| {
             let outcome = prepared.backup_schedule(input);
             let answer = outcome.as_ref().map(|(plan, _)| plan);
             self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, input, answer);
-            outcome.map(|(plan, spent)| (plan_of(plan), spent)).map_err(|failure| failure.to_string())
+            outcome.map(|(plan, spent)| (state.plan_of(plan), spent)).map_err(|failure| failure.to_string())
         })
     }
 }
@@ -269,10 +300,13 @@ fn describe(plan: &BackupPlan, backups: &[ExistingBackup]) -> String {
     let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
     let deleted: BTreeSet<&str> = plan.delete.iter().map(String::as_str).collect();
     let ids: Vec<&str> = backups.iter().map(|backup| backup.id.as_str()).filter(|id| deleted.contains(id)).collect();
+    if ids.is_empty() { text } else { format!("{text}; deletes {}", ids_text(&ids)) }
+}
+
+pub(super) fn ids_text(ids: &[&str]) -> String {
     match ids.len() {
-        0 => text,
-        1..=SHOWN_IDS_MAX => format!("{text}; deletes {}", ids.join(" ")),
-        count => format!("{text}; deletes {} and {} more", ids[..SHOWN_IDS_MAX].join(" "), count - SHOWN_IDS_MAX),
+        0..=SHOWN_IDS_MAX => ids.join(" "),
+        count => format!("{} and {} more", ids[..SHOWN_IDS_MAX].join(" "), count - SHOWN_IDS_MAX),
     }
 }
 
@@ -285,15 +319,6 @@ fn to_input(backup: &ExistingBackup) -> backups::Backup<'_> {
         bytes: backup.bytes,
         verified: backup.is_verified,
     }
-}
-
-pub(crate) fn plan_of(plan: backups::Plan) -> BackupPlan {
-    let action = match plan.action {
-        backups::Action::Full => BackupAction::Full,
-        backups::Action::Incremental(base) => BackupAction::Increment(base),
-        backups::Action::None => BackupAction::Nothing,
-    };
-    BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
 }
 
 #[cfg(test)]
@@ -322,7 +347,7 @@ mod tests {
                 deadline_ms: 0,
             };
             let ages = BackupAges { full_ms: 0, tip_ms: 0 };
-            let state = PlanInput { now_ms: 0, retention, ages, has_changes, is_urgent: false, backups };
+            let state = PlanInput { now_ms: 0, clock_ms: 1, retention, ages, has_changes, is_urgent: false, backups };
             state.with_input(ctx, 0, |input| input.writes_since_last)
         };
         assert_eq!([writes(7, false), writes(7, true), writes(10, true)], [0, 1, 3]);

@@ -2,7 +2,7 @@
 //! executes the plan. [`super::periodic_plugins`] determines which plugins are called, and when.
 //!
 //! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed leader
-//! compacts nothing. While the enforced plugin gives no answer, the native schedule is the fallback.
+//! compacts nothing. While the enforced plugin gives no answer, history is kept until `plan::falls_back`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::{
     CompactionResult, Ctx, Input, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind, PreparedPlugin,
+    notices_text,
 };
 use kuorum_proto::etcdserverpb::CompactionRequest;
-use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
+use kuorum_proto::kuorum::v1::{PluginStanding, SpaceResponse, TimelineMark};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, DefragOrder, ScheduleFallback};
@@ -33,6 +34,9 @@ const FREE_DIVISOR: u64 = 20;
 pub trait MemberRpcs: 'static {
     /// Queries the members' sizes and load. Members that do not answer in time are omitted.
     fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> impl Future<Output = Vec<(MemberId, SpaceResponse)>>;
+
+    /// Queries all members for the status of their active plugins. Members that do not answer in time are omitted.
+    fn standings(self: &Arc<Self>) -> impl Future<Output = Vec<PluginStanding>>;
 
     /// Defragments a member's store, and waits for the result up to a timeout.
     fn defragment(&self, member: MemberId) -> impl Future<Output = Result<(), Refusal>>;
@@ -64,13 +68,63 @@ struct LastCompaction {
 }
 
 /// The input that all compaction plugins of one poll share.
-struct PlanningStats {
+pub(super) struct PlanningStats {
+    leader: MemberId,
     marks: Vec<TimelineMark>,
     timeline: Vec<Mark>,
     members: Vec<MemberSpace>,
     slowest_watcher: Option<i64>,
     p99_write_us: u32,
     last: Option<LastRun>,
+}
+
+impl PlanningStats {
+    pub(super) async fn collect(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Self {
+        let leader = context.consensus.status().leader.unwrap_or(context.member);
+        let members: Vec<MemberId> = context.members.list().into_iter().map(|member| member.id).collect();
+        let spaces: BTreeMap<MemberId, SpaceResponse> = rpcs.spaces(members.clone()).await.into_iter().collect();
+        let marks = context.registry.timeline().marks();
+        let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
+        let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
+        let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
+        let members = members.into_iter().map(|member| space_of(member, leader, spaces.get(&member))).collect();
+        Self { leader, marks, timeline, members, slowest_watcher, p99_write_us, last: None }
+    }
+
+    pub(super) fn input(&self, context: &JobContext, ctx: Ctx) -> Input<'_> {
+        let store = context.store.get();
+        let sizes = store.sizes();
+        let recent = &metrics::get().recent;
+        let (_, quota_bytes) = context.admitter.space();
+        let live_keys = store.key_count();
+        Input {
+            ctx,
+            timeline: &self.timeline,
+            live_keys,
+            versions: versions(live_keys, &ctx),
+            db_bytes: sizes.allocated_bytes,
+            in_use_bytes: sizes.in_use_bytes,
+            quota_bytes,
+            writes_per_s: recent.writes_per_s(),
+            slowest_watcher: self.slowest_watcher,
+            backup_floor: None,
+            members: &self.members,
+            p99_write_us: self.p99_write_us,
+            p99_fsync_us: recent.fsyncs.p99_us(),
+            last: self.last,
+        }
+    }
+
+    pub(super) fn rails(&self, store: &Store, ctx: &Ctx) -> GuardRails<'_> {
+        let bounds = CompactionBounds::new(store.compacted(), store.revision(), &self.marks, ctx.now_ms);
+        GuardRails { bounds, members: &self.members, leader: self.leader, defrag_wait_ms: 0 }
+    }
+}
+
+fn space_of(member: MemberId, leader: MemberId, space: Option<&SpaceResponse>) -> MemberSpace {
+    let (leader, healthy) = (member == leader, space.is_some());
+    let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
+    MemberSpace { member: member.0, leader, healthy, db_bytes, in_use_bytes, disk_free_bytes }
 }
 
 impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
@@ -86,40 +140,15 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     }
 
     async fn collect_stats(&self) -> PlanningStats {
-        let members: Vec<MemberId> = self.context.members.list().into_iter().map(|member| member.id).collect();
-        let spaces: BTreeMap<MemberId, SpaceResponse> = self.rpcs.spaces(members.clone()).await.into_iter().collect();
-        let marks = self.context.registry.timeline().marks();
-        let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
-        let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
-        let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
-        let members = members.into_iter().map(|member| self.space_of(member, spaces.get(&member))).collect();
-        let last = self.last.as_ref().map(|last| last.run);
-        PlanningStats { marks, timeline, members, slowest_watcher, p99_write_us, last }
+        PlanningStats {
+            last: self.last.as_ref().map(|last| last.run),
+            ..PlanningStats::collect(&self.context, &self.rpcs).await
+        }
     }
 
     fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats } = call;
-        let store = context.store.get();
-        let sizes = store.sizes();
-        let recent = &metrics::get().recent;
-        let (_, quota_bytes) = context.admitter.space();
-        let live_keys = store.key_count();
-        let input = Input {
-            ctx: *ctx,
-            timeline: &stats.timeline,
-            live_keys,
-            versions: versions(live_keys, ctx),
-            db_bytes: sizes.allocated_bytes,
-            in_use_bytes: sizes.in_use_bytes,
-            quota_bytes,
-            writes_per_s: recent.writes_per_s(),
-            slowest_watcher: stats.slowest_watcher,
-            backup_floor: None,
-            members: &stats.members,
-            p99_write_us: stats.p99_write_us,
-            p99_fsync_us: recent.fsyncs.p99_us(),
-            last: stats.last,
-        };
+        let input = stats.input(context, *ctx);
         let outcome = prepared.compaction(&input);
         let answer = outcome.as_ref().map(|planned| &planned.plan);
         context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &input, answer);
@@ -129,9 +158,8 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult, cpu_ms: u64) -> u64 {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
-        let bounds = CompactionBounds::new(store.compacted(), store.revision(), &stats.marks, ctx.now_ms);
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
-        let rails = GuardRails { bounds, members: &stats.members, leader: self.context.member, defrag_wait_ms };
+        let rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
@@ -147,7 +175,8 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         }
         let broadcaster = self.context.loaded_plugins.broadcaster();
         if broadcaster.has_listeners() {
-            let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back);
+            let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back)
+                + &notices_text(&active.notices(Self::KIND));
             broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
         }
         self.log_plan(active, prepared, plan, clamped);
@@ -193,12 +222,6 @@ impl<R: MemberRpcs> CompactionJob<R> {
             defragment = plan.defragment.len(),
             reason = plan.reason.as_str()
         );
-    }
-
-    fn space_of(&self, member: MemberId, space: Option<&SpaceResponse>) -> MemberSpace {
-        let (leader, healthy) = (member == self.context.member, space.is_some());
-        let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
-        MemberSpace { member: member.0, leader, healthy, db_bytes, in_use_bytes, disk_free_bytes }
     }
 
     fn is_enforced_now(&self, active: &ActivePlugin) -> bool {
@@ -378,6 +401,10 @@ mod tests {
                 (member, SpaceResponse { is_defragmenting, ..SpaceResponse::default() })
             };
             members.into_iter().map(space).collect()
+        }
+
+        async fn standings(self: &Arc<Self>) -> Vec<PluginStanding> {
+            Vec::new()
         }
 
         async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   the enforced plugin answers ----------> its answer is executed
-//!   it fails or is quarantined -----------> the native default is the fallback
+//!   it fails or is quarantined -----------> nothing happens, until `plan::falls_back` lets the native default take over
 //!   it is being prepared -----------------> nothing happens for now
 //! ```
 //!
@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, with_cpu_ms};
 use kuorum_raft::consensus::handle::RaftStatus;
@@ -64,7 +65,7 @@ pub(super) struct PeriodicCall<S> {
 /// Polls the plugins of one kind until the future is dropped. Records in `fallback` whether the native default applies.
 pub(super) async fn run(context: Arc<JobContext>, fallback: ScheduleFallback, policy: impl PeriodicPolicy) {
     let (term, due_ms, logged) = (Term::new(0), BTreeMap::new(), LogDeduplicator::default());
-    let mut poller = PluginPoller { context, fallback, policy, term, due_ms, epoch: 0, logged };
+    let mut poller = PluginPoller { context, fallback, policy, term, due_ms, epoch: 0, logged, failing: None };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         poller.poll().await;
@@ -83,18 +84,26 @@ struct PluginPoller<S> {
     epoch: u64,
     /// For each plugin that should decide but does not, the reason that was logged last.
     logged: LogDeduplicator,
+    failing: Option<Failing>,
+}
+
+/// The enforced plugin, while it gives no answer in this term.
+struct Failing {
+    plugin: ScheduleKey,
+    since_ms: u64,
 }
 
 impl<S: PeriodicPolicy> PluginPoller<S> {
     async fn poll(&mut self) {
         let status = self.context.consensus.status();
         if !status.is_settled {
+            self.context.loaded_plugins.table().of(S::KIND).iter().for_each(|active| active.suspend(S::KIND));
             self.fallback.end();
             return;
         }
         let is_new_term = status.term != self.term;
         if is_new_term {
-            self.term = status.term;
+            (self.term, self.failing) = (status.term, None);
             self.due_ms.clear();
             self.logged = LogDeduplicator::default();
         }
@@ -106,10 +115,10 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         let table = self.context.loaded_plugins.table();
         let mut enforced = table.in_mode(S::KIND, Enforcement::Enforced);
         let decider = enforced.next();
-        if decider.is_none() {
-            self.fallback.end();
-        }
+        self.failing.take_if(|failing| decider.is_none_or(|decider| decider.schedule_key() != failing.plugin));
+        self.update_fallback();
         for other in enforced {
+            other.suspend(S::KIND);
             let reason = format!("another plugin of {} comes before it and decides alone", S::KIND.as_str());
             self.log_reason(&other.name, &reason);
         }
@@ -127,18 +136,13 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared.clone(),
             Readiness::Failed(failure) | Readiness::Retrying(failure) => {
-                if self.fall_back(active, failure) {
+                if self.record_failure(active, failure) {
                     S::count_failed(active);
                 }
                 return;
             }
-            // The plugin will soon be ready or fail. Until then nothing is decided, and the fallback is off.
-            Readiness::Preparing => {
-                if active.is_enforced() {
-                    self.fallback.end();
-                }
-                return;
-            }
+            // The plugin will soon be ready or fail. Until then nothing is decided.
+            Readiness::Preparing => return,
         };
         let key = active.schedule_key();
         if self.due_ms.get(&key).is_some_and(|due_ms| self.context.now_ms() < *due_ms) {
@@ -156,6 +160,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             Ok(answer) => {
                 self.logged.forget(&active.name);
                 if active.is_enforced() {
+                    self.failing = None;
                     self.fallback.end();
                 }
                 self.policy.execute(&call, answer, cpu_ms).await
@@ -163,18 +168,35 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             Err(failure) => {
                 let reason = failure.to_string();
                 self.context.loaded_plugins.broadcaster().send_plan(S::KIND, active, Err(&reason));
-                self.fall_back(active, &reason);
+                self.record_failure(active, &reason);
                 S::count_failed(active);
                 retry_ms(&failure, cpu_ms)
             }
         };
-        self.due_ms.insert(key, self.context.now_ms() + next_ms);
+        self.due_ms.insert(key, self.context.now_ms() + plan::on_grid_ms(next_ms, unix_ms()));
     }
 
-    /// Records that a plugin gave no answer. If it is enforced, the native default applies. Returns whether the reason is new.
-    fn fall_back(&mut self, active: &ActivePlugin, reason: &str) -> bool {
+    fn update_fallback(&self) {
+        let ((db_bytes, quota_bytes), now_ms) = (self.context.admitter.space(), self.context.now_ms());
+        let is_due = |failing: &&Failing| plan::falls_back(now_ms - failing.since_ms, db_bytes, quota_bytes);
+        let Some(Failing { plugin: (name, ..), .. }) = self.failing.as_ref().filter(is_due) else {
+            return self.fallback.end();
+        };
+        if S::KIND == PolicyKind::Compaction && !self.fallback.is_active(self.term) {
+            warn!(
+                "--auto-compaction-retention takes over from a failing plugin",
+                plugin = name.as_str(),
+                "db-bytes" = db_bytes
+            );
+        }
+        self.fallback.begin(self.term);
+    }
+
+    /// Records that a plugin gave no answer. Returns whether the reason is new.
+    fn record_failure(&mut self, active: &ActivePlugin, reason: &str) -> bool {
         if active.is_enforced() {
-            self.fallback.begin(self.term);
+            self.failing
+                .get_or_insert_with(|| Failing { plugin: active.schedule_key(), since_ms: self.context.now_ms() });
         }
         self.log_reason(&active.name, reason)
     }

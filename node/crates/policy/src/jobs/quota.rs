@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage, QuotaResult};
-use kuorum_plugin_host::{PluginFailure, PolicyKind};
+use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, notices_text};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
 use kuorum_state::admission::Admitter;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
@@ -57,41 +57,17 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
     }
 
     async fn collect_stats(&self) -> Vec<MemberUsage> {
-        let members = self.context.members.list().into_iter().map(|member| member.id).collect();
-        let usage = self.rpcs.spaces(members).await.into_iter().map(|(member, space)| MemberUsage {
-            member: member.0,
-            db_bytes: space.db_bytes,
-            in_use_bytes: space.in_use_bytes,
-            disk_free_bytes: space.disk_free_bytes,
-        });
-        usage.collect()
+        usage(&self.context, &self.rpcs).await
     }
 
     fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<QuotaResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats: members } = call;
-        if members.is_empty() {
-            // A plugin would take that for an empty store.
-            let text = "no member has reported its size in time".to_owned();
-            return Err(PluginFailure::Transient { text, retry_ms: 0 });
-        }
-        let store = context.store.get();
-        let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
-            let usage = store.usage_below(&prefix.0);
-            PrefixUsage { prefix: &prefix.0, keys: usage.keys, bytes: usage.bytes }
-        });
-        let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
-        let input = Input {
-            ctx: *ctx,
-            quota_bytes: context.admitter.quota_bytes().unwrap_or(0),
-            members: members.as_slice(),
-            prefixes: &prefixes,
-            growth_bytes_per_s: metrics::get().recent.growth_bytes_per_s(),
-            raised: raised_alarm(&context.registry.quota().decision().unwrap_or_default(), context.alarms.no_space()),
-        };
-        let decided = prepared.quota(&input);
-        let answer = decided.as_ref().map(|decided| &decided.decision);
-        context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, &input, answer);
-        decided
+        with_input(context, prepared, *ctx, members, |input| {
+            let decided = prepared.quota(input);
+            let answer = decided.as_ref().map(|decided| &decided.decision);
+            context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, input, answer);
+            decided
+        })
     }
 
     async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult, cpu_ms: u64) -> u64 {
@@ -104,7 +80,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         } else {
             QuotaStep::without_effect(decision, cpu_ms)
         };
-        let line = tail::with_held_back(&text, held_back);
+        let line = tail::with_held_back(&text, held_back) + &notices_text(&active.notices(Self::KIND));
         self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&line, *spent)));
         if active.is_enforced() {
             if let Some(change) = change {
@@ -133,6 +109,47 @@ impl<R> QuotaJob<R> {
             warn!("a quota decision is postponed", error = refusal.to_string());
         }
     }
+}
+
+pub(super) async fn usage(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Vec<MemberUsage> {
+    let members = context.members.list().into_iter().map(|member| member.id).collect();
+    let usage = rpcs.spaces(members).await.into_iter().map(|(member, space)| MemberUsage {
+        member: member.0,
+        db_bytes: space.db_bytes,
+        in_use_bytes: space.in_use_bytes,
+        disk_free_bytes: space.disk_free_bytes,
+    });
+    usage.collect()
+}
+
+/// Makes a plugin's input, and passes it to `call`.
+pub(super) fn with_input(
+    context: &JobContext,
+    prepared: &PreparedPlugin,
+    ctx: Ctx,
+    members: &[MemberUsage],
+    call: impl FnOnce(&Input<'_>) -> Result<QuotaResult, PluginFailure>,
+) -> Result<QuotaResult, PluginFailure> {
+    if members.is_empty() {
+        // A plugin would take that for an empty store.
+        let text = "no member has reported its size in time".to_owned();
+        return Err(PluginFailure::Transient { text, retry_ms: 0 });
+    }
+    let store = context.store.get();
+    let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
+        let usage = store.usage_below(&prefix.0);
+        PrefixUsage { prefix: &prefix.0, keys: usage.keys, bytes: usage.bytes }
+    });
+    let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
+    let input = Input {
+        ctx,
+        quota_bytes: context.admitter.quota_bytes().unwrap_or(0),
+        members,
+        prefixes: &prefixes,
+        growth_bytes_per_s: metrics::get().recent.growth_bytes_per_s(),
+        raised: raised_alarm(&context.registry.quota().decision().unwrap_or_default(), context.alarms.no_space()),
+    };
+    call(&input)
 }
 
 /// The alarm that is active, whoever raised it.

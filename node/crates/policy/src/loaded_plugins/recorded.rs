@@ -1,11 +1,12 @@
 //! Converts requests to their recorded form, and recorded requests back to plugin input.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{AdmissionInput, AssumedImpacts, Code, Ctx, DeletedKeys, Impact, Op, Space};
+use kuorum_plugin_host::{AdmissionInput, AssumedImpacts, Code, Ctx, DeletedKeys, Impact, LastBackup, Op, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
-    PluginRecordedDelete, PluginRecordedImpact, PluginRecordedLeaseGrant, PluginRecordedMoment as RecordedCtx,
-    PluginRecordedOp, PluginRecordedOutcome, PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
+    PluginRecordedBackup, PluginRecordedDelete, PluginRecordedImpact, PluginRecordedLeaseGrant,
+    PluginRecordedMoment as RecordedCtx, PluginRecordedOp, PluginRecordedOutcome, PluginRecordedPut,
+    PluginRecordedRequest, PluginRecordedVerdict,
 };
 use kuorum_state::refusal::{DenialCode, Refusal};
 use kuorum_store::mvcc::Store;
@@ -32,6 +33,9 @@ pub(super) fn record(input: &AdmissionInput<'_>, refusal: Option<&Refusal>) -> P
         quota_bytes,
         ops: input.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op)) }).collect(),
         outcome: Some(outcome(refusal)),
+        last_verified_backup: input
+            .last_verified_backup
+            .map(|LastBackup { revision, taken_ms }| PluginRecordedBackup { revision, taken_ms }),
         impact: None,
     }
 }
@@ -191,5 +195,8 @@ pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&Admissi
         space: Space { db_bytes, in_use_bytes, quota_bytes },
         ops: &ops,
         deleted_before: Default::default(),
+        last_verified_backup: request
+            .last_verified_backup
+            .map(|PluginRecordedBackup { revision, taken_ms }| LastBackup { revision, taken_ms }),
     })
 }

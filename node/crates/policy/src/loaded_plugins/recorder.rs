@@ -263,6 +263,7 @@ mod tests {
             conditional: true,
             space: Space { db_bytes: 1, in_use_bytes: 2, quota_bytes: 3 },
             ops,
+            last_verified_backup: None,
             deleted_before: Default::default(),
         })
     }

@@ -36,6 +36,13 @@ impl LoadedPlugins {
             .collect()
     }
 
+    /// The name of an enforced admission plugin that this member prepares for the first time. Writes wait for it.
+    pub fn preparing_guard(&self) -> Option<String> {
+        let table = self.table();
+        let mut enforced = table.in_mode(PolicyKind::Admission, Enforcement::Enforced);
+        enforced.find(|plugin| matches!(plugin.readiness(), Readiness::Preparing)).map(|plugin| plugin.name.clone())
+    }
+
     /// The name and revision of the active backup target plugin.
     pub fn backup_target(&self) -> Option<(String, u64)> {
         self.table().decider(PolicyKind::BackupTarget).map(|plugin| (plugin.name.clone(), plugin.revision))
@@ -57,6 +64,10 @@ impl LoadedPlugins {
 }
 
 impl ActivePlugin {
+    pub(crate) fn standing(&self) -> PluginStanding {
+        plugin_status(&self.name, self.revision, Some(&self.state))
+    }
+
     fn is_quarantined(&self) -> bool {
         matches!(self.readiness(), Readiness::Ready(prepared) if health(prepared).0 != PluginHealth::Ok)
     }
@@ -87,6 +98,9 @@ fn plugin_status(name: &str, revision: u64, state: Option<&RevisionState>) -> Pl
             let (manifest, limits) = (prepared.manifest(), prepared.limits());
             PluginStanding {
                 failures,
+                call_failures: prepared.history().failures(),
+                warnings: prepared.warnings(),
+                notices: prepared.history().notices(),
                 kinds: prepared.kinds().iter().map(|kind| kind.as_str().to_owned()).collect(),
                 version: manifest.version.clone(),
                 description: manifest.description.clone(),

@@ -4,16 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_plugin_host::PolicyKind;
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
-use kuorum_state::policy::backup::{
-    BackupAction, BackupPlan, ExistingBackup, INTERVAL_MS_MIN, deletable, is_base, tip,
-};
+use kuorum_state::policy::backup::{BackupAction, BackupPlan, ExistingBackup, deletable, is_base, tip};
 
 use super::store::whole;
-use super::{Cluster, Event, EventKind, SimulatedBackup};
+use super::{Cluster, Event, EventKind, ManualBackup, SimulatedBackup};
 use crate::backup_id::{BackupId, BackupKind};
 use crate::jobs::backup_plan::{
-    Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES, plan_of,
+    Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES,
 };
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
@@ -58,8 +57,24 @@ impl<'a> BackupJob<'a> {
         }
     }
 
+    /// Forgets what only a running member knows.
+    pub(super) fn restart(&mut self) {
+        (self.due_ms, self.cached, self.backoff) = (0, CachedPlan::default(), Backoff::default());
+    }
+
     /// Does what is due. Returns when to look again. A member looks every second, but finds nothing to do before that.
     pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
+        if let Some(kind) = cluster.conditions.manual_backup.take().filter(|_| !cluster.conditions.is_target_down) {
+            let action = match (kind, &self.newest) {
+                (ManualBackup::Incremental, Some((newest, _))) => BackupAction::Increment(newest.id.clone()),
+                (ManualBackup::Full, _) | (_, None) => BackupAction::Full,
+            };
+            self.take(
+                cluster,
+                &BackupPlan { action, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() },
+                "a manual backup",
+            );
+        }
         if cluster.now_ms >= self.due_ms {
             let pause_ms = self.step(cluster)?;
             self.due_ms = cluster.poll_after(pause_ms, POLL_INTERVAL);
@@ -70,7 +85,9 @@ impl<'a> BackupJob<'a> {
     /// Returns the pause before the next step.
     fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         if cluster.conditions.is_target_down {
-            let text = "the target is down, so nothing is planned, taken or deleted";
+            let text = "the target is down, so nothing is taken or deleted";
+            // The plugin may raise a notice.
+            self.plan(cluster)?;
             cluster.record(EventKind::BackupFailed, "", || Event::saying(text.to_owned()));
             return Ok(self.backoff.next_ms(0));
         }
@@ -80,12 +97,10 @@ impl<'a> BackupJob<'a> {
             plan = self.plan(cluster)?;
         }
         if plan.action != BackupAction::Nothing {
-            self.take(cluster, &plan);
+            let cause = if self.cached.plan.is_none() { "the native schedule, while the plugin fails" } else { "" };
+            self.take(cluster, &plan, cause);
         }
-        let is_waiting = self.cached.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing);
-        let allowed_in_ms = INTERVAL_MS_MIN.saturating_sub(self.clocks.ages(cluster.now_ms).tip_ms);
-        let call_in_ms = self.cached.until_ms.saturating_sub(cluster.now_ms);
-        Ok(if is_waiting { call_in_ms.min(allowed_in_ms) } else { call_in_ms })
+        Ok(self.cached.until_ms.saturating_sub(cluster.now_ms))
     }
 
     fn plan(&mut self, cluster: &mut Cluster<'_>) -> Result<BackupPlan, KeepsState> {
@@ -99,10 +114,10 @@ impl<'a> BackupJob<'a> {
         if now_ms >= self.cached.until_ms {
             let db_bytes = cluster.store.db_bytes(0);
             let call = state.with_input(cluster.ctx(), db_bytes, |input| self.plugin.backup_schedule(now_ms, input))?;
-            let (outcome, cpu_ms) = cluster.finish_call(call);
-            let plan = outcome.ok().map(plan_of);
-            cluster.hold_back(plan.iter().flat_map(|plan| state.held_back(plan, clock_ms, cpu_ms)));
-            self.cached = CachedPlan::new(plan, now_ms, cpu_ms);
+            let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::BackupSchedule, call);
+            let plan = outcome.ok().map(|plan| state.plan_of(plan));
+            cluster.hold_back(plan.iter().flat_map(|plan| state.held_back(plan, cpu_ms)));
+            self.cached.update(plan, state, cpu_ms);
         }
         Ok(state.enforced_plan(self.cached.plan.as_ref(), &schedule))
     }
@@ -131,13 +146,12 @@ impl<'a> BackupJob<'a> {
         true
     }
 
-    fn take(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan) {
+    fn take(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan, cause: &'static str) {
         let clock_ms = cluster.clock_ms();
         let has_gap = self.unsaved_bytes(cluster) > SPOOL_BYTES_MAX;
         let newest = self.newest.as_ref().map(|(newest, _)| newest.clone()).filter(|_| !has_gap);
         let is_increment =
             matches!(&plan.action, BackupAction::Increment(base) if is_base(&self.backups, base, clock_ms));
-        let cause = if self.cached.plan.is_none() { "the native schedule, while the plugin fails" } else { "" };
         let taken = match newest {
             Some(base) if is_increment => {
                 // The verification of an increment supersedes that of its base.

@@ -1,7 +1,7 @@
 //! The compaction job on the virtual clock. [`crate::jobs::compaction_plan`] is the real one.
 
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
-use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan};
+use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan, PolicyKind};
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plan::{self, CompactionBounds};
@@ -24,14 +24,26 @@ pub(super) struct CompactionJob<'a> {
     due_ms: u64,
     last: Option<LastRun>,
     defragments_from_ms: u64,
-    /// Whether the last call failed, so that the native schedule applies.
-    pub(super) is_failing: bool,
+    /// The time since which every call has failed.
+    failing_since_ms: Option<u64>,
 }
 
 impl<'a> CompactionJob<'a> {
     pub(super) fn new(plugin: SimulatedPlugin<'a>) -> Self {
         let (timeline, marker) = (Timeline::default(), MarkScheduler::default());
-        Self { plugin, timeline, marker, due_ms: 0, last: None, defragments_from_ms: 0, is_failing: false }
+        Self { plugin, timeline, marker, due_ms: 0, last: None, defragments_from_ms: 0, failing_since_ms: None }
+    }
+
+    /// Forgets what only a running leader knows.
+    pub(super) fn restart(&mut self) {
+        (self.due_ms, self.last, self.failing_since_ms) = (0, None, None);
+    }
+
+    /// Whether the native schedule applies.
+    pub(super) fn falls_back(&self, cluster: &Cluster<'_>) -> bool {
+        self.failing_since_ms.is_some_and(|since_ms| {
+            plan::falls_back(cluster.now_ms - since_ms, cluster.store.db_bytes(0), cluster.load.quota_bytes)
+        })
     }
 
     /// Marks the timeline, and calls the plugin if it is due. Returns when it is due next.
@@ -77,11 +89,11 @@ impl<'a> CompactionJob<'a> {
             last: self.last,
         };
         let call = self.plugin.compaction(cluster.now_ms, &input)?;
-        let (outcome, cpu_ms) = cluster.finish_call(call);
-        self.is_failing = outcome.is_err();
+        let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::Compaction, call);
+        self.failing_since_ms = outcome.is_err().then(|| self.failing_since_ms.unwrap_or(cluster.now_ms));
         Ok(match outcome {
             Ok(plan) => self.execute(cluster, &plan, (&marks, &members), cpu_ms),
-            Err(failure) => retry_ms(&failure, cpu_ms),
+            Err(failure) => plan::on_grid_ms(retry_ms(&failure, cpu_ms), ctx.now_ms),
         })
     }
 
@@ -112,6 +124,6 @@ impl<'a> CompactionJob<'a> {
             let text = || format!("member {member}, {freed_bytes} bytes freed");
             cluster.record(EventKind::Defragmentation, "", || Event::because(text(), &plan.reason));
         }
-        took_ms + pause_ms
+        took_ms + plan::on_grid_ms(pause_ms, clock_ms + took_ms)
     }
 }

@@ -21,7 +21,7 @@ pub struct Load {
     /// 0 for none.
     pub quota_bytes: u64,
     pub members: u64,
-    /// The native schedules. They apply without a plugin of their kind, and while it fails.
+    /// The native schedules. They apply without a plugin of their kind, and as its fallback.
     pub auto_compaction: AutoCompactionMode,
     pub backup_schedule: BuiltinBackupSchedule,
     pub pattern: Option<Pattern>,
@@ -55,6 +55,16 @@ pub struct Phase {
     pub has_stalled_watcher: bool,
     pub is_target_down: bool,
     pub is_member_down: bool,
+    pub is_cluster_down: bool,
+    /// An operator takes it as the phase begins.
+    pub manual_backup: Option<ManualBackup>,
+}
+
+#[derive(Clone, Copy, Debug, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ManualBackup {
+    Full,
+    Incremental,
 }
 
 /// The settings of all phases that are under way.
@@ -69,6 +79,8 @@ pub(super) struct Conditions {
     pub(super) has_stalled_watcher: bool,
     pub(super) is_target_down: bool,
     pub(super) is_member_down: bool,
+    pub(super) is_cluster_down: bool,
+    pub(super) manual_backup: Option<ManualBackup>,
 }
 
 /// The writes that clients attempt in some time.
@@ -90,6 +102,8 @@ impl Load {
             has_stalled_watcher: false,
             is_target_down: false,
             is_member_down: false,
+            is_cluster_down: false,
+            manual_backup: None,
         };
         for phase in &self.phases {
             let (is_active, until_ms) = phase.at(now_ms);
@@ -103,7 +117,13 @@ impl Load {
                 now.has_stalled_watcher |= phase.has_stalled_watcher;
                 now.is_target_down |= phase.is_target_down;
                 now.is_member_down |= phase.is_member_down;
+                now.is_cluster_down |= phase.is_cluster_down;
+                let is_beginning = (now_ms - phase.from_ms).is_multiple_of(phase.every_ms.unwrap_or(u64::MAX));
+                now.manual_backup = phase.manual_backup.filter(|_| is_beginning).or(now.manual_backup);
             }
+        }
+        if now.is_cluster_down {
+            now.writes_per_s = Some(0.0);
         }
         now
     }

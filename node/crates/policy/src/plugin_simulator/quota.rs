@@ -1,9 +1,10 @@
 //! The quota job on the virtual clock. [`crate::jobs::quota`] is the real one.
 
-use kuorum_plugin_host::Manifest;
 use kuorum_plugin_host::quota::{Input, MemberUsage, PrefixUsage};
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
+use kuorum_plugin_host::{Manifest, PolicyKind};
 use kuorum_proto::kuorum::v1::{QuotaAlarm, QuotaDecision};
+use kuorum_state::policy::plan;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind};
@@ -26,7 +27,7 @@ impl<'a> QuotaJob<'a> {
     pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         if cluster.now_ms >= self.due_ms {
             let pause_ms = self.call(cluster)?;
-            self.due_ms = cluster.poll_after(pause_ms, POLL_INTERVAL);
+            self.due_ms = cluster.poll_after(plan::on_grid_ms(pause_ms, cluster.clock_ms()), POLL_INTERVAL);
         }
         Ok(self.due_ms)
     }
@@ -54,7 +55,7 @@ impl<'a> QuotaJob<'a> {
             raised: store.alarm(),
         };
         let call = self.plugin.quota(cluster.now_ms, &input)?;
-        let (decision, cpu_ms) = match cluster.finish_call(call) {
+        let (decision, cpu_ms) = match cluster.finish_call(PolicyKind::Quota, call) {
             (Ok(decision), cpu_ms) => (decision, cpu_ms),
             (Err(failure), cpu_ms) => return Ok(retry_ms(&failure, cpu_ms)),
         };

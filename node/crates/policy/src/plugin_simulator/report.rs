@@ -66,6 +66,9 @@ pub enum EventKind {
     Failure,
     Quarantine,
     Recovery,
+    /// A notice begins or changes.
+    Notice,
+    NoticeEnded,
 }
 
 #[derive(Serialize, Clone, Debug, Default)]

@@ -73,7 +73,7 @@ impl Applier {
             | Command::MemberAttributes(_)
             | Command::Version(_)
             | Command::Plugin(_)
-            | Command::Catalog(_)
+            | Command::Catalog(_) | Command::Outbox(_)
             | Command::Mark(_)
             | Command::Quota(_)
             | Command::Level(_)

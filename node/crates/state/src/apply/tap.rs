@@ -74,8 +74,8 @@ pub struct TapBatch {
 
 /// Whether an entry belongs in a backup, provided that it is not refused.
 pub fn is_command(entry: &LogEntry) -> bool {
-    // Each backup changes the catalog, which must not call for the next backup.
-    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !crate::command::envelope::is_catalog(&entry.data)
+    // Each backup changes the catalog, and may end a notice. Neither must call for the next backup.
+    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !crate::command::envelope::is_bookkeeping(&entry.data)
 }
 
 impl BackupTap {

@@ -41,6 +41,10 @@ pub enum Feature {
     WithdrawnLoads,
     /// Members run scripts, and plugins that import WASI.
     PluginRuntimes,
+    /// Members run strict scripts, and have the host calls for time zones, backups and notices.
+    PolicyHelpers,
+    /// The leader posts notices, and records them in the outbox.
+    Notices,
 }
 
 impl Feature {
@@ -56,6 +60,10 @@ impl Feature {
             Self::WithdrawnLoads => (Level(4), "the withdrawal of a load"),
             Self::PluginRuntimes => (Level(4), "a script, or a plugin that uses WASI"),
             Self::PluginNames => (Level(4), "a plugin with another name than its manifest has"),
+            Self::PolicyHelpers => {
+                (Level(5), "a strict script, or a plugin that uses the calls for time, backups or notices")
+            }
+            Self::Notices => (Level(5), "a webhook for notices"),
         }
     }
 }
@@ -72,7 +80,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(4);
+    pub const MAX: Self = Self(5);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

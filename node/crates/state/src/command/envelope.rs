@@ -14,8 +14,8 @@ use crate::cluster::Level;
 
 /// The field number of `cluster_version_set` in `InternalRaftRequest`.
 const VERSION_TAG: u32 = 1300;
-/// The field number of `catalog` in `RequestHeader`.
-const CATALOG_TAG: u32 = 2009;
+/// The field numbers of `catalog` and `outbox` in `RequestHeader`.
+const BOOKKEEPING_TAGS: [u32; 2] = [2009, 2010];
 
 /// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the entry
 /// sets, if any. Does not recurse, so any thread may call it.
@@ -38,7 +38,8 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
                     has_command |= header.plugin.is_some()
                         || header.mark.is_some()
                         || header.quota.is_some()
-                        || header.catalog.is_some();
+                        || header.catalog.is_some()
+                        || header.outbox.is_some();
                     level = level.max(header.level.map(|command| Level(command.level)));
                 }
                 continue;
@@ -57,10 +58,12 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
     if has_command || level.is_some() { Ok(level) } else { Err(DecodeError::Unknown) }
 }
 
-/// Whether an entry changes the catalog of backups. Such an entry begins with its header, which has nothing else.
-pub(crate) fn is_catalog(payload: &Bytes) -> bool {
+/// Whether an entry changes the catalog of backups or the outbox of notices.
+/// Such an entry begins with its header, which has nothing else.
+pub(crate) fn is_bookkeeping(payload: &Bytes) -> bool {
     let field = |mut bytes: Bytes, tag| next_delimited(&mut bytes).ok().flatten().filter(|field| field.0 == tag);
-    field(payload.clone(), HEADER_TAG).is_some_and(|(_, header)| field(header, CATALOG_TAG).is_some())
+    field(payload.clone(), HEADER_TAG)
+        .is_some_and(|(_, header)| BOOKKEEPING_TAGS.iter().any(|tag| field(header.clone(), *tag).is_some()))
 }
 
 /// Decodes a header that has more than the user, the policy epoch and the read set. Few writes of clients have.

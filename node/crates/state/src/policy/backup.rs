@@ -21,7 +21,9 @@ use super::held_back::{HeldBack, PlanPart};
 const NEXT_CALL_MS: u32 = 1_000;
 
 /// The minimum interval between backups that a plugin requests.
-pub const INTERVAL_MS_MIN: u64 = 60_000;
+const INTERVAL_MS_MIN: u64 = 60_000;
+/// By this much the interval may be shorter once the next minute has begun. Otherwise a backup in each minute would drift.
+const INTERVAL_SLACK_MS: u64 = 5_000;
 
 /// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all backups
 /// repeatedly, which costs time and memory.
@@ -100,6 +102,14 @@ pub struct BackupAges {
     pub tip_ms: u64,
 }
 
+impl BackupAges {
+    /// The time until a plugin may have the next backup. `clock_ms` is the wall clock.
+    pub fn wait_ms(self, clock_ms: u64) -> u64 {
+        let late_ms = clock_ms.saturating_sub(self.tip_ms) % INTERVAL_MS_MIN;
+        (INTERVAL_MS_MIN - late_ms.min(INTERVAL_SLACK_MS)).saturating_sub(self.tip_ms)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupAction {
     Full,
@@ -128,8 +138,8 @@ pub struct BackupPlan {
 
 impl BackupPlan {
     /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is distrusted.
-    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock) -> Self {
-        let action = if ages.tip_ms < INTERVAL_MS_MIN { BackupAction::Nothing } else { self.action };
+    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock, clock_ms: u64) -> Self {
+        let action = if ages.wait_ms(clock_ms) > 0 { BackupAction::Nothing } else { self.action };
         let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
         Self { action, delete, ..self }
     }
@@ -142,12 +152,12 @@ impl BackupPlan {
         existing: &[ExistingBackup],
         clock_ms: u64,
     ) -> Vec<HeldBack> {
-        let (allowed, mut held_back) = (self.clone().clamp(ages, retention), Vec::new());
+        let (allowed, mut held_back) = (self.clone().clamp(ages, retention, clock_ms), Vec::new());
         let mut hold = |part, reason| held_back.push(HeldBack { part, reason });
         match &self.action {
             action if *action != allowed.action => hold(PlanPart::Backup, "backups are at least a minute apart"),
             BackupAction::Increment(base) if !is_base(existing, base, clock_ms) => {
-                hold(PlanPart::Increment, "an increment builds only on the last backup of the newest chain");
+                hold(PlanPart::Increment, "no backup can be its base");
             }
             BackupAction::Increment(_) | BackupAction::Full | BackupAction::Nothing => {}
         }
@@ -412,9 +422,10 @@ mod tests {
     fn no_plugin_has_backups_taken_all_the_time() {
         let plan =
             BackupPlan { action: BackupAction::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
-        let action = |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), &RetentionClock::default()).action;
+        let action =
+            |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), &RetentionClock::default(), now_ms).action;
         assert_eq!(
-            [99, 60_099, 60_100].map(action),
+            [99, 59_999, 60_000].map(action),
             [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]
         );
     }
@@ -469,7 +480,7 @@ mod tests {
                 next_call_in_ms: 0,
                 reason: String::new(),
             };
-            let by_plugin = plugin.clamp(ages(clock_ms, &existing), &retention).delete.len();
+            let by_plugin = plugin.clamp(ages(clock_ms, &existing), &retention, clock_ms).delete.len();
             (schedule.plan(ages(clock_ms, &existing), &retention, true, &existing).delete.len(), by_plugin)
         };
         // The process has just started, so its clock is not trusted yet.

@@ -23,6 +23,10 @@ const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 const THROTTLE_FACTOR: u64 = 10;
 /// The delay before a failed plugin is called again.
 pub const RETRY_MS: u64 = 60_000;
+/// A failing plugin holds off the built-in schedule this long, which covers a weekend, and up to this share of the quota.
+pub const FALLBACK_AFTER_HOURS: u64 = 72;
+pub const FALLBACK_QUOTA_PERCENT: u64 = 80;
+const MINUTE_MS: u64 = 60_000;
 /// The window of the mean write rate.
 const WRITE_WINDOW_MS: u64 = 60_000;
 /// The window of the store's mean growth rate, and its minimum. The first second of a process says little about the next hour.
@@ -48,6 +52,13 @@ impl ScheduleFallback {
     pub fn is_active(&self, term: Term) -> bool {
         self.0.load(Ordering::Acquire) == term.get()
     }
+}
+
+/// Whether the built-in schedule takes over from a plugin that has failed for this long. It may keep less history than the plugin
+/// would. A quota of 0 is none.
+pub fn falls_back(failing_ms: u64, db_bytes: u64, quota_bytes: u64) -> bool {
+    let is_near_quota = quota_bytes > 0 && db_bytes >= quota_bytes / 100 * FALLBACK_QUOTA_PERCENT;
+    is_near_quota || failing_ms >= FALLBACK_AFTER_HOURS * 60 * MINUTE_MS
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -106,6 +117,13 @@ pub fn pause_ms(requested_ms: u32, cpu_ms: u64) -> (u64, Option<HeldBack>) {
     };
     let held_back = HeldBack { part: PlanPart::NextCall { requested_ms, allowed_ms }, reason };
     (allowed_ms, (allowed_ms != u64::from(requested_ms)).then_some(held_back))
+}
+
+/// Shortens a pause of whole minutes, so that it ends as a minute of the wall clock begins. Otherwise the calls would drift, and a
+/// plugin that waits for 02:00 would miss that minute on some days.
+pub fn on_grid_ms(pause_ms: u64, clock_ms: u64) -> u64 {
+    let late_ms = if pause_ms.is_multiple_of(MINUTE_MS) { clock_ms % MINUTE_MS } else { 0 };
+    pause_ms.saturating_sub(late_ms).max(*NEXT_CALL_MS.start())
 }
 
 /// The throttling pause after `worked_ms` of work, in milliseconds. At most an hour.
@@ -242,5 +260,19 @@ mod tests {
         growth.sample(0, 1_000);
         assert_eq!(growth.sample(1_000, 21_000), 2_000, "a second is not enough to go by");
         assert_eq!(growth.sample(20_000, 0), -50);
+    }
+
+    #[test]
+    fn late_calls_skip_no_minute() {
+        let calls = std::iter::successors(Some(59_300), |at_ms| Some(at_ms + on_grid_ms(60_000, *at_ms) + 999));
+        assert!(calls.zip(0..2_000).all(|(at_ms, minute)| at_ms / 60_000 == minute));
+        assert_eq!(on_grid_ms(10_000, 59_300), 10_000);
+    }
+
+    #[test]
+    fn the_flags_take_over_only_near_the_quota_or_after_three_days() {
+        let days_ms = 3 * 86_400_000;
+        assert!(!falls_back(days_ms - 1, 799, 1_000) && !falls_back(0, u64::MAX, 0));
+        assert!(falls_back(0, 800, 1_000) && falls_back(days_ms, 0, 0));
     }
 }

@@ -32,6 +32,7 @@ use prost::Message as _;
 use crate::cluster::{Member, MemberId};
 use crate::policy::catalog::Catalog;
 use crate::policy::epoch::PolicyEpoch;
+use crate::policy::outbox::Outbox;
 use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
@@ -164,6 +165,7 @@ pub struct PluginRegistry {
     timeline: Timeline,
     quota: Quota,
     catalog: Catalog,
+    outbox: Outbox,
     state: Arc<RwLock<RegistryState>>,
     /// Bytes of component chunks in the store. Kept outside the lock, so that readers never wait for a change.
     chunk_bytes: Arc<AtomicU64>,
@@ -191,6 +193,10 @@ impl PluginRegistry {
     /// The backups that should exist.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    pub fn outbox(&self) -> &Outbox {
+        &self.outbox
     }
 
     /// Bytes of components in the store, including unfinished uploads.

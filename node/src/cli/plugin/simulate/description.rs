@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::files;
 use kuorum_config::Command;
-use kuorum_plugin_host::ManifestKey;
-use kuorum_policy::plugin_simulator::{Load, Pattern, Phase};
+use kuorum_plugin_host::{ManifestKey, PolicyKind};
+use kuorum_policy::plugin_simulator::{Load, ManualBackup, Pattern, Phase};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use kuorum_state::policy::compaction::AutoCompactionMode;
 use serde::Deserialize;
@@ -21,6 +21,8 @@ pub(super) const HEADING: &str = "Load";
 
 /// The default load. The help of the flags and the manual state it too.
 const WRITES_PER_S: f64 = 20.0;
+/// For a schedule. The changes of a day fit into the spool, so its chains have increments as on most clusters.
+const SCHEDULE_WRITES_PER_S: f64 = 5.0;
 const VALUE_BYTES: u64 = 1_024;
 const KEYS: u64 = 10_000;
 const NEW_KEYS_PER_DAY: u64 = 1_000;
@@ -39,7 +41,7 @@ const DAILY_MAX: usize = 1_440;
 #[command(next_help_heading = HEADING, about = None, long_about = None)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LoadDescription {
-    /// Writes a second (default: 20).
+    /// Writes a second (default: 20, and 5 for a backup schedule).
     #[arg(long, value_name = "N", aliases = ["write-rate", "writes-per-s"])]
     #[serde(alias = "write_rate", alias = "writes_per_s")]
     writes_per_second: Option<Rate>,
@@ -100,6 +102,9 @@ struct PhaseDescription {
     target_down: bool,
     #[serde(default)]
     member_down: bool,
+    #[serde(default)]
+    cluster_down: bool,
+    manual_backup: Option<ManualBackup>,
 }
 
 impl LoadDescription {
@@ -138,7 +143,10 @@ impl LoadDescription {
     }
 
     /// Fills the rest from a recording and the defaults. Also returns the load in a sentence.
-    pub(super) fn resolve(self, recorded: Option<RecordedLoad>, plugin_compacts: bool) -> Result<(Load, String)> {
+    pub(super) fn resolve(self, recorded: Option<RecordedLoad>, kinds: &[PolicyKind]) -> Result<(Load, String)> {
+        let plugin_compacts = kinds.contains(&PolicyKind::Compaction);
+        let writes_per_s =
+            if kinds.contains(&PolicyKind::BackupSchedule) { SCHEDULE_WRITES_PER_S } else { WRITES_PER_S };
         let members = self.members.unwrap_or(MEMBERS);
         if !(1..=MEMBERS_MAX).contains(&members) {
             bail!("members is {members}, and must be from 1 to {MEMBERS_MAX}");
@@ -160,7 +168,7 @@ impl LoadDescription {
                 .writes_per_second
                 .map(|rate| rate.0)
                 .or(recorded.map(|it| it.writes_per_s))
-                .unwrap_or(WRITES_PER_S),
+                .unwrap_or(writes_per_s),
             value_bytes: self
                 .value_size
                 .map(|size| size.0)
@@ -211,7 +219,8 @@ impl LoadDescription {
 impl PhaseDescription {
     fn resolve(&self, members: u64) -> Result<Phase> {
         let ms = |span: Option<Span>| span.map(|span| span.0);
-        match (ms(self.length), ms(self.every)) {
+        let length = ms(self.length).or(self.manual_backup.map(|_| 1));
+        match (length, ms(self.every)) {
             (Some(0), _) => bail!("`for` is 0: give it a length, or leave it out for a phase that does not end"),
             (length, Some(every)) if length.is_none_or(|length| length >= every) => {
                 bail!("`every` needs a shorter `for`")
@@ -226,7 +235,7 @@ impl PhaseDescription {
         }
         Ok(Phase {
             from_ms: ms(self.from).unwrap_or(0),
-            for_ms: ms(self.length).unwrap_or(u64::MAX),
+            for_ms: length.unwrap_or(u64::MAX),
             every_ms: ms(self.every),
             writes_per_s: self.writes_per_second.map(|rate| rate.0),
             value_bytes: self.value_size.map(|size| size.0),
@@ -238,6 +247,8 @@ impl PhaseDescription {
             has_stalled_watcher: self.watcher_stalled,
             is_target_down: self.target_down,
             is_member_down: self.member_down,
+            is_cluster_down: self.cluster_down,
+            manual_backup: self.manual_backup,
         })
     }
 }
@@ -270,7 +281,7 @@ mod tests {
     use super::*;
 
     fn resolved(flags: LoadDescription, text: &str) -> Result<(Load, String), String> {
-        flags.or(Some(LoadDescription::parse(text)?)).resolve(None, false).map_err(|error| format!("{error:#}"))
+        flags.or(Some(LoadDescription::parse(text)?)).resolve(None, &[]).map_err(|error| format!("{error:#}"))
     }
 
     #[test]

@@ -287,7 +287,14 @@ mod tests {
     #[test]
     fn text_stays_text() {
         let (plugin, load) = ("<script>&\u{1b}[2J\u{ffff}", "</text>".to_owned());
-        let image = draw(&Outcome { plugin, kinds: Vec::new(), load, quota_bytes: 0, report: Report::default() });
+        let image = draw(&Outcome {
+            warnings: Vec::new(),
+            plugin,
+            kinds: Vec::new(),
+            load,
+            quota_bytes: 0,
+            report: Report::default(),
+        });
         assert!(image.contains("<title>&lt;script&gt;&amp; [2J") && image.contains("load: &lt;/text&gt;<"), "{image}");
         assert!(!image.contains(['\u{1b}', '\u{ffff}']));
     }

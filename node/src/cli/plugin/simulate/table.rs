@@ -143,5 +143,7 @@ pub(super) fn kind_text(kind: EventKind) -> &'static str {
         EventKind::Failure => "plugin failed",
         EventKind::Quarantine => "quarantine",
         EventKind::Recovery => "plugin recovered",
+        EventKind::Notice => "notice",
+        EventKind::NoticeEnded => "notice ended",
     }
 }

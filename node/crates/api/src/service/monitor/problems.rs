@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
+use kuorum_policy::jobs::backup_plan::NO_PLAN;
 use kuorum_proto::kuorum::v1::Severity::{self, Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
-    BackupReport, CertificateStatus, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginHealth,
-    PluginMode, Problem,
+    BackupReport, CertificateStatus, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem,
 };
 use kuorum_state::alarm::LOW_DISKS;
 
 use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
-use super::{quorum_loss, states};
+use super::{plugin_problems, quorum_loss, states};
 
 /// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those above a note.
 pub(super) const CODES: &[(&str, Severity)] = &[
@@ -343,7 +343,7 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
     }
     all.extend(of_watchers(remedies, member, report));
     all.extend(report.certificates.iter().filter_map(|certificate| of_certificate(certificate, status.now_ms)));
-    all.extend(of_plugins(remedies, report));
+    all.extend(plugin_problems::find(remedies, report));
     all.extend(report.backups.iter().flat_map(|backups| of_backups(remedies, member, backups)));
     all
 }
@@ -428,39 +428,6 @@ fn of_certificate(certificate: &CertificateStatus, now_ms: u64) -> Option<Proble
     Some(problem(severity, code, format!("its {role} ({subject}) {when}"), advice))
 }
 
-fn of_plugins<'a>(remedies: &'a Remedies<'_>, report: &'a MemberReport) -> impl Iterator<Item = Problem> {
-    remedies.status.policies.iter().filter_map(|policy| {
-        let (name, revision) = (&policy.name, policy.revision);
-        let standing = report.standings.iter().find(|it| it.name == *name && it.revision == revision)?;
-        let state = match standing.health() {
-            PluginHealth::Ok => return None,
-            PluginHealth::Preparing => "is still being prepared",
-            PluginHealth::Failed => "could not be prepared",
-            PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
-        };
-        let (severity, effect) = match policy.mode() {
-            PluginMode::Enforce if report.refusing_plugins.contains(name) => {
-                (Critical, ", so the writes that it checks fail")
-            }
-            PluginMode::Enforce => (Warning, ""),
-            PluginMode::Shadow | PluginMode::Off => (Note, ""),
-        };
-        let [inspect, rollback, off] = ["inspect", "rollback", "off"]
-            .map(|verb| remedies.command(&format!("kuorum plugin {verb} {}", shell_word(name))));
-        let advice = match (standing.health(), policy.mode()) {
-            (PluginHealth::Preparing, _) => format!("wait; {inspect} shows the members that are ready"),
-            (_, PluginMode::Enforce) if remedies.commits && policy.has_previous => {
-                format!("see why with {inspect}, and go back with {rollback}")
-            }
-            (_, PluginMode::Enforce) if remedies.commits => {
-                format!("see why with {inspect}, and load a fix; or give up what it enforces with {off}")
-            }
-            _ => format!("see why with {inspect}, and load a fix"),
-        };
-        Some(problem(severity, "plugin", format!("revision {revision} of the plugin {name} {state}{effect}"), advice))
-    })
-}
-
 fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Option<Problem> {
     let own = report.recipients.as_ref()?;
     let all = status.members.iter().filter_map(|member| member.report.as_ref()?.backups.as_ref()?.recipients.as_ref());
@@ -479,7 +446,13 @@ fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Optio
 fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
     let (BackupReport { trouble, loss, gaps, held, .. }, mut all) = (report, Vec::new());
     let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
-    if !trouble.is_empty() {
+    if trouble.ends_with(NO_PLAN) {
+        let advice = format!(
+            "{} says why; until it is mended, the flags schedule the backups",
+            remedies.command("kuorum plugin list")
+        );
+        all.push(problem(Warning, "backup-failed", format!("does not follow the backup schedule: {trouble}"), advice));
+    } else if !trouble.is_empty() {
         let advice = format!("check the backup target, then run {}", backup("now"));
         all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
     }
@@ -571,6 +544,7 @@ fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
 mod tests {
     use kuorum_lifecycle::member_state::{Coverage, SetAsideCopy};
     use kuorum_proto::kuorum::v1::{AppliedRevision, Backup, PluginStanding, PolicyStatus};
+    use kuorum_proto::kuorum::v1::{PluginHealth, PluginMode};
 
     use super::*;
 

@@ -3,10 +3,11 @@
 use kuorum_base::clock::unix_ms;
 use kuorum_policy::jobs::backup_plan::{Backoff, PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::backup::{BackupAction, BackupPlan};
+use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use crate::backup::catalog::Rule;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::turn;
 use crate::backup::verification::verify_backoff_ms;
@@ -18,6 +19,8 @@ const LIST_FRESH_MS: u64 = 1_000;
 /// at half the rate that a member reaches under constant writes.
 const TURN_MS_MAX: u64 = 600_000;
 const FULL_BYTES_PER_MS: u64 = 3_000;
+/// By this much another member may have seen a slot earlier.
+const SLOT_SKEW_MS_MAX: u64 = 10_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
 
@@ -30,6 +33,8 @@ pub(super) struct Pace {
     pub(super) delete_at_ms: u64,
     /// The time since which a backup has been due.
     pub(super) due_since_ms: Option<u64>,
+    /// The backup that the due one is to follow. If that changes, another member has taken it, and the turns begin anew.
+    due_after: Option<String>,
     /// The earliest time of the next attempt, and the backoff after the next failure.
     pub(super) retry_at_ms: u64,
     pub(super) backoff: Backoff,
@@ -48,7 +53,12 @@ impl BackupRunner {
         let may_be_settled = self.deps.handle.awaits_consent() && self.record.is_stale(&self.deps);
         let has_changed = self.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
         if self.now_ms() >= self.listing.list_at_ms || has_changed || may_be_settled {
-            self.list(&mut chosen)?;
+            let listed = self.list(&mut chosen);
+            if listed.is_err() && self.listing.listed_ms.is_some() {
+                // A schedule may raise a notice about backups that are late.
+                self.plan();
+            }
+            listed?;
         }
         let plan = self.plan();
         // Delete first, since the new backup may need the space. A failed deletion does not prevent the backup.
@@ -71,9 +81,7 @@ impl BackupRunner {
             self.pace.due_since_ms = None;
             return Ok(());
         }
-        let now_ms = self.now_ms();
-        let due_ms = *self.pace.due_since_ms.get_or_insert(now_ms);
-        if self.turn_delay_ms(&plan.action).is_none_or(|turn_delay_ms| now_ms < due_ms + turn_delay_ms) {
+        if !self.is_own_turn(&plan.action) {
             return Ok(());
         }
         // Another member may have taken the backup meanwhile.
@@ -81,6 +89,10 @@ impl BackupRunner {
             self.list(chosen)?;
         }
         let (plan, target) = (self.plan(), &mut *chosen.target);
+        let must_wait = plan.action != BackupAction::Nothing && !self.is_own_turn(&plan.action);
+        if must_wait || (!self.owns_newest() && self.is_planned_full_under_way()) {
+            return Ok(());
+        }
         if plan.action != BackupAction::Nothing && !self.owns_newest() && self.now_ms() >= self.pace.delete_at_ms {
             // The member that should have deleted old backups is gone, and the target may be full.
             self.delete(target, &plan);
@@ -92,6 +104,17 @@ impl BackupRunner {
         }
         self.pace.due_since_ms = None;
         Ok(())
+    }
+
+    fn is_own_turn(&mut self, due: &BackupAction) -> bool {
+        let last =
+            if *due == BackupAction::Full { newest_full(&self.listing.backups) } else { tip(&self.listing.backups) };
+        let (due_after, now_ms) = (last.map(|last| last.id.clone()), self.now_ms());
+        if self.pace.due_after != due_after {
+            (self.pace.due_after, self.pace.due_since_ms) = (due_after, None);
+        }
+        let due_ms = *self.pace.due_since_ms.get_or_insert(now_ms);
+        self.turn_delay_ms(due).is_some_and(|delay_ms| now_ms >= due_ms + delay_ms)
     }
 
     /// Plans the next step. Its deletions are the allowed ones, in their order.
@@ -138,12 +161,24 @@ impl BackupRunner {
 
     /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each full backup.
     fn is_newest_recent(&self, due: &BackupAction) -> bool {
+        if matches!(self.rule(), Some(Rule::Plugin(_))) && self.planner.failing_plugin().is_none() {
+            return self.is_planned_full_under_way();
+        }
         let (schedule, ages) = (&self.deps.schedule, self.clocks.ages(self.now_ms()));
         let recent_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due);
         // That member may keep taking increments while each full backup fails.
         let is_full_late =
             *due == BackupAction::Full && ages.full_ms > schedule.full_interval_ms.saturating_add(recent_ms);
         !is_full_late && ages.tip_ms < recent_ms
+    }
+
+    /// The same for a plugin's schedule, whose intervals are unknown: whether an increment has followed its call for a full backup.
+    fn is_planned_full_under_way(&self) -> bool {
+        let (Some(due_ms), Some(newest)) = (self.planner.full_due_since_ms(), &self.listing.newest) else {
+            return false;
+        };
+        let is_late = unix_ms().abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(&BackupAction::Full);
+        newest.base.is_some() && newest.taken_ms + SLOT_SKEW_MS_MAX >= due_ms && !is_late
     }
 
     /// How long the due backup may take.

@@ -3,7 +3,7 @@
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info, metrics};
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_policy::jobs::backup_plan::Backoff;
+use kuorum_policy::jobs::backup_plan::{Backoff, NO_PLAN};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
@@ -124,7 +124,7 @@ impl BackupRunner {
         self.deps.handle.health.lock().record(target_failure, unix_ms());
         let problem = problem.or_else(|| {
             let plugin = self.planner.failing_plugin()?;
-            Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
+            Some(format!("the plugin {plugin} {NO_PLAN}"))
         });
         match outcome {
             Ok(()) => self.pace.backoff = Backoff::default(),

@@ -55,6 +55,9 @@ fn full_scrape() -> String {
     );
     metrics.count_learner_refused("a");
     metrics.set_problem("a", 0);
+    metrics.set_failing_plugins(
+        [crate::metrics::FailingPlugin { plugin: "a".into(), kind: "a".into(), error: "a".into() }].into(),
+    );
     metrics.set_disk(0.0, 0.0);
     metrics.set_certificate_expiry("a", 0.0);
     metrics.set_build("a", "a");

@@ -1,0 +1,148 @@
+//! The problems of the active plugins on one member.
+
+use std::collections::BTreeSet;
+
+use kuorum_base::clock::date;
+use kuorum_base::metrics::FailingPlugin;
+use kuorum_plugin_host::DELIVERY;
+use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
+use kuorum_proto::kuorum::v1::{
+    ClusterStatusResponse, MemberReport, PluginCallFailure, PluginHealth, PluginMode, PluginStanding, PolicyStatus,
+    Problem,
+};
+use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT};
+
+use super::problems::problem;
+use super::remedies::{Remedies, shell_word};
+
+/// How long a guard's failure is shown while it answers other requests.
+const GUARD_NOTE_MS: u64 = 600_000;
+
+struct Subject<'a> {
+    remedies: &'a Remedies<'a>,
+    report: &'a MemberReport,
+    policy: &'a PolicyStatus,
+    standing: &'a PluginStanding,
+}
+
+pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
+    let subjects = remedies
+        .status
+        .policies
+        .iter()
+        .filter_map(|policy| Some(Subject { remedies, report, policy, standing: standing_of(report, policy)? }));
+    subjects.flat_map(|it| [it.failing().or_else(|| it.failed_request()), it.unposted(), it.slip()]).flatten().collect()
+}
+
+/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request, or a key
+/// that needs a permission, is reduced to its place in the source.
+pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> BTreeSet<FailingPlugin> {
+    let mut all = BTreeSet::new();
+    for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
+        let standings = status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, policy));
+        for standing in standings {
+            for PluginCallFailure { kind, text, .. } in
+                standing.call_failures.iter().filter(|failure| failure.is_ongoing)
+            {
+                let is_private = kind == "admission" || (is_auth_enabled && !standing.kv_read_asked.is_empty());
+                let error = if is_private { place_of(&policy.name, text) } else { text.clone() };
+                all.insert(FailingPlugin { plugin: policy.name.clone(), kind: kind.clone(), error });
+            }
+        }
+    }
+    all
+}
+
+fn place_of(plugin: &str, text: &str) -> String {
+    let line =
+        text.split_once(&format!("{plugin}.js:")).and_then(|(_, rest)| rest.split(':').next()?.parse::<u32>().ok());
+    line.map_or_else(|| "an error".to_owned(), |line| format!("an error at {plugin}.js:{line}"))
+        + ", which kuorum plugin inspect shows"
+}
+
+fn standing_of<'a>(report: &'a MemberReport, policy: &PolicyStatus) -> Option<&'a PluginStanding> {
+    report.standings.iter().find(|it| it.name == policy.name && it.revision == policy.revision)
+}
+
+impl Subject<'_> {
+    fn title(&self) -> String {
+        format!("revision {} of the plugin {}", self.policy.revision, self.policy.name)
+    }
+
+    fn command(&self, verb: &str) -> String {
+        self.remedies.command(&format!("kuorum plugin {verb} {}", shell_word(&self.policy.name)))
+    }
+
+    fn failing(&self) -> Option<Problem> {
+        let Self { remedies, report, policy, standing } = self;
+        let failure = standing.call_failures.iter().find(|failure| failure.is_ongoing && failure.kind != DELIVERY);
+        let state = match standing.health() {
+            PluginHealth::Ok => &format!("has been failing since {}", date::text(failure?.since_ms)),
+            PluginHealth::Preparing => "is still being prepared",
+            PluginHealth::Failed => "could not be prepared",
+            PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
+        };
+        let (severity, effect) = match policy.mode() {
+            PluginMode::Enforce if report.refusing_plugins.contains(&policy.name) => {
+                (Critical, ", so the writes that it checks fail".to_owned())
+            }
+            PluginMode::Enforce => (Warning, failure.map(|failure| self.effect(failure)).unwrap_or_default()),
+            PluginMode::Shadow | PluginMode::Off => (Note, String::new()),
+        };
+        let [inspect, rollback, off] = ["inspect", "rollback", "off"].map(|verb| self.command(verb));
+        let ends_history = policy.kinds.iter().any(|kind| kind == "compaction") && !report.auto_compaction.is_empty();
+        let advice = match (standing.health(), policy.mode()) {
+            (PluginHealth::Preparing, _) => format!("wait; {inspect} shows the members that are ready"),
+            (_, PluginMode::Enforce) if remedies.commits && policy.has_previous => {
+                format!("see why with {inspect}, and go back with {rollback}")
+            }
+            (_, PluginMode::Enforce) if remedies.commits && !ends_history => {
+                format!("see why with {inspect}, and load a fix; or give up what it enforces with {off}")
+            }
+            _ => format!("see why with {inspect}, and load a fix"),
+        };
+        let reason = failure.map(|failure| format!(": {}", failure.text)).unwrap_or_default();
+        Some(problem(severity, "plugin", format!("{} {state}{effect}{reason}", self.title()), advice))
+    }
+
+    fn effect(&self, failure: &PluginCallFailure) -> String {
+        match (failure.kind.as_str(), self.report.auto_compaction.as_str()) {
+            ("compaction", "") => ", so nothing is compacted".to_owned(),
+            ("compaction", kept) => format!(
+                ", so the flags compact to {kept} of history from {FALLBACK_QUOTA_PERCENT}% of the quota on, or after {FALLBACK_AFTER_HOURS} hours"
+            ),
+            ("quota", _) => ", so its last alarm and limits stay".to_owned(),
+            ("backup-schedule", _) => ", so no backup is deleted".to_owned(),
+            _ => String::new(),
+        }
+    }
+
+    fn failed_request(&self) -> Option<Problem> {
+        let is_recent =
+            |failure: &&PluginCallFailure| self.remedies.status.now_ms.abs_diff(failure.last_ms) < GUARD_NOTE_MS;
+        let failure =
+            self.standing.call_failures.iter().filter(is_recent).find(|failure| failure.kind == "admission")?;
+        let text =
+            format!("{} could not check a request at {}: {}", self.title(), date::text(failure.last_ms), failure.text);
+        Some(problem(Note, "plugin", text, format!("{} shows its limits", self.command("inspect"))))
+    }
+
+    fn unposted(&self) -> Option<Problem> {
+        let failure =
+            self.standing.call_failures.iter().find(|failure| failure.is_ongoing && failure.kind == DELIVERY)?;
+        let text = format!("can't post the notices of {}: {}", self.title(), failure.text);
+        let advice = format!("check that receiver and its credentials; {} shows the notices", self.command("inspect"));
+        Some(problem(Warning, "plugin", text, advice))
+    }
+
+    /// Most members find the same slips, so only the first reports them.
+    fn slip(&self) -> Option<Problem> {
+        let mut standings =
+            self.remedies.status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, self.policy));
+        let first = standings
+            .find(|standing| !standing.warnings.is_empty())
+            .filter(|first| std::ptr::eq(*first, self.standing))?;
+        let text = format!("{} has a likely mistake: {}", self.title(), first.warnings[0]);
+        Some(problem(Note, "plugin", text, format!("{} shows all; load a fix", self.command("inspect"))))
+    }
+}

@@ -1,0 +1,104 @@
+//! Adds what the other members know to the status of plugins: failed calls, notices, and failed and lost backups.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kuorum_plugin_host::PolicyKind;
+use kuorum_proto::kuorum::v1::{BackupHealthRequest, BackupHealthResponse, PluginBackupFailure, PluginStanding};
+use kuorum_state::cluster::Feature;
+use tokio::time::timeout;
+
+use super::peer_rpc::{PeerMethod, call_member};
+use super::{Node, Result};
+
+/// A member that does not answer within this time is left out.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn add_failures(node: &Arc<Node>, mut standings: Vec<PluginStanding>) -> Vec<PluginStanding> {
+    let table = node.loaded_plugins.table();
+    let deciders = [PolicyKind::BackupTarget, PolicyKind::BackupSchedule].map(|kind| table.decider(kind));
+    let decides = |standing: &PluginStanding| {
+        deciders.iter().flatten().any(|plugin| plugin.name == standing.name && plugin.revision == standing.revision)
+    };
+    if PolicyKind::ALL.into_iter().all(|kind| table.of(kind).is_empty()) {
+        return standings;
+    }
+    let answers = ask_members(node).await;
+    for standing in &mut standings {
+        if decides(standing) {
+            standing.backup_failures = failures(&answers, &standing.name);
+            standing.backup_loss = answers.iter().map(|health| health.loss.clone()).max().unwrap_or_default();
+        }
+        merge(standing, &answers);
+    }
+    standings
+}
+
+/// A sentence on why the enforced quota plugin fails. Empty if it does not.
+pub(super) async fn quota_failure(node: &Arc<Node>) -> String {
+    let Some(decider) = node.loaded_plugins.table().decider(PolicyKind::Quota).cloned() else { return String::new() };
+    let mut standing =
+        PluginStanding { name: decider.name.clone(), revision: decider.revision, ..PluginStanding::default() };
+    merge(&mut standing, &ask_members(node).await);
+    let failure = standing.call_failures.iter().find(|it| it.is_ongoing && it.kind == PolicyKind::Quota.as_str());
+    failure
+        .map(|failure| format!("{} fails, so its last decision stays: {}", decider.name, failure.text))
+        .unwrap_or_default()
+}
+
+/// The answers include that of this member.
+fn merge(standing: &mut PluginStanding, answers: &[BackupHealthResponse]) {
+    let all = answers.iter().flat_map(|health| &health.standings);
+    let same = Vec::from_iter(all.filter(|other| other.name == standing.name && other.revision == standing.revision));
+    standing.call_failures = same.iter().flat_map(|other| other.call_failures.clone()).collect();
+    standing.call_failures.sort_by_key(|failure| Reverse((failure.is_ongoing, failure.last_ms)));
+    standing.notices = same.iter().flat_map(|other| other.notices.clone()).collect();
+    standing
+        .notices
+        .sort_by_key(|raised| (raised.kind.clone(), Reverse((raised.newest_backup_ms, raised.notices.len()))));
+    standing.notices.dedup_by(|one, other| one.kind == other.kind);
+    for warning in same.iter().flat_map(|other| &other.warnings) {
+        if !standing.warnings.contains(warning) {
+            standing.warnings.push(warning.clone());
+        }
+    }
+}
+
+/// The answers are in the order of the members.
+pub(super) async fn ask_members(node: &Arc<Node>) -> Vec<BackupHealthResponse> {
+    let asks_others = node.members.level().require(Feature::BackupHealth).is_ok();
+    let mut calls = Vec::new();
+    for member in
+        node.members.list().into_iter().filter(|member| asks_others || member.id == node.header_fields.member_id)
+    {
+        calls.push(async move {
+            let health = call_member(node, member.id, PeerMethod::BackupHealth, &BackupHealthRequest {}, health_local);
+            let mut health = timeout(HEALTH_TIMEOUT, health).await.ok()?.ok()?;
+            for failure in health.standings.iter_mut().flat_map(|standing| &mut standing.call_failures) {
+                (failure.member_id, failure.member_name) = (member.id.0, member.name.clone());
+            }
+            if let Some(failure) = &mut health.failure {
+                (failure.member_id, failure.member_name) = (member.id.0, member.name);
+            }
+            Some(health)
+        });
+    }
+    join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// The failures that no member has followed with a backup, the earliest first.
+fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupFailure> {
+    let succeeded_ms = answers.iter().map(|health| health.succeeded_ms).max().unwrap_or(0);
+    let mut failures: Vec<_> = answers.iter().filter_map(|health| health.failure.clone()).collect();
+    failures.retain(|failure| failure.plugin == plugin && failure.last_ms >= succeeded_ms);
+    failures.sort_by_key(|failure| failure.since_ms);
+    failures
+}
+
+pub(super) async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHealthResponse> {
+    let mut standings = node.loaded_plugins.statuses(&node.plugins.list());
+    standings.retain(|it| !it.call_failures.is_empty() || !it.warnings.is_empty() || !it.notices.is_empty());
+    Ok(BackupHealthResponse { standings, ..node.backups.health() })
+}

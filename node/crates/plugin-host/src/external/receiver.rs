@@ -1,0 +1,52 @@
+//! The receivers of notices. The host posts to them with a grant's credentials, and no plugin can reach them.
+
+use kuorum_proto::kuorum::v1::PluginHttpGrant;
+
+use super::{ExternalConfig, GrantedServer};
+use crate::bindings::kuorum::policy::outbound_http::Request;
+use crate::compile::one_line;
+
+const ALERTS_PATH: &str = "/api/v2/alerts";
+
+/// The API of a receiver. The name of its grant selects it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NoticeFormat {
+    Json,
+    Alertmanager,
+}
+
+impl NoticeFormat {
+    pub fn of(grant: &PluginHttpGrant) -> Option<Self> {
+        Self::named(&grant.name)
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        match name {
+            "webhook" => Some(Self::Json),
+            "alertmanager" => Some(Self::Alertmanager),
+            _ => None,
+        }
+    }
+}
+
+impl ExternalConfig {
+    /// Posts JSON to a receiver, and blocks up to the timeout of its credentials. The error is one line without the path, which may
+    /// be a secret.
+    pub fn post_notice(&self, grant: &PluginHttpGrant, json: String) -> Result<(), String> {
+        let server: GrantedServer = self.server(grant, vec!["POST".to_owned()])?;
+        let path = match NoticeFormat::of(grant) {
+            Some(NoticeFormat::Alertmanager) => format!("{}{ALERTS_PATH}", server.path().trim_end_matches(ALERTS_PATH)),
+            _ if grant.url.ends_with('/') || server.path().is_empty() => format!("{}/", server.path()),
+            Some(NoticeFormat::Json) | None => server.path().to_owned(),
+        };
+        let headers = vec![("content-type".to_owned(), "application/json".to_owned())];
+        let request =
+            Request { grant: grant.name.clone(), method: "POST".to_owned(), path, headers, body: json.into_bytes() };
+        let problem = match server.send(&request) {
+            Ok(response) if (200..300).contains(&response.status) => return Ok(()),
+            Ok(response) => format!("it answers with the status {}", response.status),
+            Err(failure) => failure.text,
+        };
+        Err(one_line(&format!("{} at {}: {problem}", grant.name, server.authority())))
+    }
+}

@@ -1,0 +1,261 @@
+//! Finds the slips in a script's text that no call would show, or only a rare one.
+//!
+//! It goes by names, and knows no types. So it only warns, and changes no decision.
+
+mod globals;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::spelling::{self, normalized};
+use super::tokens::{DECLARATIONS, Tokens, is_name};
+use crate::host_calls::diagnostics::Warning;
+use crate::{Manifest, OpKind, PolicyKind};
+
+/// A longer script is a bundle, and is left to its own tools. Some checks are quadratic for hostile text.
+const TOKENS_MAX: usize = 20_000;
+/// The fields of inputs whose names hardly occur in a script's own data.
+const BIGINTS: [&str; 27] = [
+    "ageMs",
+    "atMs",
+    "compactRevision",
+    "createRevision",
+    "dbBytes",
+    "diskFreeBytes",
+    "freedBytes",
+    "growthBytesPerS",
+    "inUseBytes",
+    "lease",
+    "liveKeys",
+    "modRevision",
+    "nowMs",
+    "policyEpoch",
+    "quotaBytes",
+    "raftIndex",
+    "raftTerm",
+    "revision",
+    "slowestWatcher",
+    "takenMs",
+    "ttlS",
+    "writesSinceLast",
+    "versions",
+    "keys",
+    "bytes",
+    "seed",
+    "member",
+];
+const NUMBERS: [&str; 6] = ["deadlineMs", "p99FsyncUs", "p99WriteUs", "tookMs", "valueBytes", "writesPerS"];
+const OTHERS: [&str; 7] = ["certCn", "prevKv", "rangeEnd", "rawKey", "rawValue", "revisionAgo", "revisionAt"];
+const OP_FIELDS: [&str; 15] = [
+    "type",
+    "key",
+    "valueBytes",
+    "lease",
+    "prevKv",
+    "rangeEnd",
+    "id",
+    "ttlS",
+    "index",
+    "rawKey",
+    "rawValue",
+    "text",
+    "json",
+    "kubernetes",
+    "touches",
+];
+const REQUEST_FIELDS: [&str; 8] = ["ops", "ctx", "user", "roles", "certCn", "peer", "conditional", "space"];
+const OP_TYPES: [&str; 3] = ["put", "delete", "lease-grant"];
+const EQUALITIES: [&str; 4] = ["===", "!==", "==", "!="];
+
+struct Lint<'a> {
+    tokens: &'a Tokens<'a>,
+    is_guard: bool,
+    /// The names that the script declares or assigns, as variables or as fields.
+    own: BTreeSet<&'a str>,
+    /// The variables that hold parsed JSON, whose fields are a client's.
+    documents: BTreeSet<&'a str>,
+    /// By their normalized names.
+    fields: BTreeMap<String, &'a str>,
+    settings: BTreeMap<String, &'a str>,
+}
+
+pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<Warning> {
+    if tokens.all.len() > TOKENS_MAX {
+        let text = format!("the script has more than {TOKENS_MAX} tokens, so only its calls are checked for slips");
+        return vec![Warning { line: 0, text }];
+    }
+    let lint = Lint::new(tokens, kind);
+    let found = (0..tokens.all.len()).filter(|at| !lint.is_in_document(*at)).filter_map(|at| {
+        let text = lint.misspelling(at).or_else(|| lint.mixed_numbers(at)).or_else(|| lint.misused_call(at));
+        Some((at, text.or_else(|| lint.wrong_type(at))?))
+    });
+    let all = found.chain(globals::slips(tokens)).chain(omissions(tokens, kind, manifest));
+    all.map(|(at, text)| Warning { line: tokens.all[at].line, text }).collect()
+}
+
+impl<'a> Lint<'a> {
+    fn new(tokens: &'a Tokens<'a>, kind: PolicyKind) -> Self {
+        let names = |is_so: &dyn Fn(usize) -> bool| {
+            BTreeSet::from_iter(
+                (0..tokens.all.len())
+                    .filter(|at| is_name(tokens.near(*at, 0)) && is_so(*at))
+                    .map(|at| tokens.near(at, 0)),
+            )
+        };
+        let is_key = |at| tokens.near(at, 1) == ":" && ["{", ","].contains(&tokens.near(at, -1));
+        let is_parsed = |at| (2..8).any(|distance| ["json", "parse"].contains(&tokens.near(at, distance)));
+        let defaults = tokens.find(&["defaults", "=", "{"]).map_or(0..0, |at| at..tokens.closing(at + 2));
+        let keyed = |name: &'a str| (normalized(name), name);
+        Self {
+            tokens,
+            is_guard: kind == PolicyKind::Admission,
+            own: names(&|at| is_key(at) || tokens.near(at, 1) == "=" || DECLARATIONS.contains(&tokens.near(at, -1))),
+            documents: names(&|at| tokens.near(at, 1) == "=" && is_parsed(at)),
+            fields: BIGINTS.into_iter().chain(NUMBERS).chain(OTHERS).map(keyed).collect(),
+            settings: names(&|at| defaults.contains(&at) && is_key(at)).into_iter().map(keyed).collect(),
+        }
+    }
+
+    /// The start of `a.b.c`, for the place of `c`.
+    fn root(&self, mut at: usize) -> usize {
+        while self.tokens.near(at, -1) == "." && is_name(self.tokens.near(at, -2)) {
+            at -= 2;
+        }
+        at
+    }
+
+    fn is_in_document(&self, at: usize) -> bool {
+        let root = self.root(at);
+        (root < at && self.documents.contains(self.tokens.near(root, 0)))
+            || [-4, -3, -2, -1].map(|it| self.tokens.near(root, it)) == ["json", "(", ")", "."]
+    }
+
+    fn misspelling(&self, at: usize) -> Option<String> {
+        let near = |distance| self.tokens.near(at, distance);
+        let name = Some(near(0)).filter(|name| near(-1) == "." && is_name(name))?;
+        let known: &[&str] = match near(-2) {
+            _ if !self.is_guard || near(-3) == "." || name == "hasOwnProperty" => &[],
+            "op" => &OP_FIELDS,
+            "request" => &REQUEST_FIELDS,
+            "ops" if OP_FIELDS.contains(&name) => {
+                return Some(format!("ops is an array: read {name} of each, as in ops.some((op) => ...)"));
+            }
+            _ => &[],
+        };
+        if self.own.contains(name) || known.contains(&name) || self.fields.values().any(|field| *field == name) {
+            return None;
+        }
+        if let Some(meant) = self.settings.get(&normalized(name)) {
+            return Some(spelling::unknown("setting", name, &[meant]));
+        }
+        match self.fields.get(&normalized(name)) {
+            Some(meant) if near(-2) != "config" => Some(spelling::unknown("field", name, &[meant])),
+            Some(_) | None => (!known.is_empty()).then(|| spelling::unknown("field", name, known)),
+        }
+    }
+
+    /// A BigInt beside a Number.
+    fn mixed_numbers(&self, at: usize) -> Option<String> {
+        let (name, root) = (self.tokens.near(at, 0), self.root(at));
+        let is_bigint = BIGINTS.contains(&name);
+        // A plain word without an object is probably a parameter of the script's own.
+        let is_field = (is_bigint || NUMBERS.contains(&name))
+            && (root < at || name.contains(char::is_uppercase) || name == "lease");
+        if !is_field
+            || self.own.contains(name)
+            || ["(", ".", "["].contains(&self.tokens.near(at, 1))
+            || self.tokens.near(root, 0) == "config"
+        {
+            return None;
+        }
+        let sides = [
+            (self.tokens.near(at, 1), self.tokens.near(at, 2)),
+            (self.tokens.near(root, -1), self.tokens.near(root, -2)),
+        ];
+        sides.into_iter().find_map(|(operator, literal)| {
+            let effect = match operator {
+                _ if !literal.starts_with(|it: char| it.is_ascii_digit()) || literal.ends_with('n') == is_bigint => {
+                    return None;
+                }
+                "===" | "!==" => "never equals",
+                "+" | "-" | "*" | "/" | "%" => "can't be mixed with",
+                _ => return None,
+            };
+            Some(match literal.strip_suffix('n') {
+                Some(number) => format!("{name} is a Number, which {effect} {literal}: write {number}"),
+                None if literal.contains(['.', 'e']) => {
+                    format!("{name} is a BigInt, which {effect} {literal}: write Number({name})")
+                }
+                None => format!("{name} is a BigInt, which {effect} {literal}: write {literal}n"),
+            })
+        })
+    }
+
+    fn misused_call(&self, at: usize) -> Option<String> {
+        let near = |distance| self.tokens.near(at, distance);
+        let is_compared = |operator: &str| EQUALITIES.contains(&operator) || ["<", ">", "<=", ">="].contains(&operator);
+        let is_of_op = self.is_guard && near(-1) == "." && (near(-2) == "op" || near(-5) == "ops");
+        match near(0) {
+            name @ ("json" | "text" | "kubernetes")
+                if is_of_op && (matches!(near(1), "." | "[") || is_compared(near(1))) =>
+            {
+                (near(2) != "(" && near(2) != "undefined")
+                    .then(|| format!("{name} is a function: call it, as in op.{name}()"))
+            }
+            "deleteImpact" if near(1) == "(" && is_compared(self.tokens.near(self.tokens.closing(at + 1), 1)) => {
+                Some("deleteImpact returns an object: compare its keys or its bytes".to_owned())
+            }
+            _ => None,
+        }
+    }
+
+    /// A text that the type of an operation is compared with, and never has.
+    fn wrong_type(&self, at: usize) -> Option<String> {
+        let near = |distance| self.tokens.near(at, distance);
+        let text = near(0)
+            .strip_prefix(['\'', '"', '`'])?
+            .strip_suffix(['\'', '"', '`'])
+            .filter(|text| !OP_TYPES.contains(text))?;
+        let is_compared = near(-2) == "type" && EQUALITIES.contains(&near(-1)) && !self.is_in_document(at - 2);
+        let nearest = if text.contains("del") { Some("delete") } else { spelling::nearest(text, &OP_TYPES) };
+        let is_slip =
+            self.is_guard && (text == "plain-delete" || (is_compared && (nearest.is_some() || near(-4) == "op")));
+        is_slip.then(|| match nearest {
+            Some(meant) => format!("no operation has the type '{text}': did you mean '{meant}'?"),
+            None => format!("no operation has the type '{text}': there are {}", OP_TYPES.join(", ")),
+        })
+    }
+}
+
+/// The things that a script does without what they need.
+fn omissions(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<(usize, String)> {
+    let mut all = Vec::new();
+    let mut check = |row: &[&str], is_slip: bool, text: &str| {
+        all.extend(tokens.find(row).filter(|_| is_slip).map(|at| (at, text.to_owned())))
+    };
+    let has = |name| tokens.has(&[name]);
+    let is_unused = matches!(tokens.places_of("defaults"), [at] if tokens.near(*at, -2) != "export");
+    check(&["defaults", "="], is_unused, "defaults has no effect: write `export const defaults`");
+    let misses_ranges =
+        manifest.rules().iter().any(|rule| rule.selects(OpKind::Delete)) && !has("rangeEnd") && !has("touches");
+    for test in [&["key", ".", "startsWith"][..], &["key", "==="], &["key", "=="]] {
+        check(
+            test,
+            misses_ranges,
+            "a delete of a range may begin at another key, and would pass: use op.touches(prefix)",
+        );
+    }
+    let counts_increments = kind == PolicyKind::BackupSchedule && has("delete") && !has("base");
+    check(
+        &["existing"],
+        counts_increments,
+        "existing has increments too, which push out full backups: check base, or use kuorum.backups({ full, keep })",
+    );
+    let can_read = manifest.reads_written_keys || !manifest.kv_read.is_empty();
+    for call in ["get", "scan"] {
+        check(&["kuorum", ".", call], !can_read, "every read is denied: name the prefix in the manifest's kv_read");
+    }
+    check(&["kuorum", ".", "scan"], kind == PolicyKind::Admission, "check may not scan: use kuorum.get");
+    all
+}

@@ -1,0 +1,73 @@
+use crate::Manifest;
+use crate::script::Script;
+
+fn lint(source: &str) -> Vec<String> {
+    let header = "name = 'a'\nkind = 'admission'\nadmission.match = [{ ops = ['plain-delete'], prefix = '' }]";
+    let file = format!("/* kuorum\n{header}\n*/\n{source}");
+    let warnings = Script::parse(file.as_bytes()).unwrap().lint(&Manifest::of_file(file.as_bytes()).unwrap());
+    warnings.iter().map(|warning| format!("{}: {}", warning.line - 5, warning.text)).collect()
+}
+
+const SLIPS: [(&str, &str); 19] = [
+    ("it.value_bytes > 4", "1: there is no field value_bytes: did you mean valueBytes?"),
+    ("`a\n${b?.taken_ms}`", "2: there is no field taken_ms: did you mean takenMs?"),
+    ("/[/']/.test(op.kye)", "did you mean key?"),
+    ("request.key", "there are ops, ctx"),
+    ("ops.key", "ops is an array"),
+    (
+        "export const defaults = { max_bytes: 4 };\nf(config.maxBytes)",
+        "2: there is no setting maxBytes: did you mean max_bytes?",
+    ),
+    ("const defaults = { max: 4 };", "write `export const defaults`"),
+    ("op.text.length > 4", "as in op.text()"),
+    ("it.type === 'plain-delete'", "did you mean 'delete'?"),
+    ("ops[0].type == \"PUT\"", "did you mean 'put'?"),
+    ("0 === op.lease", "write 0n"),
+    ("ctx.nowMs - 1_000", "write 1_000n"),
+    ("op.valueBytes !== 0n", "write 0"),
+    ("kuorum.deleteImpact({ keys: f(1) }) > 0", "compare its keys"),
+    ("op.key.startsWith('/p/')", "op.touches(prefix)"),
+    ("const hour = new Date().getHours()", "always 1970"),
+    ("let a, puts = 0\nexport function check() { if (++puts > 3) f(); }", "2: puts is global"),
+    (
+        "const seen = new Map();\nconst note = (key) => seen.set(key, 1);\nexport const check = () => { note(1); };",
+        "2: seen is global",
+    ),
+    ("const seen = {};\nexport const check = function () { seen[f(1)].count += 1; };", "2: seen is global"),
+];
+
+#[test]
+fn a_slip_is_named_with_its_line() {
+    for (source, expected) in SLIPS {
+        assert!(matches!(&lint(source)[..], [warning] if warning.contains(expected)), "{source}: {:?}", lint(source));
+    }
+}
+
+#[test]
+fn sound_code_has_no_warning() {
+    for source in [
+        "// op.value_bytes\n'op.value_bytes'; /* ctx.nowMs - 1 */",
+        "op.json().value_bytes; const doc = op.json(); doc.spec.revision === 1 && doc.type === 'deleted'",
+        "export const defaults = { value_bytes: 4 }; op.valueBytes > config.value_bytes",
+        "const defaults = { max: 4 }; export { defaults };",
+        "op.lease === 0n || op.lease == 0 || ctx.revision > 5 || Number(ctx.nowMs) / 1000; 2 * Object.keys(a).length",
+        "const now = () => Date.now(); const clock = { now() { return new Date(); } }; const start = new Date(5);",
+        "let limit; export function configure(config) { limit = config.max; } export function check() { f(limit); }",
+        "const table = new Map(); list.forEach((it) => table.set(it, 1)); export const check = () => table.get(1);",
+        "const sum = 1; export function check() { let sum = 0; sum += 1; other.sum = 2; }",
+    ] {
+        assert_eq!(lint(source), [""; 0], "{source}");
+    }
+}
+
+#[test]
+fn a_warning_about_broken_text_has_a_line_of_that_text() {
+    for (source, _) in SLIPS {
+        for (at, insert) in (0..source.len()).flat_map(|at| ["é", "`", "/[", "\\", "}", "/*", "'"].map(|it| (at, it)))
+        {
+            for broken in [format!("{}{insert}", &source[..at]), format!("{insert}{}", &source[at..])] {
+                assert!(lint(&broken).iter().all(|warning| warning.starts_with(['1', '2', '3'])), "{broken}");
+            }
+        }
+    }
+}

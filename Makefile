@@ -178,7 +178,7 @@ lint: lint-scripts ## all formatters, linters and source rules
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
 # Each has a module `app`, so each is checked alone.
-PYTHON_PLUGINS := $(wildcard plugin-sdk/python/templates/*) tests/plugin/languages/python
+PYTHON_PLUGINS := $(wildcard plugin-sdk/python/templates/*) tests/plugin/languages/python tests/plugin/languages/python/schedule
 PYTHON_TOOLS := $(TARGET)/tools/python/bin
 NODE_TOOLS := $(TARGET)/tools/node/node_modules
 

@@ -79,6 +79,36 @@ fn all_languages_give_the_same_answers() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn the_helpers_answer_alike_in_all_languages() {
+    let table: Value = serde_json::from_slice(&fs::read(fixture("probe-questions.json")).unwrap()).unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let probes = [
+        ("js", "probe.js", ["probe.js", "schedule.js"]),
+        ("go", "main.go", ["go/main.go", "go/schedule/main.go"]),
+        ("python", "app.py", ["python/app.py", "python/schedule/app.py"]),
+    ];
+    for (language, name, sources) in probes.into_iter().filter(|it| languages("js").iter().any(|wanted| wanted == it.0))
+    {
+        for (kind, source) in ["admission", "backup_schedule"].into_iter().zip(sources) {
+            let file = built(home.path(), language, &kind.replace('_', "-"), |project| {
+                fs::copy(fixture(source), project.join(name)).unwrap();
+                if kind == "admission"
+                    && let Ok(manifest) = fs::read_to_string(project.join("plugin.toml"))
+                {
+                    let manifest =
+                        manifest.replace("# kv_read", "kv_read").replace(r#"["put"]"#, r#"["put", "plain-delete"]"#);
+                    fs::write(project.join("plugin.toml"), manifest).unwrap();
+                    fs::remove_file(project.join("config.json")).unwrap();
+                }
+            });
+            let printed = tested(&file, &json!({ kind: table[kind] }));
+            assert_eq!(printed.code, 0, "{language}: {printed:?}");
+        }
+    }
+}
+
+#[test]
 #[ignore = "needs Go"]
 fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
     let sources =

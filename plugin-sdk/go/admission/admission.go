@@ -2,6 +2,8 @@
 package admission
 
 import (
+	"strings"
+
 	"kuorum/sdk"
 	"kuorum/sdk/internal/instance"
 )
@@ -39,7 +41,11 @@ type Space struct {
 }
 
 // Op is a [Put], a [Delete] or a [LeaseGrant].
-type Op interface{ isOp() }
+type Op interface {
+	// Touches reports whether the operation may write or delete a key with this prefix. It does not read the store.
+	Touches(prefix string) bool
+	isOp()
+}
 
 // Put sets a key. If it keeps the key's value or lease, the fields show what it keeps.
 type Put struct {
@@ -53,7 +59,7 @@ type Put struct {
 // Delete is a DeleteRange call, or a delete in a transaction.
 type Delete struct {
 	Key      []byte
-	RangeEnd []byte // nil for a single key
+	RangeEnd []byte // nil for a single key, and one zero byte for no end
 }
 
 // LeaseGrant creates a lease.
@@ -61,6 +67,23 @@ type LeaseGrant struct {
 	ID         int64 // 0: the server chooses
 	TTLSeconds int64
 }
+
+// Touches reports whether the key has this prefix.
+func (p Put) Touches(prefix string) bool { return strings.HasPrefix(string(p.Key), prefix) }
+
+// Touches reports whether the key, or any possible key of the range, has this prefix.
+func (d Delete) Touches(prefix string) bool {
+	key, end := string(d.Key), string(d.RangeEnd)
+	if end == "" {
+		return strings.HasPrefix(key, prefix)
+	}
+	// Two ranges overlap if both contain the later of their starts.
+	start := max(key, prefix)
+	return strings.HasPrefix(start, prefix) && (end == "\x00" || start < end)
+}
+
+// Touches is false, since a lease grant has no key.
+func (LeaseGrant) Touches(string) bool { return false }
 
 func (Put) isOp()        {}
 func (Delete) isOp()     {}

@@ -25,8 +25,8 @@ func Register[T any, _ interface {
 type Input struct {
 	Ctx             sdk.Ctx
 	DBBytes         uint64
-	WritesSinceLast uint64 // counts revisions, and is at least 1 after any other change
-	Existing        []Backup
+	WritesSinceLast uint64   // counts revisions, and is at least 1 after any other change
+	Existing        []Backup // by id, with increments. The one that ends a chain is dated after the next full backup.
 }
 
 // Backup is one that the target holds.
@@ -51,7 +51,7 @@ const (
 // Plan is what the member does now.
 type Plan struct {
 	Action     Action
-	Base       string   // the id of the backup that an incremental one builds on
+	Base       string   // may be empty: the host chooses the base of an increment
 	Delete     []string // ids
 	NextCallIn time.Duration
 	Reason     string

@@ -21,6 +21,11 @@ type FakeHost struct {
 	Impacts         map[int]Impact // of each delete, likewise
 	ImpactLimits    []Impact       // those that the plugin has passed
 
+	// Within answers [Within], which panics without it. Only the real host parses windows.
+	Within             func(window string, at time.Time) (bool, error)
+	LastVerifiedBackup *VerifiedBackup
+	Notices            []Notice // of all calls, in order
+
 	Files map[string][]byte // by "grant/path". Every grant exists.
 
 	// Server answers HTTP requests. It sees an upload once that is finished. Without a server, all requests are denied.

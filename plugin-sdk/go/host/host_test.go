@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"testing"
+	"time"
 
 	"kuorum/sdk"
 )
@@ -64,4 +66,36 @@ func TestABusyServerIsATransientFailure(t *testing.T) {
 			t.Errorf("%d: got %+v", status, failure)
 		}
 	}
+}
+
+func TestLocalTimeFollowsDaylightSaving(t *testing.T) {
+	change := time.Date(2026, time.March, 29, 1, 0, 0, 0, time.UTC)
+	for want, at := range map[string]time.Time{"01:59 +01": change.Add(-time.Minute), "03:00 +02": change} {
+		if got, err := Local("Europe/Berlin", at); err != nil || got.Format("15:04 -07") != want {
+			t.Errorf("got %v, %v; want %s", got, err, want)
+		}
+	}
+	for _, zone := range []string{"Europe/Berlim", "Local", ""} {
+		if _, err := Local(zone, change); err == nil {
+			t.Errorf("%q is accepted", zone)
+		}
+	}
+}
+
+func TestATimeBefore1970IsRefused(t *testing.T) {
+	_, localErr := Local("UTC", time.Time{})
+	_, withinErr := Within("08:00-18:00 in UTC", time.Time{})
+	if localErr != errBeforeEpoch || withinErr != errBeforeEpoch {
+		t.Errorf("got %v and %v", localErr, withinErr)
+	}
+}
+
+func TestAnUnscriptedWindowNamesItsFake(t *testing.T) {
+	Fake = NewFake()
+	defer func() {
+		if message := fmt.Sprint(recover()); !strings.Contains(message, "set host.Fake.Within") {
+			t.Errorf("got %s", message)
+		}
+	}()
+	t.Error(Within("08:00-18:00 in UTC", time.Unix(0, 0)))
 }

@@ -9,14 +9,16 @@ import (
 
 	"kuorum/sdk"
 	"kuorum/sdk/admission"
+	"kuorum/sdk/backupschedule"
 	"kuorum/sdk/host"
 	"kuorum/sdk/internal/instance"
 )
 
-// New resets [host.Fake], and configures a plugin as the host does. A mistake in the configuration fails the test.
+// New resets the fakes, and configures a plugin as the host does. A mistake in the configuration fails the test.
 func New[T any](t testing.TB, config string) *T {
 	t.Helper()
 	host.Fake = host.NewFake()
+	backupschedule.FakePlanner = nil
 	plugin := new(T)
 	if err := instance.Configure(plugin, config); err != nil {
 		t.Fatalf("the plugin does not take its configuration: %v", err)

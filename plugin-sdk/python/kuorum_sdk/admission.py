@@ -17,11 +17,24 @@ class PutOp:
     lease: int = 0
     prev_kv: bool = False
 
+    def touches(self, prefix: bytes) -> bool:
+        """Whether the key has this prefix."""
+        return self.key.startswith(prefix)
+
 
 @dataclass
 class DeleteOp:
     key: bytes
     range_end: bytes | None = None
+    """None for a single key, and one zero byte for no end."""
+
+    def touches(self, prefix: bytes) -> bool:
+        """Whether the key, or any possible key of the range, has this prefix. This does not read the store."""
+        if not self.range_end:
+            return self.key.startswith(prefix)
+        # Two ranges overlap if both contain the later of their starts.
+        start = max(self.key, prefix)
+        return start.startswith(prefix) and (self.range_end == b"\0" or start < self.range_end)
 
 
 @dataclass
@@ -29,6 +42,10 @@ class LeaseGrantOp:
     id: int
     """0 if the server chooses."""
     ttl_s: int
+
+    def touches(self, prefix: bytes) -> bool:
+        """False, since a lease grant has no key."""
+        return False
 
 
 Op = PutOp | DeleteOp | LeaseGrantOp

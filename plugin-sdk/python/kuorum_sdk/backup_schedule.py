@@ -24,6 +24,7 @@ class Input:
     db_bytes: int = 0
     writes_since_last: int = 0
     existing: list[Backup] = field(default_factory=list)
+    """By id, with increments. The one that ends a chain is dated after the next full backup."""
 
 
 @dataclass
@@ -33,9 +34,10 @@ class Full:
 
 @dataclass
 class Incremental:
-    """Backs up the changes since the backup whose id is `base`."""
+    """Backs up the changes since the last backup."""
 
-    base: str
+    base: str = ""
+    """May be empty: the host chooses the base."""
 
 
 @dataclass(kw_only=True)
@@ -50,4 +52,4 @@ class Plan:
 class BackupSchedule(Plugin, ABC):
     @abstractmethod
     def plan_backup(self, input: Input, /) -> Plan:
-        """Plans what to back up and what to delete now."""
+        """Plans what to back up and what to delete now. `host.backup_rules.plan` does both by rules."""

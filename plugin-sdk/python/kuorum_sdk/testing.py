@@ -3,13 +3,19 @@
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from . import _config
 from ._plugin import P, Plugin
 from .host import HostError, files, outbound_http
+from .host.backup_rules import Outcome
+from .host.backup_status import VerifiedBackup
+from .host.calendar import LocalTime
 from .host.delete_impact import Impact
 from .host.kv_read import ROWS_MAX, Kv
 from .host.log import Level
+from .host.notices import Severity
 
 _Pairs = list[tuple[str, str]]
 
@@ -46,6 +52,13 @@ class FakeHost:
     lines: list[tuple[Level, str, dict[str, str]]] = field(default_factory=list)
     metrics: Counter[str] = field(default_factory=Counter)
     """By `name` or `name{label=value}`. For a histogram it is the sum."""
+    within: Callable[[str, int], bool] | None = None
+    """Answers `calendar.within`, given the window and the time. Only the real host parses windows."""
+    planner: Callable[[str, str, str], Outcome] | None = None
+    """Answers `backup_rules.plan`, given `full`, `incremental` and `keep`. Only the real host parses rules."""
+    last_verified_backup: VerifiedBackup | None = None
+    notices: list[tuple[str, Severity, str]] = field(default_factory=list)
+    """The names, severities and texts of all calls, in order."""
 
     def _log_write(self, level: Level, message: str, fields: _Pairs) -> None:
         self.lines.append((level, message, dict(fields)))
@@ -74,6 +87,31 @@ class FakeHost:
     def _delete_impact_of_all(self, limit: Impact) -> Impact:
         impacts = self.impacts.values()
         return Impact(sum(impact.keys for impact in impacts), sum(impact.bytes for impact in impacts))
+
+    def _calendar_local(self, zone: str, at_ms: int) -> LocalTime:
+        try:
+            rules = ZoneInfo(zone)
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            raise HostError.invalid(f"the time zone {zone!r} is not in this machine's database") from None
+        at = datetime.fromtimestamp(at_ms // 1000, rules)
+        offset_s = int((at.utcoffset() or timedelta()).total_seconds())
+        return LocalTime(at.year, at.month, at.day, at.hour, at.minute, at.second, at.isoweekday(), offset_s)
+
+    def _calendar_within(self, window: str, at_ms: int) -> bool:
+        if self.within is None:
+            raise AssertionError(f"the plugin asks about {window!r}: set testing.host.within after testing.plugin")
+        return self.within(window, at_ms)
+
+    def _backup_rules_plan(self, *rules: str) -> Outcome:
+        if self.planner is None:
+            raise AssertionError(f"the plugin plans by {rules}: set testing.host.planner after testing.plugin")
+        return self.planner(*rules)
+
+    def _backup_status_last_verified(self) -> VerifiedBackup | None:
+        return self.last_verified_backup
+
+    def _notices_raise_(self, name: str, severity: Severity, text: str) -> None:
+        self.notices.append((name, severity, text))
 
     def _outbound_http_send(self, request: outbound_http.Request) -> outbound_http.Response:
         if self.server is None:

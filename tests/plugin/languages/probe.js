@@ -29,6 +29,18 @@ export function check(request, config) {
     case '/host':
       kuorum.count('calls', 1);
       return { warn: `${kuorum.get('/limits/a').value} ${op.text().length}` };
+    case '/local': {
+      const { year, month, day, hour, minute, second, weekday, offsetS } = kuorum.localTime(op.text());
+      return { warn: [year, month, day, hour, minute, second, weekday, offsetS].join(' ') };
+    }
+    case '/within':
+      return { warn: `${kuorum.within(op.text())}` };
+    case '/backup': {
+      const backup = kuorum.lastVerifiedBackup();
+      return { warn: backup ? `${backup.revision} ${backup.takenMs} ${backup.ageMs}` : 'none' };
+    }
+    case '/touches':
+      return { warn: request.ops.slice(1).map((other) => other.touches(op.text())).join(' ') };
     case '/state':
       Object.prototype.seen = (request.seen ?? 0) + 1;
       return { deny: `${++calls} ${request.seen} ${kept.delete('first')} ${delete globalThis.kuorum.get}` };

@@ -1,33 +1,25 @@
-// Takes a full backup every so many hours, and keeps the newest ones.
+// Takes a full backup each day at 02:00, and keeps the last seven days.
 package main
 
-import (
-	"fmt"
-	"slices"
-	"time"
+import "kuorum/sdk/backupschedule"
 
-	"kuorum/sdk/backupschedule"
-)
-
-type every struct {
-	Hours uint64 `json:"hours"`
-	Keep  uint32 `json:"keep"`
+type schedule struct {
+	Full *string `json:"full"`
+	Keep *string `json:"keep"`
 }
 
-func (e *every) PlanBackup(input backupschedule.Input) (backupschedule.Plan, error) {
-	backups := input.Existing
-	slices.SortStableFunc(backups, func(a, b backupschedule.Backup) int { return b.Taken.Compare(a.Taken) })
-	plan := backupschedule.Plan{NextCallIn: time.Minute, Reason: fmt.Sprintf("one every %d hours", e.Hours)}
-	if len(backups) == 0 || input.Ctx.Now.Sub(backups[0].Taken).Hours() >= float64(e.Hours) {
-		plan.Action = backupschedule.Full
+func (s *schedule) PlanBackup(backupschedule.Input) (backupschedule.Plan, error) {
+	rules := backupschedule.Rules{Full: "daily at 02:00 in UTC", Keep: "7 daily"}
+	if s.Full != nil {
+		rules.Full = *s.Full
 	}
-	for _, backup := range backups[min(int(e.Keep), len(backups)):] {
-		plan.Delete = append(plan.Delete, backup.ID)
+	if s.Keep != nil {
+		rules.Keep = *s.Keep
 	}
-	return plan, nil
+	return backupschedule.PlanByRules(rules)
 }
 
-func init() { backupschedule.Register[every]() }
+func init() { backupschedule.Register[schedule]() }
 
 // Go requires main, but the host never calls it.
 func main() {}

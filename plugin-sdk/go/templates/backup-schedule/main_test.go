@@ -1,28 +1,30 @@
 package main
 
 import (
-	"slices"
+	"reflect"
 	"testing"
-	"time"
 
 	"kuorum/sdk/backupschedule"
 	"kuorum/sdk/sdktest"
 )
 
-func TestABackupIsDueByItsAgeAndTheOldestGo(t *testing.T) {
-	plugin := sdktest.New[every](t, `{"hours": 1, "keep": 2}`)
-	ctx := sdktest.Ctx()
-	for age, want := range map[time.Duration]backupschedule.Action{
-		time.Hour - time.Millisecond: backupschedule.None,
-		time.Hour:                    backupschedule.Full,
+// Only the real host evaluates rules. `kuorum plugin simulate` shows the backups that they take and keep.
+func TestTheHostPlansByTheConfiguredRules(t *testing.T) {
+	for config, want := range map[string]backupschedule.Rules{
+		`{}`:                   {Full: "daily at 02:00 in UTC", Keep: "7 daily"},
+		`{"full": "hourly"}`:   {Full: "hourly", Keep: "7 daily"},
+		`{"keep": "4 weekly"}`: {Full: "daily at 02:00 in UTC", Keep: "4 weekly"},
 	} {
-		plan, err := plugin.PlanBackup(backupschedule.Input{Ctx: ctx, Existing: []backupschedule.Backup{
-			{ID: "oldest", Taken: ctx.Now.Add(-3 * age)},
-			{ID: "new", Taken: ctx.Now.Add(-age)},
-			{ID: "old", Taken: ctx.Now.Add(-2 * age)},
-		}})
-		if err != nil || plan.Action != want || !slices.Equal(plan.Delete, []string{"oldest"}) {
-			t.Errorf("after %v: got %+v, %v", age, plan, err)
+		plugin := sdktest.New[schedule](t, config)
+		answer := backupschedule.Plan{Action: backupschedule.Full, Delete: []string{"oldest"}}
+		var asked backupschedule.Rules
+		backupschedule.FakePlanner = func(rules backupschedule.Rules) (backupschedule.Plan, error) {
+			asked = rules
+			return answer, nil
+		}
+		plan, err := plugin.PlanBackup(backupschedule.Input{Ctx: sdktest.Ctx()})
+		if err != nil || asked != want || !reflect.DeepEqual(plan, answer) {
+			t.Errorf("%s: asked %+v; got %+v, %v", config, asked, plan, err)
 		}
 	}
 }

@@ -5,11 +5,19 @@ import (
 	"fmt"
 	"time"
 
+	"kuorum/sdk"
 	"kuorum/sdk/compaction"
 )
 
 type keep struct {
 	Revisions int64 `json:"revisions"`
+}
+
+func (k *keep) Validate() []sdk.FieldError {
+	if k.Revisions < 1 {
+		return []sdk.FieldError{{Path: "revisions", Message: "must be at least 1"}}
+	}
+	return nil
 }
 
 func (k *keep) PlanCompaction(input compaction.Input) (compaction.Plan, error) {

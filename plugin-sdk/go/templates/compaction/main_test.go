@@ -19,3 +19,11 @@ func TestWhatIsOlderIsCompacted(t *testing.T) {
 		t.Errorf("got %+v, %v; want a compaction to 51", plan, err)
 	}
 }
+
+func TestKeepingNoHistoryIsRefused(t *testing.T) {
+	for _, config := range []string{`{"revisions": 0}`, `{"revisions": -1}`} {
+		if sdktest.ConfigErrors[keep](config) == nil {
+			t.Errorf("%s is accepted", config)
+		}
+	}
+}

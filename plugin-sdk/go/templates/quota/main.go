@@ -6,11 +6,19 @@ import (
 	"math/bits"
 	"time"
 
+	"kuorum/sdk"
 	"kuorum/sdk/quota"
 )
 
 type full struct {
 	Percent uint64 `json:"percent"`
+}
+
+func (f *full) Validate() []sdk.FieldError {
+	if f.Percent < 1 || f.Percent > 100 {
+		return []sdk.FieldError{{Path: "percent", Message: "must be from 1 to 100"}}
+	}
+	return nil
 }
 
 func (f *full) Evaluate(input quota.Input) (quota.Decision, error) {

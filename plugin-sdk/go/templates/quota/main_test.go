@@ -25,3 +25,11 @@ func TestTheFullestMemberDecides(t *testing.T) {
 		}
 	}
 }
+
+func TestAPercentageOutOfRangeIsRefused(t *testing.T) {
+	for _, config := range []string{`{"percent": 0}`, `{"percent": 101}`} {
+		if sdktest.ConfigErrors[full](config) == nil {
+			t.Errorf("%s is accepted", config)
+		}
+	}
+}

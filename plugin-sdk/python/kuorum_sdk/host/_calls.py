@@ -21,12 +21,19 @@ imported: set[str] = set()
 
 
 class HostError(Failure):
-    """A host call has failed. `code` is the error's name in policy.wit, such as "denied" or "not-found"."""
+    """A host call has failed. `code` is the error's name in policy.wit, such as "denied" or "not-found".
+
+    It is "invalid" for a wrong time zone, window or backup rule.
+    """
 
     def __init__(self, code: str, errors: Errors) -> None:
         message, retry_in_ms = errors[code]
         super().__init__(message, retry_in_ms=retry_in_ms)
         self.code = code
+
+    @classmethod
+    def invalid(cls, message: str) -> "HostError":
+        return cls("invalid", {"invalid": (message, None)})
 
 
 def connect(module: str) -> Any:
@@ -51,6 +58,8 @@ def host_call(errors: Errors | None = None) -> Callable[[Callable[A, R]], Callab
             try:
                 return function(*arguments, **keywords)
             except _Err as error:
+                if isinstance(error.value, str):
+                    raise HostError.invalid(error.value) from None
                 raise HostError(error.value.name.lower().replace("_", "-"), errors or {}) from None
 
         return call

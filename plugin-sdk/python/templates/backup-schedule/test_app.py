@@ -1,14 +1,22 @@
+"""Only the real host evaluates rules. `kuorum plugin simulate` shows the backups that they take and keep."""
+
 import unittest
+from unittest.mock import Mock
 
-from app import Every
-from kuorum_sdk import Ctx, testing
-from kuorum_sdk.backup_schedule import Backup, Full, Input
+from app import Schedule
+from kuorum_sdk import testing
+from kuorum_sdk.backup_schedule import Full, Input
+from kuorum_sdk.host.backup_rules import Due, Outcome
 
 
-class EveryTest(unittest.TestCase):
-    def test_a_backup_is_due_by_age_and_the_oldest_is_deleted(self) -> None:
-        every = testing.plugin(Every, '{"hours": 1, "keep": 2}')
-        existing = [Backup("first", taken_ms=0), Backup("third", taken_ms=2000), Backup("second", taken_ms=1000)]
-        for now_ms, action in [(3_601_999, None), (3_602_000, Full())]:
-            plan = every.plan_backup(Input(Ctx(now_ms=now_ms), existing=existing))
-            self.assertEqual((plan.action, plan.delete), (action, ["first"]))
+class ScheduleTest(unittest.TestCase):
+    def test_the_host_plans_by_the_configured_rules(self) -> None:
+        for config, full, keep in [
+            ("{}", "daily at 02:00 in UTC", "7 daily"),
+            ('{"full": "hourly", "keep": "4 weekly"}', "hourly", "4 weekly"),
+        ]:
+            schedule = testing.plugin(Schedule, config)
+            testing.host.planner = planner = Mock(return_value=Outcome(Due.FULL, delete=["oldest"]))
+            plan = schedule.plan_backup(Input())
+            planner.assert_called_once_with(full, "", keep)
+            self.assertEqual((plan.action, plan.delete), (Full(), ["oldest"]))

@@ -1,8 +1,9 @@
 """Keeps as many revisions as the operator asks for."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kuorum_sdk import S64, export
+from kuorum_sdk import S64, FieldError, export
 from kuorum_sdk.compaction import Compaction, Input, Plan
 
 
@@ -10,6 +11,10 @@ from kuorum_sdk.compaction import Compaction, Input, Plan
 @dataclass
 class Keep(Compaction):
     revisions: S64
+
+    def validate(self) -> Iterator[FieldError]:
+        if self.revisions < 1:
+            yield FieldError("revisions", "must be at least 1")
 
     def plan_compaction(self, input: Input) -> Plan:
         to = input.ctx.revision - self.revisions

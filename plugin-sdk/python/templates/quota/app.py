@@ -1,8 +1,9 @@
 """Raises the NOSPACE alarm when a member's database is as full as the operator allows."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kuorum_sdk import U64, export
+from kuorum_sdk import U64, FieldError, export
 from kuorum_sdk.quota import Alarm, Decision, Input, Quota
 
 
@@ -10,6 +11,10 @@ from kuorum_sdk.quota import Alarm, Decision, Input, Quota
 @dataclass
 class Full(Quota):
     percent: U64
+
+    def validate(self) -> Iterator[FieldError]:
+        if not 1 <= self.percent <= 100:
+            yield FieldError("percent", "must be from 1 to 100")
 
     def evaluate(self, input: Input) -> Decision:
         fullest = max((member.db_bytes for member in input.members), default=0)

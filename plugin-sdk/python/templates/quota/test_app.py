@@ -11,3 +11,7 @@ class FullTest(unittest.TestCase):
         for db_bytes, quota_bytes, alarm in [(89, 100, Alarm.NONE), (90, 100, Alarm.NOSPACE), (90, 0, Alarm.NONE)]:
             members = [MemberUsage(1, 10, 0, 0), MemberUsage(2, db_bytes, 0, 0)]
             self.assertEqual(full.evaluate(Input(members=members, quota_bytes=quota_bytes)).alarm, alarm)
+
+    def test_a_percentage_out_of_range_is_refused(self) -> None:
+        for config in ['{"percent": 0}', '{"percent": 101}']:
+            self.assertEqual(testing.config_errors(Full, config), ["percent: must be from 1 to 100"])

@@ -2,8 +2,10 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"kuorum/sdk/admission"
@@ -37,6 +39,15 @@ func (p *probe) Check(request admission.Request) (admission.Verdict, error) {
 		return admission.Warn(fmt.Sprintf("%d %t", time.Now().UnixMilli(), err != nil)), nil
 	case "/host":
 		return callHost()
+	case "/local":
+		return localTime(string(host.Value(0)), request.Ctx.Now)
+	case "/within":
+		isWithin, err := host.Within(string(host.Value(0)), request.Ctx.Now)
+		return admission.Warn(fmt.Sprint(isWithin)), err
+	case "/backup":
+		return admission.Warn(lastBackup()), nil
+	case "/touches":
+		return admission.Warn(touches(request.Ops[1:], string(host.Value(0)))), nil
 	}
 	return admission.Allow(), nil
 }
@@ -66,6 +77,30 @@ func callHost() (admission.Verdict, error) {
 	host.Log(host.Info, "read a limit", "limit", string(limit.Value))
 	host.Count("reads", 1)
 	return admission.Warn(fmt.Sprintf("%s %d", limit.Value, len(host.Value(0)))), nil
+}
+
+func localTime(zone string, now time.Time) (admission.Verdict, error) {
+	at, err := host.Local(zone, now)
+	_, offsetSeconds := at.Zone()
+	weekday := cmp.Or(int(at.Weekday()), 7)
+	text := fmt.Sprint(at.Year(), int(at.Month()), at.Day(), at.Hour(), at.Minute(), at.Second(), weekday, offsetSeconds)
+	return admission.Warn(text), err
+}
+
+func lastBackup() string {
+	backup := host.LastVerifiedBackup()
+	if backup == nil {
+		return "none"
+	}
+	return fmt.Sprint(backup.Revision, backup.Taken.UnixMilli(), backup.Age.Milliseconds())
+}
+
+func touches(ops []admission.Op, prefix string) string {
+	var answers []string
+	for _, op := range ops {
+		answers = append(answers, fmt.Sprint(op.Touches(prefix)))
+	}
+	return strings.Join(answers, " ")
 }
 
 func init() { admission.Register[probe]() }

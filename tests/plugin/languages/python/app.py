@@ -1,10 +1,11 @@
 """An admission plugin that misbehaves, or uses WASI or the host calls, as the first operation's key says."""
 
 import time
+from dataclasses import astuple
 
 from kuorum_sdk import export
 from kuorum_sdk.admission import Admission, Allow, LeaseGrantOp, Request, Verdict, Warn
-from kuorum_sdk.host import kv_read, log, metrics, request_values
+from kuorum_sdk.host import backup_status, calendar, kv_read, log, metrics, request_values
 
 
 @export
@@ -37,7 +38,20 @@ class Probe(Admission):
                 log.info("read the limit", key="/limits/a")
                 metrics.count("reads")
                 return Warn(f"{limit.value.decode() if limit else ''} {len(request_values.read(0))}")
+            case b"/local":
+                return show(*astuple(calendar.local(request_values.read(0).decode(), request.ctx.now_ms)))
+            case b"/within":
+                return show(calendar.within(request_values.read(0).decode(), request.ctx.now_ms))
+            case b"/backup":
+                backup = backup_status.last_verified()
+                return show(*astuple(backup)) if backup else Warn("none")
+            case b"/touches":
+                return show(*(op.touches(request_values.read(0)) for op in request.ops[1:]))
         return Allow()
+
+
+def show(*values: object) -> Warn:
+    return Warn(" ".join(map(str, values)).lower())
 
 
 def recurse() -> int:

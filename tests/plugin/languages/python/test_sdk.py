@@ -9,14 +9,15 @@ import unittest
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 from typing import Literal
 
 import kuorum_sdk
 from app import Probe
 from kuorum_sdk import U32, FieldError, Plugin, testing
-from kuorum_sdk.admission import PutOp, Request, Warn
-from kuorum_sdk.host import HostError, files, kv_read, metrics
+from kuorum_sdk.admission import DeleteOp, LeaseGrantOp, PutOp, Request, Warn
+from kuorum_sdk.host import HostError, backup_status, calendar, files, kv_read, metrics
 
 SDK = Path(kuorum_sdk.__file__).resolve().parent
 
@@ -42,7 +43,7 @@ class SdkTest(unittest.TestCase):
     def test_records_and_enums_have_the_order_of_the_wit(self) -> None:
         wit = re.sub(r"//.*", "", (SDK.parents[1] / "wit/policy.wit").read_text()).replace("-", "_")
         interfaces = dict(re.findall(r"^interface (\w+) \{(.*?)^\}", wit, re.M | re.S))
-        del interfaces["http_stream"]
+        del interfaces["http_stream"], interfaces["diagnostics"]
         for interface, body in interfaces.items():
             path = next(SDK.rglob(f"{interface}.py"), SDK / "_plugin.py")
             module = import_module(".".join(path.relative_to(SDK.parent).with_suffix("").parts))
@@ -92,6 +93,49 @@ class SdkTest(unittest.TestCase):
         self.assertRaisesRegex(TypeError, "key must be bytes, not str", kv_read.get, "/a")
         self.assertRaisesRegex(ValueError, "by must be from 0", metrics.count, "reads", by=-1)
         self.assertRaisesRegex(HostError, "the file is not there", files.remove, "backups", "none")
+
+    def test_an_operation_touches_the_prefixes_of_its_keys(self) -> None:
+        for op, prefix, expected in [
+            (PutOp(b"/p/a"), b"/p/", True),
+            (PutOp(b"/p"), b"/p/", False),
+            (LeaseGrantOp(0, 1), b"", False),
+            (DeleteOp(b"/p/"), b"/p/", True),
+            (DeleteOp(b"/p"), b"/p/", False),
+            (DeleteOp(b"/p/a", b""), b"/p/", True),
+        ]:
+            self.assertEqual(op.touches(prefix), expected, (op, prefix))
+
+    def test_a_range_touches_a_prefix_if_they_share_a_key(self) -> None:
+        keys = [bytes(key) for length in range(4) for key in product(b"\0ab\xff", repeat=length)]
+        bounds = [key for key in keys if len(key) < 3]
+        for start, end, prefix in product(bounds, bounds[1:], bounds):
+            expected = any(key.startswith(prefix) and start <= key and (end == b"\0" or key < end) for key in keys)
+            self.assertEqual(DeleteOp(start, end).touches(prefix), expected, (start, end, prefix))
+
+    def test_local_time_follows_daylight_saving(self) -> None:
+        change_ms = 1_774_746_000_000
+        before, after = (calendar.local("Europe/Berlin", at_ms) for at_ms in (change_ms - 1, change_ms))
+        self.assertEqual(before, calendar.LocalTime(2026, 3, 29, 1, 59, 59, weekday=7, offset_s=3600))
+        self.assertEqual(after, calendar.LocalTime(2026, 3, 29, 3, 0, 0, weekday=7, offset_s=7200))
+        for zone in ("Europe/Berlim", "Europe", ""):
+            self.assertRaisesRegex(HostError, "time zone", calendar.local, zone, change_ms)
+
+    def test_a_window_needs_a_scripted_answer(self) -> None:
+        testing.plugin(Probe)
+        self.assertRaisesRegex(AssertionError, "set testing.host.within", calendar.within, "Sun", 5)
+        testing.host.within = lambda window, at_ms: (window, at_ms) == ("Sun", 5)
+        self.assertTrue(calendar.within("Sun", 5))
+
+    def test_a_guard_sees_the_last_verified_backup(self) -> None:
+        probe, request = testing.plugin(Probe), Request(ops=[PutOp(b"/backup")])
+        self.assertEqual(probe.check(request), Warn("none"))
+        testing.host.last_verified_backup = backup_status.VerifiedBackup(revision=7, taken_ms=1000, age_ms=5)
+        self.assertEqual(probe.check(request), Warn("7 1000 5"))
+
+    def test_the_sdk_itself_imports_no_host_interface(self) -> None:
+        # A member of an older release refuses a component that imports an interface which it lacks.
+        command = [sys.executable, "-B", "-c", "from kuorum_sdk import build; print(*build.imported)"]
+        self.assertEqual(subprocess.check_output(command, cwd=SDK.parent, text=True), "\n")
 
     def test_the_build_names_mistakes(self) -> None:
         head = "from kuorum_sdk import Plugin, export, quota\n@export\n"

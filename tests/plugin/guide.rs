@@ -19,7 +19,7 @@ fn ports() -> Vec<(String, String)> {
 #[test]
 #[ignore = "needs Rust's Wasm target"]
 fn the_guide_tells_the_truth() {
-    let page = "plugin-sdk/README.md";
+    let page = "plugin-sdk/TUTORIAL.md";
     let guide = std::fs::read_to_string(workspace().join(page)).expect("there is a guide");
     let steps = sessions(&guide);
     assert!(steps.len() > 15, "the guide has {} commands", steps.len());

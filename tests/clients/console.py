@@ -406,6 +406,21 @@ class Policies(ConsoleTest):
         expect(self.card("Refused writes")).to_contain_text(re.compile("<img src=x.*has 12 bytes.*plugin admission-guard.*via n1"))
         expect(self.main.locator("img, script")).to_have_count(0)
 
+    def test_a_script_that_throws_needs_consent_and_shows_its_failure(self):
+        script = f'/* kuorum\nname = "keep"\nkind = "compaction"\n*/\nexport function planCompaction() {{ throw new Error({json.dumps(MARKUP)}); }}'
+        failure = re.compile("<img src=x.*keep.js:5")
+        self.open("upload")
+        self.page.get_by_label("Component").set_input_files({"name": "keep.js", "mimeType": "", "buffer": script.encode()})
+        self.click("button", "Load as candidate")
+        expect(self.card("Candidate: revision 1")).to_contain_text("n2: ok", timeout=600_000)
+        self.click("button", "Activate…", self.card("Candidate"))
+        expect(self.dialog).to_contain_text(failure)
+        expect(self.dialog.get_by_role("button", name="Activate")).to_be_disabled()
+        self.dialog.get_by_label("Enforce it all the same").check()
+        self.click("button", "Activate", self.dialog)
+        expect(self.card("Current: revision 1")).to_contain_text(failure)
+        expect(self.main.locator("img, script")).to_have_count(0)
+
 
 class Users(ConsoleTest):
     def test_login_of_a_limited_user_and_a_killed_member(self):

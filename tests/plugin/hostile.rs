@@ -12,10 +12,13 @@ use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploa
 use kuorum_tests::block_on;
 use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::eventually;
+use kuorum_tests::http1::Answer;
 use kuorum_tests::member::LONG_REQUEST_TIMEOUT;
 use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::plugin_command::{ask, metrics};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
+use kuorum_tests::process::signal;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tokio_stream::wrappers::ReceiverStream;
@@ -392,6 +395,26 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     while put(&cluster, 0, "/k", "v").await.is_ok() {
         assert!(!deadline.has_passed(), "it is not asked again");
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_is_not_ready_while_it_compiles_an_enforced_guard() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    crate::load_script(&cluster, 0, crate::scripts::front_page_script(), &[]).json();
+    ask(&cluster.members[0], &["activate", "replicas"]).json();
+    restart_uncompiled(&mut cluster);
+    let (id, port) = (cluster.members[0].id(), cluster.members[0].client_port);
+    eventually!(compiler_of(id).is_some(), "nothing is compiled");
+    let compiler = compiler_of(id).unwrap().parse().unwrap();
+    signal(compiler, "STOP");
+    cluster.members[0].ready().await;
+    let probe = |path| Answer::ask(port, "GET", path, "Connection: close\r\n", b"");
+    let (live, ready) = (probe("/livez").status, probe("/readyz").text());
+    signal(compiler, "CONT");
+    assert!(live == 200 && ready.contains("[-]admission_plugins"), "{ready}");
+    eventually!(probe("/readyz").status == 200, "it never becomes ready");
+    put(&cluster, 0, "/apps/web", "3").await.unwrap();
 }
 
 /// Starts the only member again, without the code that it had compiled.

@@ -28,6 +28,8 @@
 //! | `streams` | long-lived streams whose user loses permission |
 //! | `builtin` | the plugins and the SDK that the binary carries |
 //! | `scripts`, `languages` | policy scripts; the same plugins in Rust, JavaScript, Go and Python |
+//! | `cookbook` | its recipes and the templates: over 400 days, and with slips |
+//! | `failing`, `notices` | the trial, and policies that fail; webhooks and Alertmanager |
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
@@ -39,11 +41,13 @@ mod backups;
 mod builtin;
 mod command_line;
 mod compaction;
+mod cookbook;
 mod dashboard;
 mod declared;
 mod deletes;
 mod deployed;
 mod export;
+mod failing;
 mod followed;
 mod golden;
 mod guide;
@@ -52,6 +56,8 @@ mod joining;
 mod languages;
 mod lifecycle;
 mod mixed_load;
+mod notices;
+mod offline;
 mod outside;
 mod quota;
 mod recorded;
@@ -119,6 +125,13 @@ fn write_file(cluster: &Cluster, name: &str, file: &PluginFile) -> PathBuf {
 /// Loads a component through a member.
 fn load(cluster: &Cluster, asked: usize, component: &std::path::Path, words: &[&str]) -> Printed {
     ask(&cluster.members[asked], &[&["load", component.to_str().unwrap()], words].concat())
+}
+
+/// Saves a script as `script.js`, and loads it through a member.
+fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> Printed {
+    let file = cluster.members[asked].home().join("script.js");
+    std::fs::write(&file, text).unwrap();
+    load(cluster, asked, &file, &[words, &["--wait=600", "--timeout=15m"], &FAR_DEADLINE].concat())
 }
 
 /// Uploads a file to a member without the command line. Returns its hash.

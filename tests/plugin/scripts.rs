@@ -11,8 +11,9 @@ use kuorum_tests::plugin_file::{KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
+use crate::cookbook::recipe;
 use crate::languages::fixture;
-use crate::{load, put};
+use crate::{load, load_script, put};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -99,8 +100,13 @@ fn a_result_that_is_no_verdict_allows_nothing() {
 #[tokio::test]
 async fn a_script_needs_its_feature_level() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--max-feature-level=3"]).await;
-    let printed = load(&cluster, 0, &fixture("probe.js"), &[]);
+    let printed = load_script(&cluster, 0, front_page_script(), &[]);
     assert!(printed.code == 1 && printed.err.contains("a script, or a plugin that uses WASI"), "{printed:?}");
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &["--max-feature-level=4"]).await;
+    for script in [recipe("keep-week"), &recipe("nightly").replace("strict = true", "")] {
+        let printed = load_script(&cluster, 0, script, &[]);
+        assert!(printed.code == 1 && printed.err.contains("needs feature level 5"), "{printed:?}");
+    }
 }
 
 #[tokio::test]

@@ -14,7 +14,9 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, eventually};
 use serde_json::Value;
 
-use crate::{load, put};
+use crate::cookbook::recipe;
+use crate::offline::{Workbench, events};
+use crate::{load, load_script, put};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
@@ -116,10 +118,6 @@ impl ShortenedClock {
 
 fn simulate(name: &str, words: &[&str]) -> Printed {
     plugin(&[&["simulate", golden_path(name).to_str().unwrap()], words].concat())
-}
-
-fn events<'a>(report: &'a Value, what: &'a str) -> impl Iterator<Item = &'a Value> {
-    report["events"].as_array().unwrap().iter().filter(move |event| event["what"] == what)
 }
 
 /// Whether a time of the simulation is at most this many seconds after the start.
@@ -252,6 +250,41 @@ fn a_real_member_compacts_as_simulated() {
 fn a_real_member_backs_up_and_deletes_as_simulated() {
     // The plugin keeps three backups, and the host their bases too.
     assert_eq!(block_on(compare(BACKS_UP)).backups, ["r3-full", "r5-full", "r5-increment", "r7-full", "r7-increment"]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
+    const DAY_S: u64 = 86_400;
+    let (bench, script) = (Workbench::new(), recipe("nightly").replace("7 daily, 4 weekly, 12 monthly", "2 daily"));
+    let load = LOAD.replace("31m", "1d").replace("10m", "30m").replace("members = 1", "members = 3");
+    let report = bench.simulate(&bench.save("nightly.js", &script), &load, &["--for=5d"]).json();
+    let backups = tempfile::tempdir().unwrap();
+    let flags = [&format!("--backup-dir={}", backups.path().display()), "--backup-keep=1h"];
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &flags);
+    let clocks = Vec::from_iter(cluster.members.iter_mut().map(ShortenedClock::of));
+    cluster.start().await;
+    load_script(&cluster, 0, &script, &[]).json();
+    ask(&cluster.members[0], &["activate", "nightly"]).json();
+    let agree = async |cluster: &Cluster, seconds: u64| {
+        clocks.iter().filter(|_| seconds > 0).for_each(|clock| clock.jump_to(seconds));
+        let simulated = Decided::simulated(&report, seconds).backups;
+        let real = || Decided::real(&cluster.members[0], backups.path()).backups;
+        eventually!(real() == simulated, "after {seconds} s: {:?}, and not {simulated:?}", real());
+    };
+    agree(&cluster, 0).await;
+    for day in 0..5 {
+        agree(&cluster, day * DAY_S + 1_800).await;
+        let leader = cluster.leader().await;
+        put(&cluster, leader, "key", "value").await.unwrap();
+        cluster.aligned().await;
+        if day == 2 {
+            cluster.members[leader].kill();
+            cluster.leader().await;
+        }
+        agree(&cluster, day * DAY_S + 3_630).await;
+    }
+    assert_eq!(Decided::real(&cluster.members[0], backups.path()).backups, ["r5-full", "r6-full", "r6-increment"]);
 }
 
 #[test]

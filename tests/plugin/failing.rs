@@ -1,0 +1,68 @@
+//! A policy that fails is caught by its trial. If it is forced, it destroys nothing, and every member says why.
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::plugin_command::{ask, metrics, run_with};
+use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
+
+use crate::cookbook::recipe;
+use crate::{inspected, load_script, put};
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_every_member() {
+    let cluster = Cluster::started(&Subject::kuorum(), 2, &["--auto-compaction-retention=1s"]).await;
+    let (member, right) = (&cluster.members[0], recipe("keep-week"));
+    load_script(&cluster, 0, right, &[]).json();
+    assert_eq!(ask(member, &["activate", "keep-week"]).json()["first_plans"][0]["text"], "compact nothing");
+    let revision = put(&cluster, 0, "k", "old").await.unwrap();
+    put(&cluster, 0, "k", "new").await.unwrap();
+
+    let (wrong, why) = (right.replace("config.history", "config.histroy"), ["did you mean history?", "keep-week.js:9"]);
+    let other_kind = recipe("protect").replace("protect", "keep-week");
+    for (script, words) in [(&wrong, why), (&other_kind, ["from compaction to admission", "--force"])] {
+        let policies = member.home().join("policies.toml");
+        std::fs::write(&policies, "[plugins.keep-week]\ncomponent = 'script.js'\nmode = 'enforce'\n").unwrap();
+        for printed in
+            [load_script(&cluster, 0, script, &[]), ask(member, &["apply", "-f", policies.to_str().unwrap()])]
+        {
+            assert!(printed.code == 1 && words.iter().all(|it| printed.err.contains(it)), "{printed:?}");
+        }
+        assert!(inspected(&cluster, 0, "keep-week")["candidate"].is_null());
+    }
+    assert!(ask(member, &["configure", "keep-week", r#"--config-json={"history": "7"}"#]).err.contains("--force"));
+    load_script(&cluster, 0, &wrong, &["--force"]).json();
+    assert_eq!(ask(member, &["activate", "keep-week"]).code, 1);
+    ask(member, &["activate", "keep-week", "--force"]).json();
+    let says_why = |text: String| why.iter().all(|words| text.contains(words));
+    for member in &cluster.members {
+        eventually!(says_why(metrics(member)), "no alert on {}", member.name);
+        for command in [&["status"][..], &["plugin", "list"], &["plugin", "inspect", "keep-week"]] {
+            let words = [command, &["--endpoints", &member.endpoint()]].concat().join(" ");
+            eventually!(says_why(run_with(&[], &Vec::from_iter(words.split(' '))).out), "{words} hides it");
+        }
+    }
+    ask(member, &["rollback", "keep-week"]).json();
+    eventually!(!says_why(metrics(member)), "the alert stays");
+    let old = cluster.client(0).kv.range(pb::RangeRequest { revision, ..kv::get("k") }).await.unwrap();
+    assert_eq!(old.into_inner().kvs[0].value, "old");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn requests_that_break_a_guard_fail_alone() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    load_script(&cluster, 0, recipe("team-label"), &[]).json();
+    ask(&cluster.members[0], &["activate", "team-label"]).json();
+    let key = "/registry/deployments/shop/web";
+    let good = r#"{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"labels": {"team": "a"}}}"#;
+    // In the first round, the guard has answered no request yet.
+    for _ in 0..2 {
+        let mut client = cluster.client(0);
+        for _ in 0..20 {
+            client.kv.put(kv::put(key, "no object")).await.unwrap_err();
+        }
+        put(&cluster, 0, key, good).await.unwrap();
+    }
+}

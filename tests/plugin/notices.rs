@@ -1,0 +1,117 @@
+//! Notices at a webhook, and at a real Alertmanager.
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::eventually;
+use kuorum_tests::http_mock::{Mock, Reply};
+use kuorum_tests::http1::Answer;
+use kuorum_tests::plugin_command::{Tail, ask, metrics, quota};
+use kuorum_tests::ports::free_ports;
+use kuorum_tests::process::KillOnDrop;
+use kuorum_tests::random::Random;
+use kuorum_tests::subject::{Subject, target_dir};
+use serde_json::{Value, json};
+
+use crate::cookbook::recipe;
+use crate::{PREPARED_WITHIN, load_script, put};
+
+/// A cluster with 2% of its quota in use, and with the credentials `hook` for a server.
+async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {
+    let file = tempfile::NamedTempFile::new_in(home).unwrap().keep().unwrap().1;
+    fs::write(&file, format!("[hook]\nserver = '{server}'\nbearer = 'secret'\ntimeout_seconds = 600")).unwrap();
+    let flags = [&format!("--plugin-credentials={}", file.display()), "--quota-backend-bytes=50000000"];
+    let (cluster, mut random) = (Cluster::started(&Subject::kuorum(), members, &flags).await, Random::new(1));
+    put(&cluster, 0, "k", Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()))).await.unwrap();
+    cluster
+}
+
+async fn start_alertmanager(home: &Path, port: u16) -> KillOnDrop {
+    fs::write(home.join("config.yml"), "route: {receiver: nobody}\nreceivers: [{name: nobody}]").unwrap();
+    // Debian's build reads its templates from /usr/share.
+    let script = r#"mount --bind "$0/share" /usr/share && exec "$0/bin/prometheus-alertmanager" "$@""#;
+    let child = Command::new("unshare")
+        .args(["--mount", "sh", "-c", script])
+        .arg(target_dir().join("tools/alertmanager/usr"))
+        .args(["--config.file=config.yml", "--storage.path=data", "--cluster.listen-address=", "--log.level=error"])
+        .arg(format!("--web.listen-address=127.0.0.1:{port}"))
+        .current_dir(home)
+        .spawn();
+    let child = KillOnDrop(child.unwrap());
+    eventually!(TcpStream::connect(("127.0.0.1", port)).is_ok(), "Alertmanager does not start; run `make setup`");
+    child
+}
+
+#[tokio::test]
+#[ignore = "needs Alertmanager and a mount"]
+async fn alertmanager_gets_a_warning_and_its_end_across_a_failover_while_a_webhook_hangs() {
+    let (home, (port, _)) = (tempfile::tempdir().unwrap(), free_ports());
+    let _alertmanager = start_alertmanager(home.path(), port).await;
+    let alerts = || -> Vec<Value> {
+        serde_json::from_str(&Answer::ask(port, "GET", "/api/v2/alerts", "Connection: close\r\n", b"").text()).unwrap()
+    };
+    let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = format!("http://{}", hanging.local_addr().unwrap());
+    let mut cluster = cluster_with(3, home.path(), &webhook).await;
+    let words = [
+        &format!("--http=webhook={webhook}"),
+        "--credentials=webhook=hook",
+        &format!("--http=alertmanager=http://127.0.0.1:{port}"),
+        r#"--config-json={"percent": 1}"#,
+    ];
+    load_script(&cluster, 0, recipe("quota-warning"), &words).json();
+    ask(&cluster.members[0], &["activate", "quota-warning"]).json();
+    eventually!(!alerts().is_empty(), "no alert");
+    let alert = alerts().remove(0);
+    assert_eq!(alert["labels"]["alertname"], "quota-warning");
+    assert_eq!(alert["annotations"]["summary"], "1% of the quota is in use");
+
+    let leader = cluster.leader().await;
+    put(&cluster, leader, "after", "the outbox").await.unwrap();
+    cluster.members[leader].kill();
+    let leader = cluster.leader().await;
+    assert_eq!(alerts().len(), 1);
+    quota(&cluster.members[leader], &["set", "2GiB"]).json();
+    eventually!(alerts().is_empty(), "the alert never ends");
+    assert!(cluster.members[leader].stop().code().is_none_or(|code| code == 0));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_webhook_gets_each_change_of_quota_forecast_once() {
+    let (home, status) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU16::new(500)));
+    let answer = status.clone();
+    let mock = Mock::start(move |_| Reply::new(answer.load(Ordering::SeqCst), ""));
+    let mut cluster = cluster_with(1, home.path(), &mock.url()).await;
+    let run = |cluster: &Cluster, verb: &str| ask(&cluster.members[0], &[verb, "quota-forecast"]).json();
+    let await_calls = |cluster: &Cluster| {
+        let tail = Tail::of(&cluster.members[0], "quota-forecast");
+        (0..3).for_each(|_| drop(tail.next_within(PREPARED_WITHIN).unwrap()));
+    };
+    let config = r#"--config-json={"warn": {"quota_percent": 1}, "check_seconds": 1}"#;
+    let grant = format!("--http=webhook={}/hook", mock.url());
+    ask(&cluster.members[0], &["load", "builtin:quota-forecast", config, &grant, "--credentials=webhook=hook"]).json();
+    run(&cluster, "shadow");
+    await_calls(&cluster);
+    assert!(mock.asked().is_empty());
+
+    run(&cluster, "activate");
+    eventually!(metrics(&cluster.members[0]).contains("it answers with the status 500"), "the failure is hidden");
+    status.store(204, Ordering::SeqCst);
+    cluster.members[0].wait_for_log("posted a notice");
+    let posts = mock.asked().len();
+    await_calls(&cluster);
+    cluster.members[0].restart().await;
+    await_calls(&cluster);
+    run(&cluster, "off");
+    cluster.members[0].wait_for_log("posted the end of a notice");
+    let asked = mock.asked().split_off(posts - 1);
+    let states = asked.iter().map(|asked| serde_json::from_slice::<Value>(&asked.body).unwrap()["status"].take());
+    assert_eq!(Value::from_iter(states), json!(["firing", "resolved"]));
+    assert_eq!((asked[0].target.as_str(), asked[0].header("authorization")), ("/hook", "Bearer secret"));
+}

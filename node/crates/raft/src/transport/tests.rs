@@ -372,7 +372,12 @@ fn a_guest_is_dialled_at_its_claimed_url() {
     second.send(1, "farewell");
     first.wait_for("2 Message farewell");
     first.wait_for("refused by 2: Removed");
-    assert!(!second.send(1, "gone"));
+    // A handshake is refused at once, but the links stay until `REMOVAL_GRACE` has passed.
+    let is_dropped = (0..TIMEOUT.as_millis()).any(|_| {
+        std::thread::sleep(Duration::from_millis(1));
+        !second.send(1, "gone")
+    });
+    assert!(is_dropped, "the links to a removed guest stay open");
 }
 
 #[test]

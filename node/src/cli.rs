@@ -63,7 +63,6 @@ enum Cli {
     #[command(subcommand)]
     Check(check::CheckCommand),
     /// Write, test and operate plugins.
-    #[command(help_template = plugin::help::template())]
     Plugin(Box<plugin::arguments::PluginArgs>),
     /// Show and set the storage quota of a running cluster.
     Quota(Box<quota::QuotaArgs>),

@@ -31,6 +31,12 @@ fn mistakes_are_told_in_a_line_each() {
     assert_eq!(no_file.code, 1, "{no_file:?}");
 }
 
+#[test]
+fn the_help_groups_the_commands_by_task() {
+    let help = plugin(&["--help"]).out;
+    assert!(help.contains("\n Put it in force:\n  load ") && help.contains("\n Take it back:\n  rollback "), "{help}");
+}
+
 #[tokio::test]
 async fn people_get_tables_and_refusals_in_words() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;

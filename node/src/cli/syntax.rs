@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
-use super::{Cli, UsageError};
+use super::{Cli, UsageError, plugin};
 
-const HELP_TEMPLATE: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n{all-args}";
+const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
 
 pub(super) fn tree() -> Command {
     configure(Cli::command(), "")
@@ -25,7 +25,8 @@ fn configure(mut command: Command, parent: &str) -> Command {
     if command.has_subcommands() {
         command = command.override_usage(format!("{path}COMMAND [ARGUMENTS]"));
     }
-    let command = command.help_template(HELP_TEMPLATE).arg_required_else_help(false);
+    let body = if path == "kuorum plugin " { plugin::help::body(&command) } else { "{all-args}".to_owned() };
+    let command = command.help_template(format!("{HELP_HEAD}{body}")).arg_required_else_help(false);
     command.mut_args(configure_argument).mut_subcommands(|subcommand| configure(subcommand, &path))
 }
 

@@ -1,8 +1,6 @@
 //! The help of `kuorum plugin`, with its commands grouped by task. clap has only one heading for them.
 
-use clap::{Command, Subcommand as _};
-
-use super::arguments::PluginCommand;
+use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Write a policy", &["new", "build", "sdk", "builtins"]),
@@ -13,19 +11,19 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Copy components and backups", &["push", "export", "fetch"]),
 ];
 
-pub(in crate::cli) fn template() -> String {
-    let all = PluginCommand::augment_subcommands(Command::new("plugin"));
+/// The part of clap's template with the commands and the options.
+pub(in crate::cli) fn body(plugin: &Command) -> String {
     debug_assert_eq!(
-        all.get_subcommands().count(),
+        plugin.get_subcommands().count(),
         GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>(),
         "each command has a group"
     );
     // Scripts read the names from the lines with two spaces, up to the first empty one.
-    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n\nCommands:\n".to_owned();
+    let mut text = "Commands:\n".to_owned();
     for (heading, names) in GROUPS {
         text += &format!(" {heading}:\n");
         for name in names {
-            let about = all.find_subcommand(name).and_then(Command::get_about).expect("it is a documented command");
+            let about = plugin.find_subcommand(name).and_then(Command::get_about).expect("it is a documented command");
             text += &format!("  {name:10} {about}\n");
         }
     }

@@ -295,7 +295,7 @@ soak: build ## three members beside hostile clients: SOAK='--minutes 5'
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum $(TARGET)/release/soak $(SOAK)
 
 # Three members go from the previous release to this build and back under load: about three minutes. They finalize only if that
-# release has a lower feature level, as 0339067 has. The first run builds the release from git, unless PREVIOUS_BIN names its binary.
+# release has a lower feature level. The first run builds the release from git, unless PREVIOUS_BIN names its binary.
 PREVIOUS ?= c98b8a01
 PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 

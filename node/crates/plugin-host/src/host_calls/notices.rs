@@ -18,10 +18,15 @@ pub fn notices_text(notices: &[PluginNotice]) -> String {
         .collect()
 }
 
-/// Whether a notice says nothing new. The figures in its text may change at every call.
+/// Whether two notices differ at most in the figures of their texts. Those may change at every call.
 pub fn is_same_notice(one: &PluginNotice, other: &PluginNotice) -> bool {
-    let words = |text: &str| text.replace(|it: char| it.is_ascii_digit() || matches!(it, '.' | ',' | '-'), "");
-    one.name == other.name && one.severity == other.severity && words(&one.text) == words(&other.text)
+    one.name == other.name && one.severity == other.severity && words(&one.text).eq(words(&other.text))
+}
+
+/// The words of a text, without the figures at their starts. The digits in a name such as `etcd-2` stay.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let is_of_figure = |it: char| it.is_ascii_digit() || matches!(it, '.' | ',' | '-' | '+');
+    text.split([' ', '(', '=']).map(move |word| word.trim_start_matches(is_of_figure))
 }
 
 impl Host for HostState {

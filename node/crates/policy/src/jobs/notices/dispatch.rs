@@ -17,6 +17,8 @@ const OUTBOX_MAX: usize = 160;
 const ATTEMPTS_MAX: usize = 300;
 /// Alertmanager forgets its alerts when it restarts. It tells nobody of one that it has already.
 const RENEWAL_MS: u64 = 600_000;
+/// The shortest time until a notice is posted again because only its figures have changed.
+const NEW_FIGURES_MS: u64 = 3_600_000;
 
 /// The plugin that decides for a kind.
 pub(super) struct Source {
@@ -78,7 +80,7 @@ impl Dispatch {
         }
         for new in raised {
             match all.iter_mut().find(|known| is_about_same(known, &new)) {
-                Some(known) if known.ended_ms == 0 && says_same(known, &new) => known.receiver = new.receiver,
+                Some(known) if known.ended_ms == 0 && !has_news(known, &new) => known.receiver = new.receiver,
                 Some(known) => *known = OutgoingNotice { since_ms: known.since_ms, ..new },
                 None => all.push(new),
             }
@@ -159,6 +161,7 @@ impl Source {
                 since_ms,
                 ended_ms: 0,
                 is_delivered: false,
+                text_ms: since_ms,
             })
         })
     }
@@ -191,6 +194,8 @@ fn is_about_same(known: &OutgoingNotice, new: &OutgoingNotice) -> bool {
         && has_same_labels
 }
 
-fn says_same(known: &OutgoingNotice, new: &OutgoingNotice) -> bool {
-    known.notice.as_ref().zip(new.notice.as_ref()).is_some_and(|(one, other)| is_same_notice(one, other))
+fn has_news(known: &OutgoingNotice, new: &OutgoingNotice) -> bool {
+    let (Some(one), Some(other)) = (&known.notice, &new.notice) else { return true };
+    let are_figures_due = new.text_ms.abs_diff(known.text_ms) >= NEW_FIGURES_MS;
+    !is_same_notice(one, other) || (are_figures_due && one.text != other.text)
 }

@@ -34,7 +34,7 @@ fn check(dispatch: &mut Dispatch, source: impl Into<Option<Source>>, now_ms: u64
 fn only_news_is_posted_and_only_evidence_ends_a_notice() {
     let (dispatch, hook) = (&mut Dispatch::default(), |notices| source("webhook", notices));
     check(dispatch, hook(Some(&["a warning 80%"])), 1, &["a warning 80%"]);
-    check(dispatch, hook(Some(&["a warning 81.5%"])), 9 * RENEWAL_MS, &[]);
+    check(dispatch, hook(Some(&["a warning 80%"])), 9 * NEW_FIGURES_MS, &[]);
     let dispatch = &mut Dispatch::resume(dispatch.outbox().clone());
     check(dispatch, hook(None), 1, &[]);
     check(dispatch, hook(Some(&["a warning 82%"])), 2, &[]);
@@ -42,6 +42,17 @@ fn only_news_is_posted_and_only_evidence_ends_a_notice() {
     check(dispatch, hook(Some(&["a critical full"])), 4, &["a critical full"]);
     check(dispatch, None, 5, &["end a critical full"]);
     assert_eq!(dispatch.outbox().notices, []);
+}
+
+#[test]
+fn other_figures_wait_for_an_hour_and_another_name_does_not() {
+    let (dispatch, hook) = (&mut Dispatch::default(), |notices| source("webhook", Some(notices)));
+    check(dispatch, hook(&["a warning 80%"]), 1, &["a warning 80%"]);
+    check(dispatch, hook(&["a warning 81.5%"]), NEW_FIGURES_MS, &[]);
+    check(dispatch, hook(&["a warning 95%"]), NEW_FIGURES_MS + 1, &["a warning 95%"]);
+    check(dispatch, hook(&["a warning 96%"]), NEW_FIGURES_MS + 2, &[]);
+    check(dispatch, hook(&["a warning etcd-1"]), NEW_FIGURES_MS + 3, &["a warning etcd-1"]);
+    check(dispatch, hook(&["a warning etcd-2"]), NEW_FIGURES_MS + 4, &["a warning etcd-2"]);
 }
 
 #[test]

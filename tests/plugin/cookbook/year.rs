@@ -113,6 +113,16 @@ fn compaction_keeps_its_promises() {
     assert!(report["series"].as_array().unwrap().iter().skip(1).map(kept).all(|kept| (10_000..20_000).contains(&kept)));
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_clock_that_is_ahead_for_hours_costs_no_history() {
+    let bench = Workbench::new();
+    let load = "writes_per_second = 0.01\n[[phase]]\nfrom = '10d'\nfor = '3h'\nclock_ahead = '8d'";
+    let report = bench.simulate(&bench.save("recipe.js", recipe("keep-week")), load, &["--for=14d"]).json();
+    keeps_history(&report, 7 * DAY);
+    assert!(events(&report, "held-back").any(|event| event["text"].as_str().unwrap().contains("clock has jumped")));
+}
+
 /// Asserts one full backup at 02:00 of each day, one at the start, one after each outage, the manual ones, and no other.
 #[track_caller]
 fn backs_up_at_two(report: &Value, local: fn(u64) -> u64) {

@@ -4,6 +4,7 @@
 
 pub mod backup;
 pub mod catalog;
+pub mod clock_jump;
 pub mod compaction;
 pub mod epoch;
 pub mod held_back;

@@ -16,6 +16,7 @@ use kuorum_plugin_host::{
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{PluginStanding, SpaceResponse, TimelineMark};
 use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::clock_jump::ClockJump;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, DefragOrder, ScheduleFallback};
 use kuorum_state::refusal::Refusal;
@@ -44,8 +45,8 @@ pub trait MemberRpcs: 'static {
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, fallback: ScheduleFallback) {
-    let logged = LogDeduplicator::default();
-    let job = CompactionJob { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, logged };
+    let (logged, clock) = (LogDeduplicator::default(), ClockJump::new(context.now_ms(), unix_ms()));
+    let job = CompactionJob { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, clock, logged };
     periodic_plugins::run(context, fallback, job).await;
 }
 
@@ -56,6 +57,7 @@ struct CompactionJob<R> {
     last: Option<LastCompaction>,
     /// No member is defragmented before this time. The delay grows with the duration of the last round.
     defragments_from_ms: u64,
+    clock: ClockJump,
     /// The last logged plans that compact nothing, and the last logged members that were skipped.
     logged: LogDeduplicator,
 }
@@ -159,7 +161,8 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
-        let rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
+        let mut rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
+        rails.bounds.is_clock_distrusted = self.distrusts(ctx.now_ms);
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
@@ -197,6 +200,16 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 }
 
 impl<R: MemberRpcs> CompactionJob<R> {
+    /// Whether the wall-clock time of a call is in doubt. Warns when that begins.
+    fn distrusts(&mut self, clock_ms: u64) -> bool {
+        let (was_distrusted, (db_bytes, quota_bytes)) = (self.clock.is_distrusted(), self.context.admitter.space());
+        self.clock.observe(self.context.now_ms(), clock_ms, plan::is_near_quota(db_bytes, quota_bytes));
+        if self.clock.is_distrusted() && !was_distrusted {
+            warn!("the clock has jumped ahead, so no plugin compacts for up to 12 hours; correct it if it is wrong");
+        }
+        self.clock.is_distrusted()
+    }
+
     /// Logs a plan. A plan that changes nothing is logged only if it differs from the last one.
     fn log_plan(&mut self, active: &ActivePlugin, prepared: &PreparedPlugin, plan: &Plan, clamped: ClampedCompaction) {
         let is_enforced = active.is_enforced();

@@ -4,6 +4,7 @@ use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan, PolicyKind};
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::clock_jump::ClockJump;
 use kuorum_state::policy::plan::{self, CompactionBounds};
 use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
 
@@ -26,17 +27,28 @@ pub(super) struct CompactionJob<'a> {
     defragments_from_ms: u64,
     /// The time since which every call has failed.
     failing_since_ms: Option<u64>,
+    /// `None` until the first call of a process.
+    clock: Option<ClockJump>,
 }
 
 impl<'a> CompactionJob<'a> {
     pub(super) fn new(plugin: SimulatedPlugin<'a>) -> Self {
         let (timeline, marker) = (Timeline::default(), MarkScheduler::default());
-        Self { plugin, timeline, marker, due_ms: 0, last: None, defragments_from_ms: 0, failing_since_ms: None }
+        Self {
+            plugin,
+            timeline,
+            marker,
+            due_ms: 0,
+            last: None,
+            defragments_from_ms: 0,
+            failing_since_ms: None,
+            clock: None,
+        }
     }
 
     /// Forgets what only a running leader knows.
     pub(super) fn restart(&mut self) {
-        (self.due_ms, self.last, self.failing_since_ms) = (0, None, None);
+        (self.due_ms, self.last, self.failing_since_ms, self.clock) = (0, None, None, None);
     }
 
     /// Whether the native schedule applies.
@@ -105,7 +117,10 @@ impl<'a> CompactionJob<'a> {
         cpu_ms: u64,
     ) -> u64 {
         let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
-        let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
+        let clock = self.clock.get_or_insert_with(|| ClockJump::new(now_ms, clock_ms));
+        clock.observe(now_ms, clock_ms, plan::is_near_quota(cluster.store.db_bytes(0), cluster.load.quota_bytes));
+        let mut bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
+        bounds.is_clock_distrusted = clock.is_distrusted();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(now_ms);
         let rails = GuardRails { bounds, members, leader: LEADER, defrag_wait_ms };
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);

@@ -37,7 +37,7 @@ pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
 
 /// How long the wall clock must stay ahead of the retention clock before it is trusted. Then plugins may delete backups again,
 /// and a long gap without backups is skipped. Operators have this long to notice a wrong clock.
-const DISTRUST_MS: u64 = 43_200_000;
+pub(crate) const DISTRUST_MS: u64 = 43_200_000;
 
 /// A complete backup in the target.
 #[derive(Clone, PartialEq, Eq, Debug)]

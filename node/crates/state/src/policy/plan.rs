@@ -57,8 +57,12 @@ impl ScheduleFallback {
 /// Whether the built-in schedule takes over from a plugin that has failed for this long. It may keep less history than the plugin
 /// would. A quota of 0 is none.
 pub fn falls_back(failing_ms: u64, db_bytes: u64, quota_bytes: u64) -> bool {
-    let is_near_quota = quota_bytes > 0 && db_bytes >= quota_bytes / 100 * FALLBACK_QUOTA_PERCENT;
-    is_near_quota || failing_ms >= FALLBACK_AFTER_HOURS * 60 * MINUTE_MS
+    is_near_quota(db_bytes, quota_bytes) || failing_ms >= FALLBACK_AFTER_HOURS * 60 * MINUTE_MS
+}
+
+/// Whether keeping history in doubt could fill the store.
+pub fn is_near_quota(db_bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes > 0 && db_bytes >= quota_bytes / 100 * FALLBACK_QUOTA_PERCENT
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +71,8 @@ pub struct CompactionBounds {
     pub applied: Revision,
     /// The newest revision that is known to be older than [`HISTORY_MS_MIN`].
     pub aged_revision: Option<Revision>,
+    /// See [`super::clock_jump`].
+    pub is_clock_distrusted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,7 +87,7 @@ impl CompactionBounds {
     /// The bounds of a store with this timeline, at a wall-clock time.
     pub fn new(compacted: Revision, applied: Revision, marks: &[TimelineMark], clock_ms: u64) -> Self {
         let aged_revision = timeline::revision_at(marks, clock_ms.saturating_sub(HISTORY_MS_MIN));
-        Self { compacted, applied, aged_revision }
+        Self { compacted, applied, aged_revision, is_clock_distrusted: false }
     }
 
     /// Clamps the revision that a plugin requested to the guard rails.
@@ -90,7 +96,9 @@ impl CompactionBounds {
             return ClampedCompaction { to: None, clamped_by: None, held_back: None };
         };
         let aged = self.aged_revision.unwrap_or(Revision(0));
+        let by_clock = if self.is_clock_distrusted { Revision(0) } else { Revision(i64::MAX) };
         let bounds = [
+            (by_clock, "a jump of the clock", "the clock has jumped ahead, so the age of the history is in doubt"),
             (self.applied, "the current revision", "that revision does not exist yet"),
             (aged, "the history of the last minute", "the history of the last minute is always kept"),
         ];
@@ -197,8 +205,12 @@ impl ChangeRate {
 mod tests {
     use super::*;
 
-    const BOUNDS: CompactionBounds =
-        CompactionBounds { compacted: Revision(10), applied: Revision(100), aged_revision: Some(Revision(80)) };
+    const BOUNDS: CompactionBounds = CompactionBounds {
+        compacted: Revision(10),
+        applied: Revision(100),
+        aged_revision: Some(Revision(80)),
+        is_clock_distrusted: false,
+    };
 
     #[track_caller]
     fn check(bounds: CompactionBounds, requested: impl Into<Option<i64>>, to: impl Into<Option<i64>>, clamped: bool) {
@@ -219,6 +231,7 @@ mod tests {
         check(CompactionBounds { applied: Revision(70), ..BOUNDS }, 75, 70, true);
         check(CompactionBounds { aged_revision: None, ..BOUNDS }, 50, None, true);
         check(CompactionBounds { aged_revision: Some(Revision(10)), ..BOUNDS }, 50, None, true);
+        check(CompactionBounds { is_clock_distrusted: true, ..BOUNDS }, 50, None, true);
         let fresh = CompactionBounds { compacted: Revision(-1), ..BOUNDS };
         check(fresh, 0, None, false);
         check(fresh, 1, 1, false);

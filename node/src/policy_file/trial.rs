@@ -7,6 +7,7 @@ use clap::Args;
 use kuorum_proto::kuorum::v1::{PluginNotice, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse};
 use serde_json::{Value, json};
 
+use super::plan::Plan;
 use crate::client::connection::MemberConnection;
 use crate::client::output::{self, OutputFormat};
 
@@ -48,6 +49,18 @@ impl TrialFlags {
             plans,
             warnings: objections.iter().chain(&warnings).map(named).collect(),
         })
+    }
+
+    /// The part of the trials that a dry run can make, which loads nothing: it refuses a change of kind.
+    pub(crate) fn check_kinds(self, plan: &Plan<'_>) -> Result<()> {
+        for plugin in plan.plugins.iter().filter(|plugin| !self.force && plugin.needs_load()) {
+            let current = plugin.found.and_then(|found| found.current.as_ref());
+            let old = current.map(|current| plan.state.kinds(plugin.name(), current)).unwrap_or_default();
+            if !old.is_empty() && !plugin.wanted.kinds.is_empty() && old != plugin.wanted.kinds {
+                bail!("{}: its kind changes, which needs --force", plugin.wanted.place);
+            }
+        }
+        Ok(())
     }
 }
 

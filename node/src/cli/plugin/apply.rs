@@ -62,7 +62,12 @@ pub(super) async fn apply(
     if format == OutputFormat::Table {
         diff::lines(&plan).iter().for_each(|line| output::line(line));
     }
-    if plan.is_empty() && !arguments.dry_run {
+    if arguments.dry_run {
+        arguments.rollout.trial.check_kinds(&plan)?;
+        for wanted in plan.new_revisions().filter(|wanted| wanted.kinds.iter().any(|kind| kind.is_periodic())) {
+            show_step(format, &format!("a dry run does not try {} on the cluster's input", wanted.content.name))?;
+        }
+    } else if plan.is_empty() {
         // The last run may have been interrupted just before this.
         await_limits(connection, arguments.rollout.wait, |name| policies.get(name).is_some()).await?;
     }

@@ -38,6 +38,9 @@ pub(super) async fn activate(
     };
     tried.show_plans(output);
     if args.dry_run {
+        if output == OutputFormat::Table {
+            output::say("dry run: nothing was changed");
+        }
         return show_unchanged(output, &before, &change.name, &tried);
     }
     let request = PluginSetModeRequest {

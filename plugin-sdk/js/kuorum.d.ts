@@ -137,7 +137,7 @@ declare namespace kuorum {
   function localTime(zone: string, atMs?: Integer): Record<'year' | 'month' | 'day' | 'hour' | 'minute' | 'second' | 'weekday' | 'offsetS', number>;
   /** The milliseconds of '90s', '30m', '12h', '7d' or '4w'. */
   function ms(duration: string): bigint;
-  /** In `check`: the newest backup that a member has restored and compared with its store. It may be some seconds behind. */
+  /** In `check`: the newest backup that a member has restored and compared with its store. It may be a minute behind. */
   function lastVerifiedBackup(): { revision: bigint; takenMs: bigint; ageMs: bigint } | undefined;
 
   interface Kv {

@@ -39,6 +39,9 @@ fn each_recipe_answers_as_it_says_and_no_slip_in_it_is_silent() {
         assert!(recipe.lines().count() <= 15, "{recipe}");
         let printed = bench.test(&bench.save("recipe.js", recipe), &json!({}), &questions(recipe));
         assert!(printed.json()["warnings"] == json!([]) && printed.err.is_empty(), "{recipe}{printed:?}");
+        if recipe.contains("kind = \"admission\"") {
+            bench.run(&["test", &bench.path("recipe.js")]).json();
+        }
         mutations::check(&bench, recipe, &answers(&printed));
     }
 }

@@ -31,6 +31,10 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
         }
         assert!(inspected(&cluster, 0, "keep-week")["candidate"].is_null());
     }
+    let policies = member.home().join("policies.toml");
+    assert!(
+        ask(member, &["apply", "-f", policies.to_str().unwrap(), "--dry-run"]).refusal().contains("its kind changes")
+    );
     assert!(ask(member, &["configure", "keep-week", r#"--config-json={"history": "7"}"#]).err.contains("--force"));
     load_script(&cluster, 0, &wrong, &["--force"]).json();
     assert_eq!(ask(member, &["activate", "keep-week"]).code, 1);
@@ -53,7 +57,8 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
 #[ignore = "slow"]
 async fn requests_that_break_a_guard_fail_alone() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    load_script(&cluster, 0, recipe("team-label"), &[]).json();
+    let throws = recipe("team-label").replace("return { deny: error.message };", "throw error;");
+    load_script(&cluster, 0, &throws, &[]).json();
     ask(&cluster.members[0], &["activate", "team-label"]).json();
     let key = "/registry/deployments/shop/web";
     let good = r#"{"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"labels": {"team": "a"}}}"#;
@@ -61,7 +66,7 @@ async fn requests_that_break_a_guard_fail_alone() {
     for _ in 0..2 {
         let mut client = cluster.client(0);
         for _ in 0..20 {
-            client.kv.put(kv::put(key, "no object")).await.unwrap_err();
+            assert_eq!(client.kv.put(kv::put(key, "no object")).await.unwrap_err().code(), tonic::Code::Unavailable);
         }
         put(&cluster, 0, key, good).await.unwrap();
     }

@@ -35,7 +35,7 @@ impl Workbench {
         self.run(&[&["simulate", file, "--load", &self.save("load.toml", load)], words].concat())
     }
 
-    fn run(&self, words: &[&str]) -> Printed {
+    pub(crate) fn run(&self, words: &[&str]) -> Printed {
         let words = [&["plugin"], words, &FAR_DEADLINE, &["--output=json"]].concat();
         run_with(&[("XDG_CACHE_HOME", &self.path("cache"))], &words)
     }

@@ -52,6 +52,14 @@ impl BackupRules {
         Ok(Self { full, incremental, keep })
     }
 
+    /// Says so if each backup deletes the one before it, because the finest period has several slots and keeps one.
+    pub fn warning(&self) -> Option<&'static str> {
+        self.keep.iter().all(|rule| rule.between != Between::Everything).then_some(
+            "the schedule takes several backups in each period of keep, so a new one deletes the one before it, a manual one too: \
+             add a rule for recent backups, such as '4 last'",
+        )
+    }
+
     pub fn plan(&self, now_ms: u64, writes_since_last: u64, existing: &[Backup<'_>]) -> Outcome {
         let chains = Chains::of(existing);
         let incremental = self.incremental.as_ref().map_or(0..u64::MAX, |schedule| schedule.slot(now_ms));

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::offline::{Workbench, answers};
 
-const REPLACEMENTS: [(&str, &str); 19] = [
+const REPLACEMENTS: [(&str, &str); 26] = [
     ("export const defaults", "const defaults"),
     ("export function", "export async function"),
     ("export function", "function"),
@@ -19,6 +19,16 @@ const REPLACEMENTS: [(&str, &str); 19] = [
     ("config.history", "config.History"),
     ("config.percent", "config.precent"),
     ("input.revisionAgo('1d')", "input.revisionAt(input.ctx.nowMs - 86_400_000)"),
+    ("input.revisionAgo('1d')", "input.ctx.nowMs - kuorum.ms('1d')"),
+    ("input.revisionAgo('1d')", "input.revisionAt(kuorum.ms('1d'))"),
+    ("op.touches(", "op.key.includes("),
+    ("op.touches('/prod/')", "op.touches('/production/')"),
+    ("< kuorum.ms('1h')", "< '1h'"),
+    ("'daily at 02:00 in Europe/Berlin', keep", "'every 6 hours', keep"),
+    (
+        "kuorum.within('Mon-Fri 08:00-18:00 in Europe/Berlin')",
+        "parseInt(new Date().toLocaleTimeString('en-GB', { timeZone: 'Europe/Berlin' })) >= 8",
+    ),
     ("Europe/Berlin", "Europe/Berln"),
     ("02:00", "2am"),
     (" daily", " dayly"),

@@ -1,5 +1,6 @@
 //! Calls compaction plugins, which decide what to compact and which members to defragment.
 
+use super::host_calls::diagnostics::Warning;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
 
@@ -15,6 +16,8 @@ pub struct CompactionResult {
 
 /// Members that a plan may name.
 const DEFRAGMENT_MAX: usize = 64;
+const FUTURE_REVISION: &str = "it asks to compact to a revision that does not exist, which deletes all history but the last minute: \
+                               if that number is a time, look up its revision in the timeline";
 
 impl PreparedPlugin {
     pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {
@@ -31,13 +34,16 @@ impl PreparedPlugin {
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = live;
         instance::begin(store, CallKind::Periodic, Some(&input.ctx));
-        let mut input = input.clone();
+        let (mut input, revision) = (input.clone(), input.ctx.revision);
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let seconds = &template.plugin.counts.compactions.seconds;
         let (mut plan, spent) = template.invoke(store, seconds, |store| {
             let guest = indices.load(&mut *store, instance)?;
             guest.call_plan_compaction(store, input)
         })?;
+        if plan.compact_to.is_some_and(|to| to > revision) {
+            template.plugin.warnings.add(Warning { line: 0, text: FUTURE_REVISION.to_owned() });
+        }
         plan.defragment.truncate(DEFRAGMENT_MAX);
         plan.reason = super::compile::one_line(&plan.reason);
         Ok(CompactionResult { plan, spent })

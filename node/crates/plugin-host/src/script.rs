@@ -90,6 +90,9 @@ impl<'a> Script<'a> {
             .ok_or(r#"the script's manifest needs kind = "admission", "compaction", "quota" or "backup-schedule""#)?;
         let is_strict = manifest.remove("strict").map_or(Some(false), |strict| strict.as_bool());
         let is_strict = is_strict.ok_or("the script's manifest: strict must be true or false")?;
+        if let Some(name) = manifest.keys().find(|name| spelling::nearest(name, &["strict"]).is_some()) {
+            return Err(format!("the script's manifest: {}", spelling::unknown("field", name, &["strict"])));
+        }
         manifest.entry("version").or_insert(json!("0"));
         if let Some(limits) =
             manifest.entry("limits").or_insert(json!({})).as_object_mut().filter(|_| kind != PolicyKind::Admission)
@@ -186,6 +189,7 @@ mod tests {
             ("quota", "admission", "has no [admission]"),
             ("kind", "strict = 1\nkind", "true or false"),
             ("/* kuorum\nname =", "/* a\n*/ // b\n/* kuorum\nname", "line 4"),
+            ("kind", "strikt = true\nkind", "did you mean strict?"),
             ("name", "nmae", "unknown field `nmae`"),
             ("*/", "", "has no end"),
             ("*/", "*/\n\0", "line 5 is not UTF-8"),

@@ -52,6 +52,18 @@ fn revision_ago<'js>(js: Ctx<'js>, duration: Value<'js>) -> Result<Value<'js>> {
     revision_at(js, i128::from(NOW_MS.get().unwrap_or(0)) - i128::from(calendar::duration_ms(duration)?))
 }
 
+fn revision_at_time<'js>(js: Ctx<'js>, time: Value<'js>) -> Result<Value<'js>> {
+    let ms: i128 = Named("the time", time).integer()?;
+    // Durations, and times in seconds, are this small.
+    if (1..i128::from(NOW_MS.get().unwrap_or(0) / 10)).contains(&ms) {
+        slips::report(
+            js.clone(),
+            "revisionAt takes a Unix time in milliseconds: for an age, use revisionAgo".to_owned(),
+        )?;
+    }
+    revision_at(js, ms)
+}
+
 fn revision_at(js: Ctx<'_>, ms: i128) -> Result<Value<'_>> {
     TIMELINE
         .with_borrow(|marks| marks.iter().rfind(|mark| i128::from(mark.at_ms) <= ms).map(|mark| mark.revision))
@@ -81,10 +93,7 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("metric", Func::new(metric))?;
     natives.set("details", Func::new(|js: Ctx<'js>| with_request(&js, |request| inputs::details(&js, request))))?;
     natives.set("timeline", Func::new(|js: Ctx<'js>| TIMELINE.with_borrow(|marks| marks.to_js(&js))))?;
-    natives.set(
-        "revisionAt",
-        Func::new(|js: Ctx<'js>, time: Value<'js>| revision_at(js, Named("the time", time).integer()?)),
-    )?;
+    natives.set("revisionAt", Func::new(revision_at_time))?;
     natives.set("revisionAgo", Func::new(revision_ago))?;
     natives.set("existing", Func::new(|js: Ctx<'js>| EXISTING.with_borrow(|backups| backups.to_js(&js))))?;
     natives.set("ms", Func::new(|js: Ctx<'js>, text: Value<'js>| calendar::duration_ms(text)?.to_js(&js)))?;
@@ -211,7 +220,9 @@ fn scan<'js>(js: Ctx<'js>, prefix: Value<'js>, options: Value<'js>) -> Result<Ve
 
 fn unread(js: &Ctx<'_>, error: ReadError) -> Error {
     let text = match error {
-        ReadError::Denied => "denied: the prefix must be in the manifest's kv_read and granted, and check may not scan",
+        ReadError::Denied => {
+            "denied: the prefix must be in the manifest's kv_read and granted with --kv-read; a guard may not scan"
+        }
         ReadError::TooLarge => "too-large: the value is above the limit for a read",
         ReadError::Budget => "budget: this call has read too much",
         ReadError::Compacted => "compacted: the revision of this call is gone",

@@ -162,7 +162,13 @@ impl Admission for Engine {
 impl Compaction for Engine {
     fn plan_compaction(&mut self, input: &compaction::Input) -> std::result::Result<compaction::Plan, Failure> {
         host::set_timeline(&input.timeline);
-        self.call(&input.ctx, |js| input.to_js(js), answers::compaction)
+        let (plan, revision) = (self.call(&input.ctx, |js| input.to_js(js), answers::compaction)?, input.ctx.revision);
+        match plan.compact_to.filter(|to| *to > revision && slips::is_strict()) {
+            Some(to) => Err(Failure::Internal(format!(
+                "compactTo is {to}, and the newest revision is {revision}: for a time, write input.revisionAt(ms)"
+            ))),
+            None => Ok(plan),
+        }
     }
 }
 

@@ -83,12 +83,12 @@ const LAZY = {
 function installZones() {
   for (const name of /** @type {const} */ (['toLocaleString', 'toLocaleDateString', 'toLocaleTimeString'])) {
     const format = Date.prototype[name];
-    Date.prototype[name] = function (/** @type {unknown} */ _, /** @type {Intl.DateTimeFormatOptions} */ options = {}) {
+    Date.prototype[name] = function (/** @type {unknown} */ locale = 'en-US', /** @type {Intl.DateTimeFormatOptions} */ options = {}) {
       const { timeZone, hour, hour12, hourCycle, ...rest } = options ?? {};
       const local = new Date(this.getTime() + (timeZone && this.getTime() > 0 ? 1000 * host.localTime(timeZone, this.getTime()).offsetS : 0));
       const hasMore = Object.keys(rest).length > 0;
       if (hour && !hasMore && (hour12 === false || hourCycle === 'h23')) return String(local.getHours()).padStart(2, '0');
-      if (hour || hasMore || hour12 === false) host.slip(`${name} has no locales: use kuorum.localTime(zone) or kuorum.within(window)`);
+      if (hour || hasMore || hour12 === false || locale !== 'en-US') host.slip(`${name} has no locales: use kuorum.localTime(zone) or kuorum.within(window)`);
       return format.call(local);
     };
   }
@@ -155,7 +155,10 @@ function withDefaults(given, defaults) {
   for (const [name, value] of Object.entries(given)) {
     if (!Object.hasOwn(defaults, name)) throw new TypeError(`the configuration has ${name}, which is none of: ${known.join(', ')}${host.guess(name, known)}`);
     if (type(value) !== type(defaults[name] ?? value)) throw new TypeError(`the configuration's ${name} must be of the type ${type(defaults[name])}`);
-    if (typeof defaults[name] === 'bigint') given[name] = BigInt(String(value));
+    if (typeof defaults[name] === 'bigint') {
+      if (!Number.isInteger(Number(value))) throw new TypeError(`the configuration's ${name} must be a whole number`);
+      given[name] = BigInt(String(value));
+    }
     if (type(value) === 'Object' && Object.keys(defaults[name] ?? {}).length > 0) given[name] = withDefaults(value, defaults[name]);
   }
   return { ...defaults, ...given };

@@ -32,6 +32,10 @@ pub(crate) fn start(file: &str, is_strict: bool) {
     SLIPS.set(Slips { file: file.to_owned(), is_strict, ..Slips::default() });
 }
 
+pub(crate) fn is_strict() -> bool {
+    SLIPS.with_borrow(|slips| slips.is_strict)
+}
+
 pub(crate) fn take_failure() -> Option<Failure> {
     SLIPS.with_borrow_mut(|slips| slips.failure.take())
 }
@@ -48,7 +52,7 @@ pub(crate) fn report(js: Ctx<'_>, text: String) -> Result<()> {
 
 /// Reports the read of a name that an object lacks. `names` lists those that it has.
 pub(crate) fn unknown<'js>(js: Ctx<'js>, what: String, name: String, names: Function<'js>) -> Result<()> {
-    if !SLIPS.with_borrow(|slips| slips.is_strict) && !is_new(&name) {
+    if !is_strict() && !is_new(&name) {
         return Ok(());
     }
     let names: Vec<String> = names.call(())?;

@@ -1,5 +1,6 @@
 //! `backup-rules`: plans backups by a schedule and a retention, for the input of the running call.
 
+use super::diagnostics::Warning;
 use crate::backups::Input;
 use crate::bindings::kuorum::policy::backup_rules::{Host, Outcome};
 use crate::calendar::backup_rules::BackupRules;
@@ -51,6 +52,9 @@ impl Host for HostState {
             },
         ));
         let rules = BackupRules::parse(&full, &incremental, &keep);
+        if let Some(text) = rules.as_ref().ok().and_then(BackupRules::warning) {
+            self.plugin.warnings.add(Warning { line: 0, text: text.to_owned() });
+        }
         Ok(rules.map(|rules| rules.plan(input.now_ms, input.writes_since_last, &existing)))
     }
 }

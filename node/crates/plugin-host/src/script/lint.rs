@@ -3,6 +3,7 @@
 //! It goes by names, and knows no types. So it only warns, and changes no decision.
 
 mod globals;
+mod guards;
 #[cfg(test)]
 mod tests;
 
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::spelling::{self, normalized};
 use super::tokens::{DECLARATIONS, Tokens, is_name};
 use crate::host_calls::diagnostics::Warning;
-use crate::{Manifest, OpKind, PolicyKind};
+use crate::{Manifest, PolicyKind};
 
 /// A longer script is a bundle, and is left to its own tools. Some checks are quadratic for hostile text.
 const TOKENS_MAX: usize = 20_000;
@@ -65,14 +66,18 @@ const OP_FIELDS: [&str; 15] = [
     "touches",
 ];
 const REQUEST_FIELDS: [&str; 8] = ["ops", "ctx", "user", "roles", "certCn", "peer", "conditional", "space"];
-const OP_TYPES: [&str; 3] = ["put", "delete", "lease-grant"];
 const EQUALITIES: [&str; 4] = ["===", "!==", "==", "!="];
+const ORDERINGS: [&str; 4] = ["<", ">", "<=", ">="];
+/// The usual names of inputs.
+const INPUTS: [&str; 3] = ["ctx", "input", "op"];
 
 struct Lint<'a> {
     tokens: &'a Tokens<'a>,
     is_guard: bool,
     /// The names that the script declares or assigns, as variables or as fields.
     own: BTreeSet<&'a str>,
+    /// The names that stand alone in braces, as in `({ dbBytes }) =>`.
+    destructured: BTreeSet<&'a str>,
     /// The variables that hold parsed JSON, whose fields are a client's.
     documents: BTreeSet<&'a str>,
     /// By their normalized names.
@@ -88,7 +93,7 @@ pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifes
     let lint = Lint::new(tokens, kind);
     let found = (0..tokens.all.len()).filter(|at| !lint.is_in_document(*at)).filter_map(|at| {
         let text = lint.misspelling(at).or_else(|| lint.mixed_numbers(at)).or_else(|| lint.misused_call(at));
-        Some((at, text.or_else(|| lint.wrong_type(at))?))
+        Some((at, text.or_else(|| lint.is_guard.then(|| lint.idle_guard(at, manifest))?)?))
     });
     let all = found.chain(globals::slips(tokens)).chain(omissions(tokens, kind, manifest));
     all.map(|(at, text)| Warning { line: tokens.all[at].line, text }).collect()
@@ -106,11 +111,17 @@ impl<'a> Lint<'a> {
         let is_key = |at| tokens.near(at, 1) == ":" && ["{", ","].contains(&tokens.near(at, -1));
         let is_parsed = |at| (2..8).any(|distance| ["json", "parse"].contains(&tokens.near(at, distance)));
         let defaults = tokens.find(&["defaults", "=", "{"]).map_or(0..0, |at| at..tokens.closing(at + 2));
+        let is_shorthand = |at| {
+            ["{", ","].contains(&tokens.near(at, -1))
+                && ["}", ","].contains(&tokens.near(at, 1))
+                && tokens.opening(at).is_some_and(|opening| tokens.near(opening, 0) == "{")
+        };
         let keyed = |name: &'a str| (normalized(name), name);
         Self {
             tokens,
             is_guard: kind == PolicyKind::Admission,
             own: names(&|at| is_key(at) || tokens.near(at, 1) == "=" || DECLARATIONS.contains(&tokens.near(at, -1))),
+            destructured: names(&is_shorthand),
             documents: names(&|at| tokens.near(at, 1) == "=" && is_parsed(at)),
             fields: BIGINTS.into_iter().chain(NUMBERS).chain(OTHERS).map(keyed).collect(),
             settings: names(&|at| defaults.contains(&at) && is_key(at)).into_iter().map(keyed).collect(),
@@ -159,10 +170,8 @@ impl<'a> Lint<'a> {
     fn mixed_numbers(&self, at: usize) -> Option<String> {
         let (name, root) = (self.tokens.near(at, 0), self.root(at));
         let is_bigint = BIGINTS.contains(&name);
-        // A plain word without an object is probably a parameter of the script's own.
-        let is_field = (is_bigint || NUMBERS.contains(&name))
-            && (root < at || name.contains(char::is_uppercase) || name == "lease");
-        if !is_field
+        if !(is_bigint || NUMBERS.contains(&name))
+            || !self.is_of_input(at)
             || self.own.contains(name)
             || ["(", ".", "["].contains(&self.tokens.near(at, 1))
             || self.tokens.near(root, 0) == "config"
@@ -192,9 +201,19 @@ impl<'a> Lint<'a> {
         })
     }
 
+    /// Whether a name is that of an input's field here. A plain word such as `revision` occurs in a script's own data too.
+    fn is_of_input(&self, at: usize) -> bool {
+        let (name, near) = (self.tokens.near(at, 0), |distance| self.tokens.near(at, distance));
+        let is_distinct = name.contains(char::is_uppercase) || name == "lease";
+        match near(-1) {
+            "." => is_distinct || INPUTS.contains(&near(-2)),
+            _ => is_distinct && self.destructured.contains(name),
+        }
+    }
+
     fn misused_call(&self, at: usize) -> Option<String> {
         let near = |distance| self.tokens.near(at, distance);
-        let is_compared = |operator: &str| EQUALITIES.contains(&operator) || ["<", ">", "<=", ">="].contains(&operator);
+        let is_compared = |operator: &str| EQUALITIES.contains(&operator) || ORDERINGS.contains(&operator);
         let is_of_op = self.is_guard && near(-1) == "." && (near(-2) == "op" || near(-5) == "ops");
         match near(0) {
             name @ ("json" | "text" | "kubernetes")
@@ -206,25 +225,13 @@ impl<'a> Lint<'a> {
             "deleteImpact" if near(1) == "(" && is_compared(self.tokens.near(self.tokens.closing(at + 1), 1)) => {
                 Some("deleteImpact returns an object: compare its keys or its bytes".to_owned())
             }
+            "get" if near(-2) == "kuorum" && near(1) == "(" => {
+                let end = self.tokens.closing(at + 1);
+                (is_compared(self.tokens.near(end, 1)) && !["undefined", "null"].contains(&self.tokens.near(end, 2)))
+                    .then(|| "get returns an object: compare kuorum.get(key)?.value".to_owned())
+            }
             _ => None,
         }
-    }
-
-    /// A text that the type of an operation is compared with, and never has.
-    fn wrong_type(&self, at: usize) -> Option<String> {
-        let near = |distance| self.tokens.near(at, distance);
-        let text = near(0)
-            .strip_prefix(['\'', '"', '`'])?
-            .strip_suffix(['\'', '"', '`'])
-            .filter(|text| !OP_TYPES.contains(text))?;
-        let is_compared = near(-2) == "type" && EQUALITIES.contains(&near(-1)) && !self.is_in_document(at - 2);
-        let nearest = if text.contains("del") { Some("delete") } else { spelling::nearest(text, &OP_TYPES) };
-        let is_slip =
-            self.is_guard && (text == "plain-delete" || (is_compared && (nearest.is_some() || near(-4) == "op")));
-        is_slip.then(|| match nearest {
-            Some(meant) => format!("no operation has the type '{text}': did you mean '{meant}'?"),
-            None => format!("no operation has the type '{text}': there are {}", OP_TYPES.join(", ")),
-        })
     }
 }
 
@@ -237,15 +244,6 @@ fn omissions(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<
     let has = |name| tokens.has(&[name]);
     let is_unused = matches!(tokens.places_of("defaults"), [at] if tokens.near(*at, -2) != "export");
     check(&["defaults", "="], is_unused, "defaults has no effect: write `export const defaults`");
-    let misses_ranges =
-        manifest.rules().iter().any(|rule| rule.selects(OpKind::Delete)) && !has("rangeEnd") && !has("touches");
-    for test in [&["key", ".", "startsWith"][..], &["key", "==="], &["key", "=="]] {
-        check(
-            test,
-            misses_ranges,
-            "a delete of a range may begin at another key, and would pass: use op.touches(prefix)",
-        );
-    }
     let counts_increments = kind == PolicyKind::BackupSchedule && has("delete") && !has("base");
     check(
         &["existing"],

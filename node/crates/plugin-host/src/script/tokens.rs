@@ -71,6 +71,16 @@ impl<'a> Tokens<'a> {
         self.places_of(name).iter().any(|at| DECLARATIONS.contains(&self.near(*at, -1)))
     }
 
+    /// The text of a string, without its quotes.
+    pub(super) fn string(&self, at: usize) -> Option<&'a str> {
+        self.near(at, 0).strip_prefix(['\'', '"', '`'])?.strip_suffix(['\'', '"', '`'])
+    }
+
+    /// The innermost open bracket around a token.
+    pub(super) fn opening(&self, at: usize) -> Option<usize> {
+        (0..at).rfind(|earlier| self.all[*earlier].depth < self.all[at].depth)
+    }
+
     /// The bracket that closes this one.
     pub(super) fn closing(&self, at: usize) -> usize {
         (at + 1..self.all.len()).find(|later| self.all[*later].depth <= self.all[at].depth).unwrap_or(self.all.len())

@@ -2,13 +2,13 @@ use crate::Manifest;
 use crate::script::Script;
 
 fn lint(source: &str) -> Vec<String> {
-    let header = "name = 'a'\nkind = 'admission'\nadmission.match = [{ ops = ['plain-delete'], prefix = '' }]";
+    let header = "name = 'a'\nkind = 'admission'\nadmission.match = [{ ops = ['plain-delete'], prefix = '/p/' }]\nkv_read = ['']";
     let file = format!("/* kuorum\n{header}\n*/\n{source}");
     let warnings = Script::parse(file.as_bytes()).unwrap().lint(&Manifest::of_file(file.as_bytes()).unwrap());
-    warnings.iter().map(|warning| format!("{}: {}", warning.line - 5, warning.text)).collect()
+    warnings.iter().map(|warning| format!("{}: {}", warning.line - 6, warning.text)).collect()
 }
 
-const SLIPS: [(&str, &str); 19] = [
+const SLIPS: [(&str, &str); 32] = [
     ("it.value_bytes > 4", "1: there is no field value_bytes: did you mean valueBytes?"),
     ("`a\n${b?.taken_ms}`", "2: there is no field taken_ms: did you mean takenMs?"),
     ("/[/']/.test(op.kye)", "did you mean key?"),
@@ -27,6 +27,19 @@ const SLIPS: [(&str, &str); 19] = [
     ("op.valueBytes !== 0n", "write 0"),
     ("kuorum.deleteImpact({ keys: f(1) }) > 0", "compare its keys"),
     ("op.key.startsWith('/p/')", "op.touches(prefix)"),
+    ("op.key.includes('/p/')", "op.touches(prefix)"),
+    ("/^.p/.test(op.key)", "op.touches(prefix)"),
+    ("op.key !== '/p/a'", "op.touches(prefix)"),
+    ("op.touches('/q/')", "not asked about keys under /q/"),
+    ("op.type === 'put'", "never gets a put"),
+    ("switch (op.type) { case 'DELETE': }", "did you mean 'delete'?"),
+    ("['del'].includes(op.type)", "did you mean 'delete'?"),
+    ("ops.forEach((op) => { if (f(op)) return { deny: 'no' }; })", "forEach drops the verdict"),
+    ("for (const op in request.ops) f(op)", "of ops"),
+    ("kuorum.get('/freeze') === 'true'", "?.value"),
+    ("kuorum.lastVerifiedBackup()?.ageMs > max", "while there is no backup"),
+    ("age > '1h'", "kuorum.ms('1h')"),
+    ("({ a, dbBytes }) => dbBytes / 1024", "write 1024n"),
     ("const hour = new Date().getHours()", "always 1970"),
     ("let a, puts = 0\nexport function check() { if (++puts > 3) f(); }", "2: puts is global"),
     (
@@ -49,6 +62,9 @@ fn sound_code_has_no_warning() {
         "// op.value_bytes\n'op.value_bytes'; /* ctx.nowMs - 1 */",
         "op.json().value_bytes; const doc = op.json(); doc.spec.revision === 1 && doc.type === 'deleted'",
         "export const defaults = { value_bytes: 4 }; op.valueBytes > config.value_bytes",
+        "const kb = (a, dbBytes) => dbBytes / 1024; const isBad = (doc) => doc.revision === 0 || doc.type === 'deleted';",
+        "op.touches('/p/a') || op.touches('/') || op.type !== 'put' || kuorum.get('/a') === undefined || day > '2026-01'",
+        "ops.forEach((op) => { verdict = { deny: 'no' }; }); switch (op.type) { case 'delete': }",
         "const defaults = { max: 4 }; export { defaults };",
         "op.lease === 0n || op.lease == 0 || ctx.revision > 5 || Number(ctx.nowMs) / 1000; 2 * Object.keys(a).length",
         "const now = () => Date.now(); const clock = { now() { return new Date(); } }; const start = new Date(5);",

@@ -205,6 +205,9 @@ fn scripts_without_the_helpers_get_what_they_ask_for() {
     let report = run("backup-schedule", at_two, "").json();
     assert_eq!(times(&report, "full-backup"), [0, 1, 2, 3].map(|day| day * DAY + 2 * HOUR));
     assert_eq!(times(&report, "incremental-backup").len(), 3, "the default load leaves room for increments");
+    let outage = "[[phase]]\nfrom = '25h'\nfor = '2h'\ntarget_down = true";
+    let hours = times(&run("backup-schedule", at_two, outage).json(), "full-backup").into_iter().map(|at| at / HOUR);
+    assert_eq!(Vec::from_iter(hours), [2, 27, 50, 74]);
 
     let on_newest = "planBackup({ ctx, existing }) {
         const [newest, full] = [existing.at(-1), existing.findLast((it) => !it.base)];

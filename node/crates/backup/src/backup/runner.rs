@@ -140,6 +140,9 @@ impl BackupRunner {
                 self.deps.handle.set_busy(true);
                 let outcome = self.step();
                 self.record_outcome(outcome);
+            } else if self.listing.listed_ms.is_some() {
+                // During a backoff a schedule may ask for a backup, which stays due, or raise a notice.
+                self.plan();
             }
             self.deps.handle.set_busy(false);
         }

@@ -59,15 +59,32 @@ pub struct CachedPlan {
     pub(crate) until_ms: u64,
     /// The wall-clock time since which every answer has asked for a full backup.
     full_since_ms: Option<u64>,
+    owed: Option<OwedBackup>,
+}
+
+/// A full backup that the plugin has asked for, and that no member has taken yet. It stays due whatever the plugin says later:
+/// a plugin may ask only at 02:00, and a takeover or an outage of the target lasts longer.
+#[derive(PartialEq)]
+struct OwedBackup {
+    /// The id of the newest full backup at that time.
+    after: Option<String>,
 }
 
 impl CachedPlan {
-    /// Takes the answer to a call that was made for this state and took `cpu_ms`. A backup that must wait is not kept for later.
-    /// The plugin is asked again, since it may want none by then.
+    /// Takes the answer to a call that was made for this state and took `cpu_ms`. A backup that comes too soon after the last is
+    /// not kept for later. The plugin is asked again, since it may want none by then.
     pub(crate) fn update(&mut self, mut plan: Option<BackupPlan>, state: PlanInput<'_>, cpu_ms: u64) {
         let pause_ms = plan.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
         let (mut pause_ms, wait_ms) = (plan::on_grid_ms(pause_ms, state.clock_ms), state.ages.wait_ms(state.clock_ms));
+        let next = OwedBackup { after: newest_full(state.backups).map(|newest| newest.id.clone()) };
+        self.owed.take_if(|owed| *owed != next);
+        if let Some(plan) = plan.as_mut().filter(|_| self.owed.is_some()) {
+            plan.action = BackupAction::Full;
+        }
         let is_full = plan.as_ref().is_some_and(|plan| plan.action == BackupAction::Full);
+        if is_full && wait_ms == 0 {
+            self.owed = Some(next);
+        }
         self.full_since_ms = is_full.then(|| self.full_since_ms.unwrap_or(state.clock_ms));
         if let Some(plan) = plan.as_mut().filter(|plan| plan.action != BackupAction::Nothing && wait_ms > 0) {
             (plan.action, pause_ms) = (BackupAction::Nothing, pause_ms.min(wait_ms));
@@ -213,6 +230,14 @@ impl BackupPlanner {
         cached.plan.is_none().then(|| decider.name.clone())
     }
 
+    /// Records that the enforced plugin can't be called. Otherwise its silence would pass for "no notice".
+    pub fn record_no_input(&self) {
+        if let Some(prepared) = self.plugins.table().decider(PolicyKind::BackupSchedule).and_then(|it| it.prepared()) {
+            let text = "it is not called, since the backup target can't be listed: check the target";
+            prepared.history().record_failure(PolicyKind::BackupSchedule.as_str(), text.to_owned());
+        }
+    }
+
     /// Expires the plans that call for a backup, since the set of backups has changed.
     pub fn expire_plans(&mut self) {
         for cached in self.plans.values_mut() {
@@ -351,6 +376,25 @@ mod tests {
             state.with_input(ctx, 0, |input| input.writes_since_last)
         };
         assert_eq!([writes(7, false), writes(7, true), writes(10, true)], [0, 1, 3]);
+    }
+
+    #[test]
+    fn a_full_backup_stays_due_until_one_is_taken() {
+        use BackupAction::{Full, Nothing};
+        let (mut cached, retention) = (CachedPlan::default(), &RetentionClock::default());
+        let mut answer = |action, tip_ms, newest| {
+            let (ages, backups) = (BackupAges { full_ms: tip_ms, tip_ms }, &[full(newest)]);
+            let state =
+                PlanInput { now_ms: 0, clock_ms: 0, retention, ages, has_changes: true, is_urgent: false, backups };
+            cached.update(
+                Some(BackupPlan { action, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() }),
+                state,
+                0,
+            );
+            cached.plan.take().unwrap().action
+        };
+        assert_eq!([answer(Full, 900_000, "a"), answer(Nothing, 960_000, "a")], [Full, Full]);
+        assert_eq!([answer(Full, 1_000, "b"), answer(Nothing, 60_000, "b")], [Nothing, Nothing]);
     }
 
     #[test]

@@ -178,12 +178,16 @@ impl Notifier {
 
 /// The notices of a plugin, and whether they are all. They are not before its first answer, and while it fails.
 fn notices_of(plugin: &str, kind: PolicyKind, standings: &[PluginStanding]) -> (Vec<PluginNotice>, bool) {
-    let mut failures = standings.iter().flat_map(|standing| &standing.call_failures);
-    if let Some(failure) = failures.find(|failure| failure.is_ongoing && failure.kind == kind.as_str()) {
-        let text = format!("the plugin {plugin} fails: {}", failure.text);
-        return (vec![PluginNotice { name: FAILURE_NOTICE.to_owned(), severity: "warning".to_owned(), text }], false);
-    }
     let answers = standings.iter().flat_map(|standing| &standing.notices).filter(|raised| raised.kind == kind.as_str());
     let best = answers.max_by_key(|raised| (raised.newest_backup_ms, raised.notices.len()));
-    (best.map(|raised| raised.notices.clone()).unwrap_or_default(), best.is_some())
+    let mut notices = best.map(|raised| raised.notices.clone()).unwrap_or_default();
+    let mut failures = standings.iter().flat_map(|standing| &standing.call_failures);
+    // A schedule may fail on one member, and answer on the others.
+    let failure = failures.find(|failure| failure.is_ongoing && failure.kind == kind.as_str());
+    notices.extend(failure.map(|failure| PluginNotice {
+        name: FAILURE_NOTICE.to_owned(),
+        severity: "warning".to_owned(),
+        text: format!("the plugin {plugin} fails: {}", failure.text),
+    }));
+    (notices, best.is_some() && failure.is_none())
 }

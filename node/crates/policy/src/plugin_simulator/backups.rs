@@ -29,6 +29,7 @@ pub(super) struct BackupJob<'a> {
     clocks: ScheduleClocks,
     cached: CachedPlan,
     backoff: Backoff,
+    retry_at_ms: u64,
     due_ms: u64,
     pub(super) restorable: Restorable,
 }
@@ -52,6 +53,7 @@ impl<'a> BackupJob<'a> {
             clocks: ScheduleClocks::default(),
             cached: CachedPlan::default(),
             backoff: Backoff::default(),
+            retry_at_ms: 0,
             due_ms: 0,
             restorable: Restorable::default(),
         }
@@ -59,7 +61,7 @@ impl<'a> BackupJob<'a> {
 
     /// Forgets what only a running member knows.
     pub(super) fn restart(&mut self) {
-        (self.due_ms, self.cached, self.backoff) = (0, CachedPlan::default(), Backoff::default());
+        (self.due_ms, self.retry_at_ms, self.cached, self.backoff) = (0, 0, CachedPlan::default(), Backoff::default());
     }
 
     /// Does what is due. Returns when to look again. A member looks every second, but finds nothing to do before that.
@@ -84,12 +86,14 @@ impl<'a> BackupJob<'a> {
 
     /// Returns the pause before the next step.
     fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
-        if cluster.conditions.is_target_down {
+        if cluster.conditions.is_target_down && cluster.now_ms >= self.retry_at_ms {
             let text = "the target is down, so nothing is taken or deleted";
-            // The plugin may raise a notice.
-            self.plan(cluster)?;
             cluster.record(EventKind::BackupFailed, "", || Event::saying(text.to_owned()));
-            return Ok(self.backoff.next_ms(0));
+            self.retry_at_ms = cluster.now_ms + self.backoff.next_ms(0);
+        }
+        if cluster.now_ms < self.retry_at_ms {
+            self.plan(cluster)?;
+            return Ok(self.retry_at_ms.min(self.cached.until_ms).saturating_sub(cluster.now_ms));
         }
         self.backoff = Backoff::default();
         let mut plan = self.plan(cluster)?;

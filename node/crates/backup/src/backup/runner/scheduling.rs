@@ -54,9 +54,8 @@ impl BackupRunner {
         let has_changed = self.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
         if self.now_ms() >= self.listing.list_at_ms || has_changed || may_be_settled {
             let listed = self.list(&mut chosen);
-            if listed.is_err() && self.listing.listed_ms.is_some() {
-                // A schedule may raise a notice about backups that are late.
-                self.plan();
+            if listed.is_err() && self.listing.listed_ms.is_none() {
+                self.planner.record_no_input();
             }
             listed?;
         }

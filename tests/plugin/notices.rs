@@ -11,7 +11,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::http1::Answer;
-use kuorum_tests::plugin_command::{Tail, ask, metrics, quota};
+use kuorum_tests::plugin_command::{Tail, ask, backup, metrics, quota};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::random::Random;
@@ -19,7 +19,7 @@ use kuorum_tests::subject::{Subject, target_dir};
 use serde_json::{Value, json};
 
 use crate::cookbook::recipe;
-use crate::{PREPARED_WITHIN, load_script, put};
+use crate::{PREPARED_WITHIN, inspected, load_script, put};
 
 /// A cluster with 2% of its quota in use, and with the credentials `hook` for a server.
 async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {
@@ -114,4 +114,32 @@ async fn a_webhook_gets_each_change_of_quota_forecast_once() {
     let states = asked.iter().map(|asked| serde_json::from_slice::<Value>(&asked.body).unwrap()["status"].take());
     assert_eq!(Value::from_iter(states), json!(["firing", "resolved"]));
     assert_eq!((asked[0].target.as_str(), asked[0].header("authorization")), ("/hook", "Bearer secret"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_schedule_without_its_target_or_its_credentials_is_not_silent() {
+    let (home, mock) = (tempfile::tempdir().unwrap(), Mock::start(|_| Reply::new(204, "")));
+    let mut cluster = cluster_with(1, home.path(), &mock.url()).await;
+    let (backups, grant) = (home.path().join("backups"), format!("--http=webhook={}", mock.url()));
+    cluster.members[0].flags.push(format!("--backup-dir={}", backups.display()));
+    cluster.members[0].restart().await;
+    let misspelled = load_script(&cluster, 0, recipe("hourly"), &[&grant, "--credentials=webhook=hoook"]);
+    assert!(misspelled.code == 1 && misspelled.err.contains("hoook"), "{misspelled:?}");
+    load_script(&cluster, 0, recipe("hourly"), &[&grant, "--credentials=webhook=hook"]).json();
+    // An update keeps the grant.
+    assert_eq!(load_script(&cluster, 0, &recipe("hourly").replace("26", "25"), &[]).json()["warnings"], json!([]));
+    ask(&cluster.members[0], &["activate", "hourly"]).json();
+    backup(&["now", "--endpoints", &cluster.members[0].endpoint(), "--output=json"]).json();
+
+    cluster.members[0].kill();
+    fs::rename(&backups, home.path().join("moved")).unwrap();
+    cluster.members[0].start_ready().await;
+    let is_told = || mock.asked().iter().any(|asked| String::from_utf8_lossy(&asked.body).contains("can't be listed"));
+    eventually!(is_told(), "the webhook hears nothing");
+
+    cluster.members[0].flags.retain(|flag| !flag.starts_with("--plugin-credentials"));
+    cluster.members[0].restart().await;
+    let status = || inspected(&cluster, 0, "hourly").to_string();
+    eventually!(status().contains("can't be listed"), "the schedule waits for its webhook");
 }

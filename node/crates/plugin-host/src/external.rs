@@ -68,17 +68,17 @@ impl ExternalConfig {
         Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories })
     }
 
-    /// Resolves a plugin's grants. The error describes the first grant that this member cannot provide.
+    /// Resolves the grants that a plugin has asked for. The error describes the first that this member cannot provide.
+    ///
+    /// A receiver of notices is resolved at each post. A policy must go on deciding without it.
     pub(super) fn resolve(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<ExternalAccess, String> {
         let server = |grant: &PluginHttpGrant| {
-            let requested = manifest.http.iter().find(|requested| requested.name == grant.name);
-            // A receiver of notices is only checked here. It has no method that the plugin could use.
-            let methods = requested.map(|requested| requested.methods.clone()).unwrap_or_default();
-            Ok((grant.name.clone(), Arc::new(self.server(grant, methods)?)))
+            let requested = manifest.http.iter().find(|requested| requested.name == grant.name)?;
+            Some(self.server(grant, requested.methods.clone()).map(|server| (grant.name.clone(), Arc::new(server))))
         };
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
         Ok(ExternalAccess {
-            servers: granted.http.iter().map(server).collect::<Result<_, String>>()?,
+            servers: granted.http.iter().filter_map(server).collect::<Result<_, String>>()?,
             directories: granted.files.iter().map(directory).collect::<Result<_, String>>()?,
         })
     }

@@ -327,6 +327,7 @@ impl PluginHost {
                 .filter(|grant| manifest.is_receiver(grant, &kinds))
                 .cloned()
                 .collect(),
+            external: self.external.clone(),
             raises_notices: script
                 .map_or_else(|| self.imports(&component, "notices"), |script| script.raises_notices()),
             plans_by_rules: self.imports(&component, "backup-rules"),
@@ -573,6 +574,7 @@ struct PreparedInner {
     quarantine: GuardQuarantine,
     history: CallHistory,
     receivers: Vec<PluginHttpGrant>,
+    external: ExternalConfig,
     raises_notices: bool,
     /// Whether the plugin imports `backup-rules`, so that the input must be kept during a call.
     plans_by_rules: bool,
@@ -604,6 +606,11 @@ impl PreparedPlugin {
     /// The grants that its notices are posted to.
     pub fn receivers(&self) -> impl Iterator<Item = &PluginHttpGrant> {
         self.0.receivers.iter()
+    }
+
+    /// Why this member could not post to some of them.
+    pub fn receiver_problems(&self) -> impl Iterator<Item = String> {
+        self.receivers().filter_map(|receiver| self.0.external.check_receiver(receiver).err())
     }
 
     pub fn raises_notices(&self) -> bool {

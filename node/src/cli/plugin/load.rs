@@ -9,7 +9,9 @@ use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use kuorum_base::hex;
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
-use kuorum_proto::kuorum::v1::{PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation};
+use kuorum_proto::kuorum::v1::{
+    PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation,
+};
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plugins::check_name;
 use serde_json::json;
@@ -149,7 +151,7 @@ impl Attempt<'_> {
         };
         content.signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
         if let Some(kept) = kept {
-            inherit(&mut content, kept, manifest);
+            inherit(&mut content, kept, manifest, &self.kinds);
         }
         let limits = content.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
@@ -232,7 +234,7 @@ impl Attempt<'_> {
 }
 
 /// Fills in the grants and limits that were not given, as far as the manifest still asks for them.
-fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest) {
+fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest, kinds: &[PolicyKind]) {
     if content.kv_read.is_empty() {
         let is_asked = |grant: &&Bytes| manifest.kv_read.iter().any(|asked| grant.starts_with(&asked.0));
         content.kv_read = kept.kv_read.iter().filter(is_asked).cloned().collect();
@@ -248,7 +250,10 @@ fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest) {
     ];
     pairs.into_iter().filter(|(limit, _)| **limit == 0).for_each(|(limit, old)| *limit = old);
     let (outside, old) = (content.outside.get_or_insert_default(), kept.outside.clone().unwrap_or_default());
-    for grant in old.http.into_iter().filter(|grant| manifest.server_names().any(|asked| asked == grant.name)) {
+    let is_used = |grant: &PluginHttpGrant| {
+        manifest.server_names().any(|asked| asked == grant.name) || manifest.is_receiver(grant, kinds)
+    };
+    for grant in old.http.into_iter().filter(is_used) {
         match outside.http.iter_mut().find(|given| given.name == grant.name) {
             // Credentials never follow to another URL.
             Some(given) if given.url == grant.url && given.credentials.is_empty() => *given = grant,

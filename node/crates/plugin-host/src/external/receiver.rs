@@ -30,6 +30,11 @@ impl NoticeFormat {
 }
 
 impl ExternalConfig {
+    /// Checks that this member has the credentials of a receiver. Nothing is sent.
+    pub(crate) fn check_receiver(&self, grant: &PluginHttpGrant) -> Result<(), String> {
+        self.server(grant, Vec::new()).map(drop)
+    }
+
     /// Posts JSON to a receiver, and blocks up to the timeout of its credentials. The error is one line without the path, which may
     /// be a secret.
     pub fn post_notice(&self, grant: &PluginHttpGrant, json: String) -> Result<(), String> {

@@ -1,6 +1,6 @@
 //! Tries a revision before it is enforced: on the cluster's present input, and on generated input. Nothing is executed.
 //!
-//! Only a failure on the real input is an objection. Generated input may never occur, so a failure on it is a warning.
+//! A failure on the real input is an objection. Generated input may never occur, so a failure on it is a warning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +72,7 @@ impl Trial {
                 }
             }
         }
+        response.objections.extend(self.plugin.receiver_problems());
         response.warnings.extend(self.failure_of_a_request(own));
         response.warnings.extend(self.idle_notices().map(str::to_owned));
         response.warnings.extend(self.plugin.warnings());

@@ -70,4 +70,14 @@ async fn requests_that_break_a_guard_fail_alone() {
         }
         put(&cluster, 0, key, good).await.unwrap();
     }
+
+    // This guard throws on the control requests too.
+    let picky = throws.replace("try {", "try { request.ops[0].json().metadata.labels.team;");
+    load_script(&cluster, 0, &picky, &[]).json();
+    ask(&cluster.members[0], &["activate", "team-label"]).json();
+    let mut shared = cluster.client(0);
+    for _ in 0..20 {
+        shared.kv.put(kv::put(key, "{}")).await.unwrap_err();
+    }
+    shared.kv.put(kv::put(key, good)).await.unwrap();
 }

@@ -2,6 +2,8 @@
 //!
 //! Before the circuit breaker opens, the plugin gets two control requests: one that it has answered before, and a generated one.
 //! If it answers either, the failures were the requests'. While the breaker is open, each connection still gets a probe of its own.
+//! An error that the plugin returns, such as a script's exception, costs no more than a verdict. So it uses up no probe, and
+//! clients that share a connection do not fail with each other.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -77,7 +79,7 @@ impl PreparedPlugin {
             breaker.record_success();
             return self.count_failure(kind, failure);
         }
-        *self.0.quarantine.probed.lock() = BTreeSet::from([input.peer.to_owned()]);
+        *self.0.quarantine.probed.lock() = BTreeSet::from_iter(uses_probe(failure).then(|| input.peer.to_owned()));
         self.record_outcome(kind, Some(failure));
     }
 
@@ -103,14 +105,16 @@ impl PreparedPlugin {
         if is_cooldown_over {
             probed.clear();
         }
-        if probed.len() >= PROBES_MAX || !probed.insert(input.peer.to_owned()) {
+        if probed.len() >= PROBES_MAX || probed.contains(input.peer) {
             return Err(PluginFailure::Quarantined);
         }
         drop(probed);
         let outcome = call();
+        if outcome.as_ref().err().is_some_and(uses_probe) {
+            self.0.quarantine.probed.lock().insert(input.peer.to_owned());
+        }
         match outcome.as_ref().err() {
             Some(PluginFailure::StartsSlowly) => {
-                self.0.quarantine.probed.lock().remove(input.peer);
                 if is_cooldown_over {
                     breaker.withdraw();
                 }
@@ -121,6 +125,10 @@ impl PreparedPlugin {
         }
         outcome
     }
+}
+
+fn uses_probe(failure: &PluginFailure) -> bool {
+    !matches!(failure, PluginFailure::Internal(_) | PluginFailure::StartsSlowly)
 }
 
 fn is_large(ops: &[Op<'_>]) -> bool {

@@ -2,7 +2,9 @@
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{ask, metrics, run_with};
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{ask, metrics, quota, run_with};
+use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
@@ -47,10 +49,38 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
             eventually!(says_why(run_with(&[], &Vec::from_iter(words.split(' '))).out), "{words} hides it");
         }
     }
+    assert!(!status_of(member).contains("have taken over"));
     ask(member, &["rollback", "keep-week"]).json();
     eventually!(!says_why(metrics(member)), "the alert stays");
     let old = cluster.client(0).kv.range(pb::RangeRequest { revision, ..kv::get("k") }).await.unwrap();
     assert_eq!(old.into_inner().kvs[0].value, "old");
+}
+
+fn status_of(member: &Member) -> String {
+    run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn status_tells_when_the_flags_take_over_and_when_a_write_passes_unchecked() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &["--auto-compaction-retention=1s"]).await;
+    let member = &cluster.members[0];
+    let open = recipe("protect").replace("strict", "admission.on_failure = 'open'\nstrict").replace("lease", "laese");
+    for (name, script) in [("protect", open), ("keep-week", recipe("keep-week").replace("'7d'", "'7'"))] {
+        load_script(&cluster, 0, &script, &["--force"]).json();
+        ask(member, &["activate", name, "--force"]).json();
+    }
+    let mut random = Random::new(1);
+    put(&cluster, 0, "/prod/a", Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes())))
+        .await
+        .unwrap();
+    eventually!(status_of(member).contains("the request passed unchecked"), "{}", status_of(member));
+
+    let db_bytes = cluster.client(0).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().db_size;
+    quota(member, &["set", &(db_bytes * 10 / 9).to_string()]).json();
+    eventually!(status_of(member).contains("the flags have taken over"), "{}", status_of(member));
+    let first = pb::RangeRequest { revision: 1, ..kv::get("k") };
+    eventually!(cluster.client(0).kv.range(first.clone()).await.is_err(), "nothing is compacted");
 }
 
 #[tokio::test]

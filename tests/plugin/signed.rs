@@ -75,6 +75,11 @@ async fn a_plugin_is_not_smuggled_in_by_way_of_a_member_without_keys() {
         assert!(!deadline.has_passed(), "{inspected}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+    let other = &cluster.members[0];
+    let failure = crate::inspected(&cluster, 0, "c-guard")["current"]["here"]["call_failures"][0].take();
+    assert!(failure["kind"] == "preparation" && failure["text"].as_str().unwrap().contains("sign"), "{failure}");
+    let is_alerted = || kuorum_tests::plugin_command::metrics(other).contains("kind=\"preparation\"");
+    kuorum_tests::eventually!(is_alerted(), "no alert");
 }
 
 #[test]

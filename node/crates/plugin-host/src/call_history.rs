@@ -11,6 +11,8 @@ use super::PolicyKind;
 
 /// The kind of a failure to post notices.
 pub const DELIVERY: &str = "notices";
+/// The kind of a failure to prepare a revision.
+pub const PREPARATION: &str = "preparation";
 /// A guard is called only when clients write, so its failure is over after this long without another.
 const GUARD_ONGOING_MS: u64 = 120_000;
 

@@ -80,7 +80,7 @@ pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
 pub use self::breaker::BreakerState;
-pub use self::call_history::{CallHistory, DELIVERY};
+pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
 pub use self::external::{ExternalConfig, NoticeFormat};
@@ -670,10 +670,12 @@ impl PreparedPlugin {
     fn count_failure(&self, kind: PolicyKind, failure: &PluginFailure) {
         failure.count(self.counts());
         // The errors that a target returns are its server's, and show as failed backups.
-        match kind == PolicyKind::BackupTarget && !failure.is_fault() {
-            true => self.history().end_failure(kind.as_str()),
-            false => self.history().record_failure(kind.as_str(), failure.reason()),
+        if kind == PolicyKind::BackupTarget && !failure.is_fault() {
+            return self.history().end_failure(kind.as_str());
         }
+        let is_open = self.manifest().admission.as_ref().is_some_and(|it| it.on_failure == OnFailure::Open);
+        let effect = if kind == PolicyKind::Admission && is_open { "; the request passed unchecked" } else { "" };
+        self.history().record_failure(kind.as_str(), failure.reason() + effect);
     }
 
     /// Reports a call's outcome to the circuit breaker, and logs when that opens or closes it.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kuorum_plugin_host::PolicyKind;
+use kuorum_plugin_host::{PREPARATION, PolicyKind};
 use kuorum_proto::kuorum::v1::{BackupHealthRequest, BackupHealthResponse, PluginBackupFailure, PluginStanding};
 use kuorum_state::cluster::Feature;
 use tokio::time::timeout;
@@ -42,7 +42,8 @@ pub(super) async fn quota_failure(node: &Arc<Node>) -> String {
     let mut standing =
         PluginStanding { name: decider.name.clone(), revision: decider.revision, ..PluginStanding::default() };
     merge(&mut standing, &ask_members(node).await);
-    let failure = standing.call_failures.iter().find(|it| it.is_ongoing && it.kind == PolicyKind::Quota.as_str());
+    let kinds = [PolicyKind::Quota.as_str(), PREPARATION];
+    let failure = standing.call_failures.iter().find(|it| it.is_ongoing && kinds.contains(&it.kind.as_str()));
     failure
         .map(|failure| format!("{} fails, so its last decision stays: {}", decider.name, failure.text))
         .unwrap_or_default()

@@ -184,7 +184,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         };
         if S::KIND == PolicyKind::Compaction && !self.fallback.is_active(self.term) {
             warn!(
-                "--auto-compaction-retention takes over from a failing plugin",
+                "a failing plugin gives way to --auto-compaction-retention, if that is set",
                 plugin = name.as_str(),
                 "db-bytes" = db_bytes
             );

@@ -1,7 +1,8 @@
 //! The status of plugins on this member, for operators, alarms and metrics.
 
-use kuorum_plugin_host::{BreakerState, PolicyKind, PreparedPlugin};
-use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
+use kuorum_base::clock::unix_ms;
+use kuorum_plugin_host::{BreakerState, PREPARATION, PolicyKind, PreparedPlugin};
+use kuorum_proto::kuorum::v1::{Plugin, PluginCallFailure, PluginHealth, PluginLimits, PluginStanding};
 use kuorum_state::policy::plugins::revisions_of;
 
 use super::{ActivePlugin, Enforcement, LoadedPlugins, Readiness, RevisionState};
@@ -89,10 +90,16 @@ fn plugin_status(name: &str, revision: u64, state: Option<&RevisionState>) -> Pl
         health: health.into(),
         ..PluginStanding::default()
     };
+    let failed = |text: &str| PluginStanding {
+        call_failures: vec![preparation_failure(text)],
+        ..with_health(PluginHealth::Failed)
+    };
     match state.and_then(|state| state.outcome.as_ref()) {
-        None if state.is_some_and(|state| state.local_failure.is_some()) => with_health(PluginHealth::Failed),
-        None => with_health(PluginHealth::Preparing),
-        Some(Err(_)) => with_health(PluginHealth::Failed),
+        None => {
+            let local_failure = state.and_then(|state| state.local_failure.as_deref());
+            local_failure.map_or_else(|| with_health(PluginHealth::Preparing), failed)
+        }
+        Some(Err(text)) => failed(text),
         Some(Ok(prepared)) => {
             let (health, failures) = health(prepared);
             let (manifest, limits) = (prepared.manifest(), prepared.limits());
@@ -113,5 +120,19 @@ fn plugin_status(name: &str, revision: u64, state: Option<&RevisionState>) -> Pl
                 ..with_health(health)
             }
         }
+    }
+}
+
+/// It holds until the revision is prepared, so it is dated now.
+fn preparation_failure(text: &str) -> PluginCallFailure {
+    let (kind, text, now_ms) = (PREPARATION.to_owned(), text.to_owned(), unix_ms());
+    PluginCallFailure {
+        kind,
+        text,
+        since_ms: now_ms,
+        last_ms: now_ms,
+        count: 1,
+        is_ongoing: true,
+        ..Default::default()
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
 use kuorum_base::metrics::FailingPlugin;
-use kuorum_plugin_host::DELIVERY;
+use kuorum_plugin_host::{DELIVERY, PREPARATION};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     ClusterStatusResponse, MemberReport, PluginCallFailure, PluginHealth, PluginMode, PluginStanding, PolicyStatus,
     Problem,
 };
-use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT};
+use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
 use super::problems::problem;
 use super::remedies::{Remedies, shell_word};
@@ -34,8 +34,8 @@ pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
     subjects.flat_map(|it| [it.failing().or_else(|| it.failed_request()), it.unposted(), it.slip()]).flatten().collect()
 }
 
-/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request, or a key
-/// that needs a permission, is reduced to its place in the source.
+/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request, the
+/// configuration, or a key that needs a permission, is reduced to its place in the source.
 pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> BTreeSet<FailingPlugin> {
     let mut all = BTreeSet::new();
     for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
@@ -44,7 +44,9 @@ pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> 
             for PluginCallFailure { kind, text, .. } in
                 standing.call_failures.iter().filter(|failure| failure.is_ongoing)
             {
-                let is_private = kind == "admission" || (is_auth_enabled && !standing.kv_read_asked.is_empty());
+                let is_private = kind == "admission"
+                    || kind == PREPARATION
+                    || (is_auth_enabled && !standing.kv_read_asked.is_empty());
                 let error = if is_private { place_of(&policy.name, text) } else { text.clone() };
                 all.insert(FailingPlugin { plugin: policy.name.clone(), kind: kind.clone(), error });
             }
@@ -106,8 +108,12 @@ impl Subject<'_> {
     }
 
     fn effect(&self, failure: &PluginCallFailure) -> String {
+        let failing_ms = self.remedies.status.now_ms.saturating_sub(failure.since_ms);
         match (failure.kind.as_str(), self.report.auto_compaction.as_str()) {
             ("compaction", "") => ", so nothing is compacted".to_owned(),
+            ("compaction", kept) if falls_back(failing_ms, self.report.db_bytes, self.report.quota_bytes) => {
+                format!(", so the flags have taken over, and keep only {kept} of history")
+            }
             ("compaction", kept) => format!(
                 ", so the flags compact to {kept} of history from {FALLBACK_QUOTA_PERCENT}% of the quota on, or after {FALLBACK_AFTER_HOURS} hours"
             ),
@@ -124,7 +130,12 @@ impl Subject<'_> {
             self.standing.call_failures.iter().filter(is_recent).find(|failure| failure.kind == "admission")?;
         let text =
             format!("{} could not check a request at {}: {}", self.title(), date::text(failure.last_ms), failure.text);
-        Some(problem(Note, "plugin", text, format!("{} shows its limits", self.command("inspect"))))
+        Some(problem(
+            Note,
+            "plugin",
+            text,
+            format!("{} shows its last failures and its limits", self.command("inspect")),
+        ))
     }
 
     fn unposted(&self) -> Option<Problem> {

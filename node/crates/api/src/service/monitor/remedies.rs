@@ -112,7 +112,7 @@ impl Remedies<'_> {
         let mut policies = self.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce);
         let plugin = policies.find(|policy| policy.kinds.iter().any(|kind| kind == "compaction"));
         let compactor = match (plugin, report.auto_compaction.as_str(), report.compacted_revision) {
-            (Some(plugin), ..) => format!("the plugin {} compacts it", plugin.name),
+            (Some(plugin), ..) => format!("the plugin {} decides when it is compacted", plugin.name),
             (None, "", 0) => "nothing has ever compacted it: set --auto-compaction-retention".to_owned(),
             (None, "", revision) => {
                 format!("auto compaction is off; a client last compacted it to revision {revision}")

@@ -115,11 +115,13 @@ async fn every_metric_and_label_that_is_asked_for_is_there() {
     let guard = component(&cluster, "one", 0);
     load(&cluster, 0, &guard, &[]).json();
     load(&cluster, 0, &golden_path(KEEPER), &["--config-json", KEPT]).json();
-    for plugin in ["guard", KEEPER] {
+    load(&cluster, 0, &golden_path("probe"), &["--config-json", r#"{"trigger": "/bad/", "act": "trap"}"#]).json();
+    for plugin in ["guard", "probe", KEEPER] {
         ask(&cluster.members[0], &["activate", plugin]).json();
     }
     put(&cluster, 0, "/guarded/a", "v").await.unwrap();
     cluster.client(0).kv.range(kv::get("/guarded/a")).await.unwrap();
+    put(&cluster, 0, "/bad/a", "v").await.unwrap_err();
     // Some come only with the first plan, which the leader alone makes.
     let deadline = Deadline::after(PLANNED_WITHIN);
     loop {

@@ -85,27 +85,37 @@ async fn a_call_that_breaks_is_refused_alone() {
 #[ignore = "slow"]
 async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    let config = json!({"trigger": "/bad/", "act": "trap"}).to_string();
+    // It breaks on the generated control request too, whose key is "trial".
+    let config = json!({"trigger": "tr", "act": "trap"}).to_string();
     load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", &config]).json();
     ask(&cluster.members[0], &["activate", "probe"]).json();
+    let mut client = cluster.client(0);
+    let mut put = async |key: &'static str| client.kv.put(kuorum_tests::kv::put(key, "v")).await;
     // The quarantine lasts 5 s, so no put is made that the test does not need.
     for _ in 0..5 {
-        put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
+        put("trap").await.unwrap_err();
     }
-    let last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
+    let last = put("trap").await.unwrap_err().message().to_owned();
     assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
-    let refused = put(&cluster, 0, "/good/k", "v").await.unwrap_err();
+    let refused = put("/good/k").await.unwrap_err();
     assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
     let metrics = crate::metrics(&cluster.members[0]);
     assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
 
     let deadline = Deadline::after(3 * BOUND);
-    while put(&cluster, 0, "/good/k", "v").await.is_err() {
+    while put("/good/k").await.is_err() {
         assert!(!deadline.has_passed(), "it is never asked again");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let metrics = crate::metrics(&cluster.members[0]);
     assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 0"), "{metrics}");
+
+    // Now there is a control request that it answers.
+    put("/good/k").await.unwrap();
+    for _ in 0..12 {
+        assert!(put("trap").await.unwrap_err().message().contains("it trapped"));
+    }
+    put("/good/k").await.unwrap();
 }
 
 /// Files that are no plugin, or too much of one, are refused in one line. Nothing is left of them that matters.

@@ -127,7 +127,7 @@ async fn with_probe(answer: &str) -> Cluster {
     });
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe-quota").with_manifest(&manifest));
     let config = json!({"quota": answer}).to_string();
-    load(&cluster, 0, &file, &[["--config-json", &config], FAR_DEADLINE].concat()).json();
+    load(&cluster, 0, &file, &[&["--force", "--config-json", &config], &FAR_DEADLINE[..]].concat()).json();
     // The command would wait for a decision.
     let request = PluginSetModeRequest { name: "probe".into(), mode: PluginMode::Enforce.into(), ..Default::default() };
     PluginsClient::new(cluster.client(0).channel).set_mode(request).await.unwrap();

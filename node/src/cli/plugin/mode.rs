@@ -28,9 +28,10 @@ pub(super) async fn activate(
     let chosen = slots.flatten().find(|found| revision.is_none_or(|number| number == found.number));
     let tried = match chosen {
         Some(chosen) => {
-            // A second run changes nothing, so it has nothing to refuse.
+            // A second run changes nothing, so it has nothing to refuse. It still waits for a quota plugin's limits.
             let force = args.trial.force || (chosen.mode() == PluginMode::Enforce && !args.dry_run);
-            TrialFlags { force }.try_revision(connection, &change.name, chosen.number).await?
+            let tried = TrialFlags { force }.try_revision(connection, &change.name, chosen.number).await?;
+            Tried { is_forced: tried.is_forced && args.trial.force, ..tried }
         }
         None if args.dry_run => bail!("{} has no such revision to try: see `kuorum plugin list`", change.name),
         // The member words the refusal.

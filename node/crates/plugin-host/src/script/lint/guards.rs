@@ -55,6 +55,9 @@ impl Lint<'_> {
     fn unmatched_prefix(&self, at: usize, manifest: &Manifest) -> Option<String> {
         let is_argument = [-2, -1, 1].map(|distance| self.tokens.near(at, distance)) == ["touches", "(", ")"];
         let text = self.tokens.string(at).filter(|text| is_argument && !text.contains('\\'))?;
+        if text.ends_with('*') {
+            return Some("touches takes a prefix, and no pattern: leave out the *".to_owned());
+        }
         let mut prefixes = manifest.rules().iter().map(|rule| rule.prefix.as_ref().map_or(&[][..], |it| &it.0));
         let overlaps =
             prefixes.any(|prefix| text.as_bytes().starts_with(prefix) || prefix.starts_with(text.as_bytes()));
@@ -86,6 +89,7 @@ impl Lint<'_> {
             ["op", "in", "ops", ..] | ["op", "in", _, ".", "ops"] => {
                 Some("`in` gives the positions of the operations: write for (const op of ops)")
             }
+            ["valueBytes", ".", "length" | "size", ..] => Some("valueBytes is the length: compare it itself"),
             ["lastVerifiedBackup", "(", ")", ".", "ageMs"] if near(5).starts_with('>') => {
                 Some("this is false while there is no backup: ask whether one is fresh, with <, and deny otherwise")
             }

@@ -8,7 +8,7 @@ fn lint(source: &str) -> Vec<String> {
     warnings.iter().map(|warning| format!("{}: {}", warning.line - 6, warning.text)).collect()
 }
 
-const SLIPS: [(&str, &str); 32] = [
+const SLIPS: [(&str, &str); 34] = [
     ("it.value_bytes > 4", "1: there is no field value_bytes: did you mean valueBytes?"),
     ("`a\n${b?.taken_ms}`", "2: there is no field taken_ms: did you mean takenMs?"),
     ("/[/']/.test(op.kye)", "did you mean key?"),
@@ -31,6 +31,8 @@ const SLIPS: [(&str, &str); 32] = [
     ("/^.p/.test(op.key)", "op.touches(prefix)"),
     ("op.key !== '/p/a'", "op.touches(prefix)"),
     ("op.touches('/q/')", "not asked about keys under /q/"),
+    ("op.touches('/p/*')", "no pattern"),
+    ("op.valueBytes.length > 4", "valueBytes is the length"),
     ("op.type === 'put'", "never gets a put"),
     ("switch (op.type) { case 'DELETE': }", "did you mean 'delete'?"),
     ("['del'].includes(op.type)", "did you mean 'delete'?"),

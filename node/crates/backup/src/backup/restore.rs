@@ -1,7 +1,7 @@
 //! Point-in-time restore: finds the backups in a target, checks them, and replays a chain up to a restore point.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use kuorum_base::progress::Progress;
@@ -19,11 +19,8 @@ use super::encrypted::PlaintextDownload;
 use super::increment::{IncrementReader, MemberHash};
 use super::inventory::{Inventory, InventoryItem};
 use super::origin;
-use super::stream::{DownloadReader, UploadWriter};
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
-use super::writer::BackupError;
-use crate::compression;
-use crate::encryption::{self, DecryptionKeys, Plaintext};
+use crate::encryption::{DecryptionKeys, Plaintext};
 use crate::snapshot::{Replay, RestoreError, RestoreSource};
 
 /// The point in a store's history to restore.
@@ -107,68 +104,6 @@ pub(super) fn markers(objects: &[ListedObject]) -> impl Iterator<Item = (&str, &
     })
 }
 
-/// How downloaded backups are stored.
-#[derive(Clone, Copy)]
-pub enum CopyForm<'a> {
-    /// Byte for byte.
-    Exact,
-    /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a restore.
-    Compressed(&'a DecryptionKeys),
-}
-
-/// Copies these backups into a directory. Reads no more than the listed size, so that a faulty target can't fill the disk.
-pub(super) fn copy(
-    target: &mut dyn Target,
-    objects: &[ListedObject],
-    backups: &[&ExistingBackup],
-    (dir, form): (&Path, CopyForm<'_>),
-) -> Result<(), BackupError> {
-    let mut copies = DirectoryTarget::new(dir);
-    let mut progress = Progress::new("downloading", total_bytes(backups.iter().copied()));
-    for backup in backups {
-        let object = objects.iter().find(|object| object.meta.id == backup.id);
-        let ListedObject { meta, bytes, .. } =
-            object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
-        let download = DownloadReader::new(target.open(&backup.id)?);
-        let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, progress: &mut progress };
-        // The size of a compressed copy is not known yet.
-        let size_hint_bytes = if matches!(form, CopyForm::Exact) { *bytes } else { 0 };
-        let mut sink = UploadWriter::new(copies.begin(&ObjectMeta { size_hint_bytes, ..meta.clone() })?, &|_| true);
-        let copied = match form {
-            CopyForm::Exact => io::copy(&mut source, &mut sink).map(drop),
-            CopyForm::Compressed(keys) => encryption::plaintext_of(source, keys)
-                .and_then(|mut plaintext| compression::compress(&mut plaintext, &mut sink)),
-        };
-        if let Err(error) = copied {
-            sink.abort();
-            return Err(BackupError::new(format!("backup {}: {error}", backup.id)));
-        }
-        sink.finish()?;
-    }
-    Ok(())
-}
-
-/// A download that fails unless it has its listed size.
-struct ListedDownload<'a, 'b> {
-    download: DownloadReader<'a>,
-    listed_bytes: u64,
-    read_bytes: u64,
-    progress: &'b mut Progress,
-}
-
-impl Read for ListedDownload<'_, '_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let length = self.download.read(out)?;
-        self.read_bytes += length as u64;
-        self.progress.add(length as u64);
-        let has_ended = length == 0 && !out.is_empty();
-        if self.read_bytes > self.listed_bytes || (has_ended && self.read_bytes < self.listed_bytes) {
-            return Err(io::Error::other(format!("it does not have its listed size of {} bytes", self.listed_bytes)));
-        }
-        Ok(length)
-    }
-}
-
 pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
     backups.into_iter().map(|backup| backup.bytes).fold(0, u64::saturating_add)
 }
@@ -176,19 +111,6 @@ pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBack
 /// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
 pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
     Inventory::new(objects, cluster, &|_| false)
-}
-
-/// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the user.
-pub fn fetch(
-    target: &mut dyn Target,
-    request: RestoreRequest,
-    to: (&Path, CopyForm<'_>),
-) -> Result<Vec<String>, String> {
-    let objects = target.list().map_err(|error| error.to_string())?;
-    let inventory = inventory_of(&objects, request.cluster);
-    let chain = chain_to(&inventory, request)?;
-    copy(target, &objects, &chain, to).map_err(|failure| failure.to_string())?;
-    Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
@@ -229,7 +151,7 @@ pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result
 }
 
 /// The chain to restore. Warns if it picks one of several clusters. The error is a message for the user.
-fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&ExistingBackup>, String> {
+pub(super) fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&ExistingBackup>, String> {
     if let Some(cluster) = request.cluster.filter(|_| inventory.items.is_empty()) {
         return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
     }
@@ -467,7 +389,6 @@ fn last_until(mut increment: IncrementReader<'_>, at_ms: u64, taken_ms: u64) -> 
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::target::Upload;
     use super::*;
 
     pub(in crate::backup) fn object(id: &str, base: Option<&str>) -> ListedObject {
@@ -520,40 +441,5 @@ pub(super) mod tests {
         assert!(directory.list().is_err());
         let found = with_bases(&directory, &ids[1]).unwrap();
         assert_eq!(found.iter().map(|backup| &backup.id).collect::<Vec<_>>(), [&ids[0], &ids[1]]);
-    }
-
-    /// A target that returns these bytes, whatever its listing says.
-    struct LyingTarget(&'static [u8]);
-
-    impl Target for LyingTarget {
-        fn begin(&mut self, _: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
-            unreachable!("nothing is written there")
-        }
-
-        fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
-            unreachable!("the list is known")
-        }
-
-        fn open(&mut self, _: &str) -> Result<Box<dyn Download + '_>, TargetError> {
-            Ok(Box::new(self.0))
-        }
-
-        fn remove(&mut self, _: &str) -> Result<(), TargetError> {
-            unreachable!("nothing is removed")
-        }
-    }
-
-    #[test]
-    fn no_more_is_copied_than_the_list_names() {
-        let id = name(10, 100, BackupKind::Full);
-        let objects = [object(&id, None)];
-        let complete_backups = complete_backups(&objects, None);
-        for (bytes, is_fine) in [(&b""[..], false), (b"1", true), (b"12", false), (&[7; 1 << 20], false)] {
-            let dir = tempfile::tempdir().unwrap();
-            let copied =
-                copy(&mut LyingTarget(bytes), &objects, &[&complete_backups[0]], (dir.path(), CopyForm::Exact));
-            assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
-            assert_eq!(DirectoryTarget::new(dir.path()).list().unwrap().len(), usize::from(is_fine));
-        }
     }
 }

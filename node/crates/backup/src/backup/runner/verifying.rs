@@ -18,7 +18,7 @@ use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};
 use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
 use crate::backup::writer::BackupError;
-use crate::backup::{CopyForm, restore};
+use crate::backup::{CopyForm, fetch, restore};
 use crate::encryption::{DecryptionKeys, FileKey};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
@@ -152,7 +152,7 @@ impl Verifier {
                 std::fs::create_dir_all(&copies)?;
                 let keys = DecryptionKeys::of_files(self.file_keys.values());
                 let to = (copies.as_path(), CopyForm::Compressed(&keys));
-                restore::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), to)?;
+                fetch::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), to)?;
                 verification::restore(&copies, &newest.id, work_dir, "")
             }
         }

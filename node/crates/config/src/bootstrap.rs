@@ -4,11 +4,15 @@
 //! are not resolved here: only `localhost` and 127.0.0.1 are known to be the same.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::error::{Result, refused};
 use super::settings::{self, Settings};
 use super::url::{self, Url};
 use super::{ClusterConfig, Config, Options};
+
+/// A member collects its writes for backups only twice in this time.
+const TAIL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Sets the initial members, and the errors that forbid a bootstrap with them.
 pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) {
@@ -54,8 +58,17 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         auto_join,
         desired_members,
         force_bump_revision,
+        backup_tail_interval: tail_interval(settings)?,
         test_small_limits: settings.bool("test-small-limits"),
     })
+}
+
+fn tail_interval(settings: &Settings) -> Result<Option<Duration>> {
+    let interval = settings.positive("backup-tail-interval");
+    if settings.duration("backup-tail-interval") < 0 || interval.is_some_and(|it| it < TAIL_INTERVAL_MIN) {
+        return Err(refused("--backup-tail-interval must be at least 100ms, or 0 to turn it off: try 2s"));
+    }
+    Ok(interval)
 }
 
 /// Parses a file in the syntax of `--initial-cluster`. A line break counts as a comma, and `#` begins a comment.

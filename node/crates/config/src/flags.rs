@@ -301,6 +301,7 @@ const BACKUP: &[Flag] = &[
     works("backup-recipients", Text, "", "Public age keys, comma separated. Backups are encrypted so that only the holders of the secret keys can read them."),
     works("backup-full-interval", Duration, "24h0m0s", "Interval of full backups."),
     works("backup-interval", Duration, "10m0s", "Interval of incremental backups."),
+    works("backup-tail-interval", Duration, "0s", "Interval at which the newest writes are uploaded between backups, such as 2s. It bounds the writes that are lost with all members. 0 turns that off."),
     works("backup-keep", Duration, "120h0m0s", "Retention: how far back a point-in-time restore is possible. Older backups are deleted."),
 ];
 

@@ -122,6 +122,8 @@ pub struct Options {
     pub desired_members: Option<PathBuf>,
     /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
     pub force_bump_revision: u64,
+    /// How often the newest writes are uploaded between backups. `None` leaves them to the next backup.
+    pub backup_tail_interval: Option<Duration>,
     /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_small_limits: bool,

@@ -43,6 +43,7 @@ mod state;
 mod status;
 mod stream;
 mod survey;
+mod tail;
 mod target;
 mod turn;
 mod verification;

@@ -69,8 +69,7 @@ impl Beginning {
 
 impl BackupOrigin {
     pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
-        let format = meta.format.strip_suffix(encrypted::SUFFIX).unwrap_or(&meta.format);
-        let values = |prefix: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix));
+        let values = |prefix: char| values(&meta.format, prefix);
         let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
         let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
         let descent =
@@ -80,6 +79,12 @@ impl BackupOrigin {
             });
         Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect(), descent })
     }
+}
+
+/// The values in a format that have this prefix.
+pub(super) fn values(format: &str, prefix: char) -> impl Iterator<Item = &str> {
+    let format = format.strip_suffix(encrypted::SUFFIX).unwrap_or(format);
+    format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix))
 }
 
 impl fmt::Display for BackupOrigin {

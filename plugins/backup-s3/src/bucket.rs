@@ -1,11 +1,12 @@
 //! Requests to the bucket. Each is retried after a transient failure. The host waits between the attempts.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kuorum_plugin_sdk::{
     Failure,
     host::outbound_http::{self, HttpError, Request},
 };
 
-use crate::{answer::Answer, checksum::crc32c, config::Config};
+use crate::{answer::Answer, config::Config};
 
 /// The name under which the server is granted.
 const GRANT: &str = "store";
@@ -70,18 +71,19 @@ impl Bucket {
         self.ask(&Call::new("HEAD", key, ""), unless_gone)
     }
 
-    /// Deletes an object or an upload. It may be gone already, as after an attempt whose response was lost.
-    pub(crate) fn delete(&self, key: &str, query: &str) -> Result<(), Failure> {
-        self.ask(&Call::new("DELETE", key, query), unless_gone).map(drop)
+    /// Deletes an object or an upload. `None` if it is gone already, as after an attempt whose response was lost.
+    pub(crate) fn delete(&self, key: &str, query: &str) -> Result<Option<Answer>, Failure> {
+        self.ask(&Call::new("DELETE", key, query), unless_gone)
     }
 
     pub(crate) fn abort(&self, key: &str, upload: &str) -> Result<(), Failure> {
-        self.delete(key, &format!("?uploadId={}", escaped(upload, false)))
+        self.delete(key, &format!("?uploadId={}", escaped(upload, false))).map(drop)
     }
 
     /// The checksum header with which the server detects a corrupt body, if checksums are enabled.
     pub(crate) fn checksum(&self, body: &[u8]) -> Headers {
-        if self.0.checksums { vec![("x-amz-checksum-crc32c".into(), crc32c(body))] } else { Vec::new() }
+        let sum = self.0.checksums.then(|| BASE64_STANDARD.encode(crc32c::crc32c(body).to_be_bytes()));
+        sum.map(|sum| ("x-amz-checksum-crc32c".into(), sum)).into_iter().collect()
     }
 }
 

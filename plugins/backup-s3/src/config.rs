@@ -8,7 +8,7 @@ use crate::bucket::Headers;
 /// S3's minimum size for every part but the last.
 const PART_MIB_MIN: u32 = 5;
 /// The largest part that the host sends.
-const PART_MIB_MAX: u32 = 16;
+pub(crate) const PART_MIB_MAX: u32 = 16;
 const DAYS_MAX: u32 = 36_500;
 /// SSE-C is not supported: its key would be in the configuration, which is replicated and displayed.
 const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];

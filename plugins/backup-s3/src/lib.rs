@@ -2,19 +2,20 @@
 
 mod answer;
 mod bucket;
-mod checksum;
 mod config;
 mod listing;
 mod moment;
+mod name;
+mod removal;
 mod upload;
 mod xml;
 
 use std::rc::Rc;
 
-use bucket::{Bucket, Call, escaped};
+use bucket::{Bucket, Call};
 use config::Config;
 use kuorum_plugin_sdk::{Failure, FieldError, Plugin, backup_target::Blobs, host::log};
-use moment::Moment;
+use name::Kind;
 use upload::Upload;
 
 /// The plugin.
@@ -40,14 +41,19 @@ impl Blobs for S3 {
     type Writer = Upload;
 
     fn create(&mut self, name: &str) -> Result<Upload, Failure> {
-        let (key, listed) = (self.bucket.key(name), self.bucket.objects(name)?);
+        let (key, kind) = (self.bucket.key(name), name::kind(name));
+        if kind == Kind::Piece {
+            return Ok(Upload::of_piece(Rc::clone(&self.bucket), key));
+        }
+        let listed = self.bucket.objects(name)?;
         if listed.blobs.iter().any(|(known, _)| known == name) {
             return Err(Failure::Permanent(format!("{key} is there already")));
         }
         let now = listed.now?;
         // A failed cleanup must not prevent the backup.
-        if let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
-            self.bucket.abort_unfinished(now)
+        if kind == Kind::Full
+            && let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
+                self.bucket.abort_unfinished(now)
         {
             log::warn("unfinished uploads can't be cleaned up", &[("reason", &why)]);
         }
@@ -76,16 +82,7 @@ impl Blobs for S3 {
     }
 
     fn delete(&mut self, name: &str) -> Result<(), Failure> {
-        let key = self.bucket.key(name);
-        let Some(object) = self.bucket.head(&key)? else { return Ok(()) };
-        let until = object.header("x-amz-object-lock-retain-until-date").and_then(Moment::of_list);
-        if let Some(until) = until.filter(|until| object.now().is_ok_and(|now| now < *until)) {
-            return Err(Failure::Permanent(format!("{name} is locked until {}", until.text())));
-        }
-        // In a versioned bucket, a delete without the version id only hides the object.
-        let version =
-            object.header("x-amz-version-id").map(|version| format!("?versionId={}", escaped(version, false)));
-        self.bucket.delete(&key, &version.unwrap_or_default())
+        self.bucket.remove(name)
     }
 }
 

@@ -7,7 +7,7 @@ use kuorum_plugin_sdk::{Failure, backup_target::BlobWriter, host::log};
 use crate::{
     answer::{Answer, unfit},
     bucket::{Bucket, Call, Headers, escaped},
-    config::{Encryption, Lock},
+    config::{Encryption, Lock, PART_MIB_MAX},
     moment::Moment,
     xml::{element, unescaped},
 };
@@ -23,6 +23,7 @@ const SECOND_BYTES: usize = 19;
 pub struct Upload {
     bucket: Rc<Bucket>,
     key: String,
+    part_bytes: usize,
     /// Bytes that are not sent yet.
     rest: Vec<u8>,
     /// The id of the multipart upload. `None` while the data fits into one part.
@@ -30,7 +31,8 @@ pub struct Upload {
     parts: Vec<Part>,
     /// Bytes in all parts.
     sent: u64,
-    begun: Moment,
+    /// The end of the lock. `None` if the object gets none.
+    until: Option<Moment>,
 }
 
 struct Part {
@@ -40,19 +42,24 @@ struct Part {
 
 impl Upload {
     pub(crate) fn new(bucket: Rc<Bucket>, key: String, begun: Moment) -> Self {
-        Self { bucket, key, rest: Vec::new(), id: None, parts: Vec::new(), sent: 0, begun }
+        let mut upload = Self::of_piece(bucket, key);
+        upload.part_bytes = upload.bucket.0.part_mib as usize * MIB;
+        upload.until = upload.bucket.0.lock.map(|lock| begun.plus_days(lock.days));
+        upload
     }
 
-    fn part_bytes(&self) -> usize {
-        self.bucket.0.part_mib as usize * MIB
+    /// A piece of the tail gets no lock, and is one PUT if the host can send that.
+    pub(crate) fn of_piece(bucket: Rc<Bucket>, key: String) -> Self {
+        let part_bytes = PART_MIB_MAX as usize * MIB;
+        Self { bucket, key, part_bytes, rest: Vec::new(), id: None, parts: Vec::new(), sent: 0, until: None }
     }
 
     /// The headers that give the object its encryption and its lock.
     fn properties(&self) -> Headers {
         let mut headers = self.bucket.0.encryption.as_ref().map(Encryption::headers).unwrap_or_default();
-        if let Some(Lock { mode, days }) = self.bucket.0.lock {
+        if let Some((Lock { mode, .. }, until)) = self.bucket.0.lock.zip(self.until) {
             headers.push(("x-amz-object-lock-mode".into(), mode.as_str().into()));
-            headers.push(("x-amz-object-lock-retain-until-date".into(), self.begun.plus_days(days).text()));
+            headers.push(("x-amz-object-lock-retain-until-date".into(), until.text()));
         }
         headers
     }
@@ -125,8 +132,8 @@ impl Upload {
 
     /// Extends the locks of this backup's base backups to last as long as its own.
     fn lock_bases(&self) -> Result<(), Failure> {
-        let Some(Lock { mode, days }) = self.bucket.0.lock else { return Ok(()) };
-        let (mode, until) = (mode.as_str(), self.begun.plus_days(days).text());
+        let Some((Lock { mode, .. }, until)) = self.bucket.0.lock.zip(self.until) else { return Ok(()) };
+        let (mode, until) = (mode.as_str(), until.text());
         let body = format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
         let all = self.bucket.objects("")?.blobs;
         let mut name = self.key.as_str();
@@ -149,9 +156,10 @@ impl Upload {
 
 impl BlobWriter for Upload {
     fn append(&mut self, chunk: &[u8]) -> Result<(), Failure> {
-        let part_bytes = self.part_bytes();
-        if self.rest.capacity() == 0 {
-            self.rest.reserve_exact(part_bytes + MIB);
+        let part_bytes = self.part_bytes;
+        // Most uploads are one small chunk. The others get room for a part at once, so that it is not copied as it grows.
+        if !self.rest.is_empty() {
+            self.rest.reserve_exact(part_bytes + MIB - self.rest.len());
         }
         self.rest.extend_from_slice(chunk);
         // Cloudflare R2 joins parts only if all but the last have one size.
@@ -187,7 +195,7 @@ impl Drop for Upload {
         if let Some(id) = self.id.take()
             && self.bucket.abort(&self.key, &id).is_err()
         {
-            log::warn("a part of an upload is left; it goes with a later backup", &[("object", &self.key)]);
+            log::warn("a part of an upload is left; it goes with a later full backup", &[("object", &self.key)]);
         }
     }
 }

@@ -65,7 +65,6 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
     let lock = "x-amz-object-lock-mode=COMPLIANCE x-amz-object-lock-retain-until-date=2026-12-26T18:20:00Z";
     let expected = [
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb2%407%400%400%40%40b1 0".to_string(),
-        "GET /backups?uploads&delimiter=%2F&prefix=a%2F 0".to_string(),
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),
         "PUT /backups/a/b1%403%400%400%40%40?retention 101 x-amz-checksum-crc32c=j+wUxQ==".to_string(),
         format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} x-amz-checksum-crc32c=FCmMEg=="),

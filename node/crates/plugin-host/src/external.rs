@@ -12,6 +12,7 @@
 //! disk I/O may take minutes.
 
 mod aws;
+mod azure;
 mod backoff;
 mod base_url;
 mod client;
@@ -19,6 +20,7 @@ mod credentials;
 mod directory;
 mod download;
 mod early_response;
+mod expiring;
 mod https;
 mod proxy;
 mod read_ahead;

@@ -39,6 +39,10 @@ impl BaseUrl {
             // The text may hold a password, so it is not repeated.
             return Err("the URL of a server has no user in it: credentials have a file of their own".to_owned());
         }
+        if path.contains('?') {
+            // The query may hold a signature, so it is not repeated.
+            return Err("the URL of a server has no query: a SAS token goes into the credentials file".to_owned());
+        }
         let wrong = |what: &str| format!("{url:?} has no {what}: a server is written as https://host:port/path");
         let (host, port) = split_port(authority).ok_or_else(|| wrong("valid port"))?;
         let host = host_of(host).ok_or_else(|| wrong("valid host"))?;
@@ -172,7 +176,7 @@ fn canonical_query(query: &str) -> Option<String> {
 }
 
 /// Percent-decodes a text. `None` for an invalid escape, or for a character that must be escaped.
-fn percent_decode(text: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn percent_decode(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut input = text.iter();
     while let Some(byte) = input.next() {
@@ -230,6 +234,8 @@ mod tests {
         }
         let refused = BaseUrl::parse("https://me:secret@a").unwrap_err();
         assert!(refused.contains("no user") && !refused.contains("secret"), "{refused}");
+        let refused = BaseUrl::parse("https://a/b?sv=1&sig=secret").unwrap_err();
+        assert!(refused.contains("no query") && !refused.contains("secret"), "{refused}");
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(crate) struct HttpFailure {
     pub(crate) error: HttpError,
     /// A sentence for the operator.
     pub(crate) text: String,
-    /// Whether the request was never sent, for lack of credentials. The plugin can't tell that from `error`.
+    /// Whether the request failed for lack of valid credentials. The plugin can't tell that from `error`.
     pub(crate) lacks_credentials: bool,
 }
 
@@ -83,6 +83,10 @@ impl HttpFailure {
 
     pub(crate) fn denied(text: impl Into<String>) -> Self {
         Self::new(HttpError::Denied, text)
+    }
+
+    pub(super) fn no_credentials(text: String) -> Self {
+        Self { lacks_credentials: true, ..Self::denied(text) }
     }
 }
 

@@ -29,6 +29,7 @@ use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
 
 use super::aws::AwsConfig;
+use super::azure::AzureConfig;
 use super::base_url::BaseUrl;
 use super::proxy;
 
@@ -83,6 +84,8 @@ pub(super) struct Credential {
     basic: Option<BasicAuth>,
     #[serde(default)]
     pub(super) aws: Option<AwsConfig>,
+    #[serde(default)]
+    pub(super) azure: Option<AzureConfig>,
 }
 
 #[derive(Deserialize)]
@@ -191,20 +194,22 @@ impl Credential {
         BaseUrl::parse(&self.server)?;
         check_value("bearer", &self.bearer)?;
         self.aws.iter().try_for_each(AwsConfig::validate)?;
+        self.azure.iter().try_for_each(AzureConfig::validate)?;
         if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
             proxy::parse("proxy", url)?;
         }
-        let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some()];
+        let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some(), self.azure.is_some()];
         match kinds.iter().filter(|is_there| **is_there).count() {
             0 | 1 => Ok(()),
-            _ => Err("it has more than one of bearer, basic and aws".to_owned()),
+            _ => Err("it has more than one of bearer, basic, aws and azure".to_owned()),
         }
     }
 
     fn has_secret(&self) -> bool {
         let has_proxy_login = self.proxy.as_ref().is_some_and(|url| url.contains('@'));
         let has_aws_secret = self.aws.as_ref().is_some_and(AwsConfig::has_secret);
-        self.bearer.is_some() || self.basic.is_some() || has_proxy_login || has_aws_secret
+        let has_sas = self.azure.as_ref().is_some_and(AzureConfig::has_secret);
+        self.bearer.is_some() || self.basic.is_some() || has_proxy_login || has_aws_secret || has_sas
     }
 
     /// Checks that these credentials may be sent to a URL. The error is a sentence.
@@ -306,6 +311,10 @@ mod tests {
                 0o600,
                 "aws needs access_key_id and",
             ),
+            ("[a]\nserver = \"https://a/b?sv=1&sig=s3cret\"\n", 0o600, "[a]: the URL of a server has no query"),
+            ("[a]\nserver = \"https://a\"\nazure = \"sv=1&sig=s3cret\"\n", 0o600, "line 3: azure must be a table"),
+            ("[a]\nserver = \"https://a\"\nazure.sas = sv=1&sig=s3cret\n", 0o600, "line 3"),
+            ("[a]\nserver = \"https://a\"\nazure.sas = \"sig=s3cret\"\n", 0o600, "[a]: azure.sas is no SAS token"),
             ("[a]\nbearer = \"s3cret\"\n", 0o600, "missing field `server`"),
             (
                 "[a]\nserver = \"https://a\"\nbearer = [\"s3cret\"]\n",

@@ -4,7 +4,7 @@
 //! directory, even under concurrent changes. A file is written under a temporary name and renamed atomically.
 //!
 //! A temporary file is locked, and its name begins with a dot, which plugins can neither use nor see. One that a killed process
-//! left has no lock, and is removed when the next file is created in its directory.
+//! left has no lock, and is removed when a later file is created in its directory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,10 +13,12 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use kuorum_base::clock::date;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::files::unsynced::UnsyncedBytes;
+use parking_lot::Mutex;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{
     AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, flock, fstat, mkdirat, openat, renameat, statat, unlinkat,
@@ -24,11 +26,16 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::bindings::kuorum::policy::files::{Entry, FsError};
+use crate::engine;
 
 /// Components of a path.
 const DEPTH_MAX: usize = 8;
-/// Bytes of one path component: the file system limit, less what a temporary name adds.
-const NAME_BYTES_MAX: usize = 220;
+/// Bytes of one path component: the file system limit. The name of an increment grows with the number of members.
+const NAME_BYTES_MAX: usize = 255;
+/// Bytes of a name that its temporary name repeats. The rest is room for the affixes and a unique number.
+const TEMP_STEM_BYTES_MAX: usize = 200;
+/// The pause between searches for stale temporary files. Each reads the whole directory, and a tail creates a file every few seconds.
+const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 /// Files in one listing, and the total bytes of their paths. [`BoundedListing`] chooses what to drop beyond that.
 const ENTRIES_MAX: usize = 100_000;
 const PATHS_BYTES_MAX: usize = 48 << 20;
@@ -45,7 +52,18 @@ type FsResult<T> = Result<T, FsError>;
 
 /// A directory that a plugin was granted. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct GrantedDirectory(Arc<Path>);
+pub(crate) struct GrantedDirectory {
+    path: Arc<Path>,
+    // A lock, since a plugin may be called on several threads.
+    last_sweep: Arc<Mutex<Option<Sweep>>>,
+}
+
+/// A search for stale temporary files.
+struct Sweep {
+    /// The path of the subdirectory, or empty.
+    folder: String,
+    at: Instant,
+}
 
 /// A file that is being written. Dropping it uncommitted removes it.
 pub(crate) struct Writer {
@@ -60,7 +78,7 @@ pub(crate) struct Writer {
 impl GrantedDirectory {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         match File::open(path)?.metadata()?.is_dir() {
-            true => Ok(Self(path.into())),
+            true => Ok(Self { path: path.into(), last_sweep: Arc::default() }),
             false => Err(io::Error::new(io::ErrorKind::NotADirectory, "it is no directory")),
         }
     }
@@ -77,7 +95,9 @@ impl GrantedDirectory {
             }
             directory = open_subdirectory(directory.as_fd(), parent)?;
         }
-        remove_stale_temps(directory.as_fd());
+        if self.claim_sweep(&path[..path.len() - name.len()], engine::now()) {
+            remove_stale_temps(directory.as_fd());
+        }
         match statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => {}
             Ok(_) => return Err(FsError::Exists),
@@ -113,9 +133,19 @@ impl GrantedDirectory {
         Ok(listing.into_entries())
     }
 
+    /// Whether a folder is due for a sweep. If so, the sweep is recorded.
+    fn claim_sweep(&self, folder: &str, now: Instant) -> bool {
+        let mut last = self.last_sweep.lock();
+        let is_due = last.as_ref().is_none_or(|last| last.folder != folder || now >= last.at + SWEEP_PAUSE);
+        if is_due {
+            *last = Some(Sweep { folder: folder.to_owned(), at: now });
+        }
+        is_due
+    }
+
     /// Opens the directory again each time, since another disk may have been mounted there.
     fn open_root(&self) -> FsResult<OwnedFd> {
-        File::open(&self.0).map(OwnedFd::from).map_err(of_io)
+        File::open(&self.path).map(OwnedFd::from).map_err(of_io)
     }
 
     fn parent(&self, parents: &[&str]) -> FsResult<OwnedFd> {
@@ -143,7 +173,7 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if !self.temp.is_empty() {
-            // If this fails, creating the next file cleans it up.
+            // If this fails, a later sweep cleans it up.
             unlinkat(&self.directory, &self.temp, AtFlags::empty()).ok();
         }
     }
@@ -220,7 +250,8 @@ fn open_file(directory: BorrowedFd<'_>, name: &str) -> FsResult<File> {
 fn create_temp(directory: BorrowedFd<'_>, name: &str) -> FsResult<(String, File)> {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let temp = format!("{}{name}.{}-{number}{}", TEMP_AFFIXES.0, std::process::id(), TEMP_AFFIXES.1);
+    let stem = &name[..name.floor_char_boundary(TEMP_STEM_BYTES_MAX)];
+    let temp = format!("{}{stem}.{}-{number}{}", TEMP_AFFIXES.0, std::process::id(), TEMP_AFFIXES.1);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(directory, &temp, flags, FILE_MODE).map_err(of_errno)?;
     // On a file system without locks, files of killed processes are never cleaned up.
@@ -362,6 +393,29 @@ mod tests {
         directory.create("b3").unwrap().commit().unwrap();
         other.commit().unwrap();
         assert_eq!(paths(&directory, ""), ["b2", "b3"]);
+    }
+
+    #[test]
+    fn a_directory_is_not_read_for_each_new_file() {
+        let (dir, directory) = directory();
+        directory.create("b1").unwrap().commit().unwrap();
+        let swept_at = directory.last_sweep.lock().as_ref().unwrap().at;
+        assert!(!directory.claim_sweep("", swept_at + SWEEP_PAUSE / 2));
+        assert!(directory.claim_sweep("", swept_at + SWEEP_PAUSE));
+        let left = dir.path().join("granted/.b1.1-0.part");
+        fs::write(&left, "half").unwrap();
+        directory.create("b2").unwrap().commit().unwrap();
+        assert!(left.exists());
+        assert!(directory.claim_sweep("other/", swept_at));
+    }
+
+    #[test]
+    fn a_name_may_be_as_long_as_the_file_system_allows() {
+        let (_dir, directory) = directory();
+        let name = format!("a{}", "é".repeat(127));
+        directory.create(&name).unwrap().commit().unwrap();
+        assert!(matches!(directory.create(&format!("{name}a")), Err(FsError::Denied)));
+        assert_eq!(paths(&directory, ""), [name]);
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl StreamedDownload {
         let head = head_of(&response);
         let mut download = Self { request, body: response.into_body().into_reader() };
         if head.status < 300 {
-            return Ok((head, Some(download)));
+            return Ok((download.request.screen(head), Some(download)));
         }
         let body = download.read(CHUNK_BYTES_MAX)?;
         Ok((download.request.screen(Response { body, ..head }), None))

@@ -10,9 +10,11 @@ mod headers;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kuorum_base::clock;
 use parking_lot::Mutex;
 
 use super::aws::SigV4Signer;
+use super::azure::{AzureLogin, SasToken};
 use super::base_url::{BaseUrl, RequestTarget};
 use super::client::{HttpClient, HttpFailure, HttpRoute};
 use super::credentials::{Credential, CredentialsFile};
@@ -40,14 +42,16 @@ pub(crate) struct GrantedServer {
 struct ServerSession {
     client: HttpClient,
     signer: Option<SigV4Signer>,
+    azure: Option<AzureLogin>,
     credential: Option<Arc<Credential>>,
     /// The mtime of the CA file.
     ca_mtime: Option<SystemTime>,
 }
 
-/// A request that its grant covers, with the credentials among its headers.
+/// A request that its grant covers, with the credentials among its headers or in its query.
 pub(super) struct AuthorizedRequest {
     session: Arc<ServerSession>,
+    sas: Option<Arc<SasToken>>,
     pub(super) target: RequestTarget,
     pub(super) headers: Vec<(String, String)>,
 }
@@ -84,20 +88,25 @@ impl GrantedServer {
         let authorized = self.authorize(request, Some(&request.body))?;
         let AuthorizedRequest { target, headers, .. } = &authorized;
         let response = authorized.client().send(&request.method, target, headers, &request.body)?;
-        Ok(authorized.screen(response))
+        // The server decides whether a token has expired, since this member's clock may be wrong.
+        let refused = authorized.sas.as_ref().filter(|_| response.status == 403);
+        match refused.and_then(|sas| sas.expiry(clock::unix_ms())) {
+            Some(expiry) => Err(HttpFailure::no_credentials(expiry)),
+            None => Ok(authorized.screen(response)),
+        }
     }
 
     /// Checks a request against the grant, and adds the credentials. `body` is `None` if it is streamed.
     pub(super) fn authorize(&self, request: &Request, body: Option<&[u8]>) -> Result<AuthorizedRequest, HttpFailure> {
-        let target = self.check(request)?;
+        let mut target = self.check(request)?;
         let mut headers = webdav::confine(&self.base_url, &request.headers).map_err(HttpFailure::denied)?;
-        let session =
-            self.session().map_err(|text| HttpFailure { lacks_credentials: true, ..HttpFailure::denied(text) })?;
+        let session = self.session().map_err(HttpFailure::no_credentials)?;
         let (method, authority) = (request.method.as_str(), &self.base_url.authority());
         let added =
             session.headers(&UnsignedRequest { method, authority, target: &target, headers: &headers, body })?;
         headers.extend(added);
-        Ok(AuthorizedRequest { session, target, headers })
+        let sas = session.azure.as_ref().map(|azure| azure.authorize(&mut target, &mut headers)).transpose()?.flatten();
+        Ok(AuthorizedRequest { session, sas, target, headers })
     }
 
     fn check(&self, request: &Request) -> Result<RequestTarget, HttpFailure> {
@@ -134,7 +143,8 @@ impl GrantedServer {
         let timeout = seconds.map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()));
         let client = HttpClient::new(&self.base_url, &HttpRoute { proxy, ca_file, keeps_system_cas: false, timeout })?;
         let signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &env_var))).transpose()?;
-        Ok(Arc::clone(cached.insert(Arc::new(ServerSession { client, signer, credential, ca_mtime }))))
+        let azure = entry.and_then(|entry| Some(entry.azure.as_ref()?.login(entry, &env_var))).transpose()?;
+        Ok(Arc::clone(cached.insert(Arc::new(ServerSession { client, signer, azure, credential, ca_mtime }))))
     }
 }
 
@@ -148,15 +158,23 @@ impl AuthorizedRequest {
         self.session.signer.is_some()
     }
 
-    /// Removes secrets from the response, and shows it to the signer.
+    /// Removes secrets from the response, and shows it to the source of the credentials.
     pub(super) fn screen(&self, mut response: Response) -> Response {
         self.session.signer.iter().for_each(|signer| signer.observe(&response));
+        self.session.azure.iter().for_each(|azure| azure.observe(&response));
+        if let Some(sas) = &self.sas {
+            // Any response may have a URL in a header.
+            response.headers.iter_mut().for_each(|(_, value)| *value = sas.redact(value));
+        }
         // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
         if response.status >= 300 || is_late_error(&response) {
             let sent = self.headers.iter().chain(self.client().headers());
             sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
                 .filter_map(|(_, value)| value.split_whitespace().last())
                 .for_each(|secret| redact(secret, &mut response));
+            if let Some(sas) = &self.sas {
+                response.body = sas.redact(&String::from_utf8_lossy(&response.body)).into_bytes();
+            }
         }
         response
     }
@@ -222,11 +240,13 @@ pub(super) mod tests {
 
     /// A server with credentials, which a plugin may read and write to below "/a".
     pub(crate) fn server(dir: &tempfile::TempDir, port: u16, timeout_seconds: u32) -> GrantedServer {
+        server_with(dir, port, &format!("bearer = \"s3cret\"\ntimeout_seconds = {timeout_seconds}"))
+    }
+
+    /// The same, with these fields in its credentials.
+    pub(crate) fn server_with(dir: &tempfile::TempDir, port: u16, fields: &str) -> GrantedServer {
         let file = dir.path().join("credentials.toml");
-        let text = format!(
-            "[one]\nserver = \"http://127.0.0.1:{port}\"\nbearer = \"s3cret\"\ntimeout_seconds = {timeout_seconds}\n"
-        );
-        std::fs::write(&file, text).unwrap();
+        std::fs::write(&file, format!("[one]\nserver = \"http://127.0.0.1:{port}\"\n{fields}\n")).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let base_url = BaseUrl::parse(&format!("http://127.0.0.1:{port}/a")).unwrap();
         let secrets = (CredentialsFile::open(&file).unwrap(), "one".to_owned());

@@ -1,30 +1,22 @@
 //! Temporary access keys, from STS for a web identity token (IRSA) or from a container endpoint (ECS, EKS Pod Identity).
 //!
-//! A key is fetched by the first request that needs it, and again shortly before it expires. If that fails, the old key serves
-//! for as long as it is valid. Token files are reread each time, since the kubelet rotates them.
+//! Token files are reread for each key, since the kubelet rotates them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use kuorum_base::{clock, files, warn};
-use parking_lot::Mutex;
+use kuorum_base::clock;
 
 use super::{AwsConfig, NO_IMDS, element, required};
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
-use crate::compile::one_line;
 use crate::external::base_url::{BaseUrl, RequestTarget, percent_encode};
 use crate::external::client::{HttpClient, HttpFailure, HttpRoute};
 use crate::external::credentials::Credential;
+use crate::external::expiring::{Expiring, ExpiringCache, ISSUER_TIMEOUT, REFRESH_BEFORE_MS, read_token};
 use crate::external::sigv4::AccessKey;
 use crate::external::{EnvLookup, proxy};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// A key is refreshed this long before it expires, or after half of its lifetime if that is later.
-const REFRESH_BEFORE_MS: u64 = 300_000;
-/// The pause after a failed refresh, while the old key is valid.
-const REFRESH_RETRY_MS: u64 = 10_000;
 /// The address of the ECS agent, the base of a relative URI.
 const ECS: Ipv4Addr = Ipv4Addr::new(169, 254, 170, 2);
 /// Besides loopback, the AWS SDKs allow plain HTTP only to these container endpoints: ECS and EKS Pod Identity.
@@ -58,14 +50,7 @@ enum IssuerToken {
 pub(super) struct TemporaryKeys {
     issuer: KeyIssuer,
     client: HttpClient,
-    // The lock is held while a key is fetched, so that all read-ahead threads share one request.
-    cached: Mutex<Option<IssuedKey>>,
-}
-
-struct IssuedKey {
-    key: Arc<AccessKey>,
-    expires_ms: u64,
-    refresh_ms: u64,
+    cache: ExpiringCache<AccessKey>,
 }
 
 impl KeyIssuer {
@@ -127,11 +112,7 @@ impl IssuerToken {
         match self {
             Self::None => Ok(None),
             Self::Text(text) => Ok(Some(text.clone())),
-            Self::File(path) => match files::named::read_text(path) {
-                Ok(text) if text.trim().is_empty() => Err(format!("the token file {} is empty", path.display())),
-                Ok(text) => Ok(Some(text.trim().to_owned())),
-                Err(error) => Err(format!("the token file {}: {error}", path.display())),
-            },
+            Self::File(path) => read_token(path).map(Some),
         }
     }
 }
@@ -143,36 +124,23 @@ impl TemporaryKeys {
             // The agent is local to this machine, so a proxy could not reach it.
             IssuerProtocol::Container => None,
         };
-        let route = HttpRoute { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
-        Ok(Self { client: HttpClient::new(&issuer.base_url, &route)?, issuer, cached: Mutex::new(None) })
+        let ca_file = entry.ca_file.as_deref();
+        let route = HttpRoute { proxy, ca_file, keeps_system_cas: true, timeout: ISSUER_TIMEOUT };
+        let cache = ExpiringCache::new(format!("access key from {}", issuer.name()));
+        Ok(Self { client: HttpClient::new(&issuer.base_url, &route)?, issuer, cache })
     }
 
     /// Returns a valid key.
     pub(super) fn key(&self) -> Result<Arc<AccessKey>, HttpFailure> {
-        let mut cached = self.cached.lock();
-        if let Some(issued) = cached.as_ref().filter(|issued| clock::unix_ms() < issued.refresh_ms) {
-            return Ok(Arc::clone(&issued.key));
-        }
-        let HttpFailure { error, text, .. } = match self.fetch() {
-            Ok(issued) => return Ok(Arc::clone(&cached.insert(issued).key)),
-            Err(failure) => failure,
-        };
-        let (text, now_ms) =
-            (one_line(&format!("no access key from {}: {text}", self.issuer.name())), clock::unix_ms());
-        let Some(old) = cached.as_mut().filter(|old| now_ms < old.expires_ms) else {
-            return Err(HttpFailure { error, text, lacks_credentials: true });
-        };
-        warn!("an access key is not refreshed", expires = clock::date::text(old.expires_ms), error = text);
-        old.refresh_ms = (now_ms + REFRESH_RETRY_MS).min(old.expires_ms);
-        Ok(Arc::clone(&old.key))
+        self.cache.get(clock::unix_ms, || self.fetch())
     }
 
     /// Makes the next request fetch a new key.
     pub(super) fn invalidate(&self) {
-        *self.cached.lock() = None;
+        self.cache.invalidate();
     }
 
-    fn fetch(&self) -> Result<IssuedKey, HttpFailure> {
+    fn fetch(&self) -> Result<Expiring<AccessKey>, HttpFailure> {
         let KeyIssuer { target, protocol, token, .. } = &self.issuer;
         let token = token.read().map_err(HttpFailure::denied)?;
         let Response { status, body, .. } = match protocol {
@@ -192,7 +160,7 @@ impl TemporaryKeys {
         let field = |name: &str| json[name].as_str().or_else(|| element(&text, name)).filter(|value| !value.is_empty());
         let transient = |text: String| HttpFailure { error: HttpError::Connect, text, lacks_credentials: true };
         if status == 200 {
-            return IssuedKey::of(&field, clock::unix_ms()).map_err(transient);
+            return issued_key(&field, clock::unix_ms()).map_err(transient);
         }
         let (code, message) = (field("Code").or_else(|| field("code")), field("Message").or_else(|| field("message")));
         let details: String = [code, message].into_iter().flatten().map(|details| format!(": {details}")).collect();
@@ -204,26 +172,23 @@ impl TemporaryKeys {
     }
 }
 
-impl IssuedKey {
-    /// Reads the fields of a response. The error quotes none of them.
-    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<Self, String> {
-        let needed = |name: &str| field(name).map(str::to_owned).ok_or_else(|| format!("its response has no {name}"));
-        let session_token = field("SessionToken").or_else(|| field("Token")).map(str::to_owned);
-        let key = AccessKey { id: needed("AccessKeyId")?, secret: needed("SecretAccessKey")?, session_token };
-        let expires_ms = match field("Expiration") {
-            Some(text) => {
-                clock::date::parse(text, now_ms).map_err(|_| "the Expiration in its response is no RFC 3339 time")?
-            }
-            // A container endpoint may return a static key. It is refreshed anyway.
-            None if key.session_token.is_none() => now_ms + 2 * REFRESH_BEFORE_MS,
-            None => return Err("its response has no Expiration".to_owned()),
-        };
-        if expires_ms <= now_ms {
-            return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
+/// Reads the fields of a response. The error quotes none of them.
+fn issued_key<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<Expiring<AccessKey>, String> {
+    let needed = |name: &str| field(name).map(str::to_owned).ok_or_else(|| format!("its response has no {name}"));
+    let session_token = field("SessionToken").or_else(|| field("Token")).map(str::to_owned);
+    let key = AccessKey { id: needed("AccessKeyId")?, secret: needed("SecretAccessKey")?, session_token };
+    let expires_ms = match field("Expiration") {
+        Some(text) => {
+            clock::date::parse(text, now_ms).map_err(|_| "the Expiration in its response is no RFC 3339 time")?
         }
-        let refresh_ms = expires_ms - REFRESH_BEFORE_MS.min((expires_ms - now_ms) / 2);
-        Ok(Self { key: Arc::new(key), expires_ms, refresh_ms })
+        // A container endpoint may return a static key. It is refreshed anyway.
+        None if key.session_token.is_none() => now_ms + 2 * REFRESH_BEFORE_MS,
+        None => return Err("its response has no Expiration".to_owned()),
+    };
+    if expires_ms <= now_ms {
+        return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
     }
+    Ok(Expiring::new(key, now_ms, expires_ms))
 }
 
 #[cfg(test)]
@@ -271,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn the_old_key_serves_after_a_failed_refresh_until_it_expires() {
+    fn a_key_is_cached_and_a_busy_issuer_is_a_transient_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || {
             let key = |id: &str| {
                 format!(r#"{{"AccessKeyId":"{id}","SecretAccessKey":"s","Expiration":"2200-01-01T00:00:00Z"}}"#)
             };
-            for (status, body) in [(200, key("one")), (503, String::new()), (503, String::new()), (200, key("two"))] {
+            for (status, body) in [(200, key("one")), (503, String::new()), (200, key("two"))] {
                 let (mut stream, _) = listener.accept().unwrap();
                 BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
                 write!(stream, "HTTP/1.1 {status} A\r\nConnection: close\r\n\r\n{body}").unwrap();
@@ -289,9 +254,8 @@ mod tests {
         let keys = TemporaryKeys::new(issuer, &entry, &|_| None).unwrap();
         let id = || keys.key().map(|key| key.id.clone()).map_err(|failure| failure.error);
         assert_eq!(id().as_deref(), Ok("one"));
-        keys.cached.lock().as_mut().unwrap().refresh_ms = 0;
         assert_eq!(id().as_deref(), Ok("one"));
-        keys.cached.lock().iter_mut().for_each(|issued| (issued.refresh_ms, issued.expires_ms) = (0, 0));
+        keys.invalidate();
         assert_eq!(id(), Err(HttpError::Connect));
         assert_eq!(id().as_deref(), Ok("two"));
     }
@@ -300,7 +264,7 @@ mod tests {
     fn a_key_is_refreshed_five_minutes_before_it_expires_or_after_half_of_a_short_life() {
         let refresh_ms = |expiration: &'static str| {
             let field = |name: &str| Some(if name == "Expiration" { expiration } else { "text" });
-            IssuedKey::of(&field, 60_000).map(|issued| issued.refresh_ms)
+            issued_key(&field, 60_000).map(|issued| issued.refresh_ms)
         };
         assert_eq!(refresh_ms("1970-01-01T01:00:00Z"), Ok(3_300_000));
         assert_eq!(refresh_ms("1970-01-01T00:03:00.000+00:00"), Ok(120_000));

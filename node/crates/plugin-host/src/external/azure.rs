@@ -1,0 +1,181 @@
+//! The `azure` table of the credentials file: a SAS token for Azure Storage, or workload identity.
+//!
+//! There is no default chain, so a member never uses the identity of its pod or machine by accident. Account keys and the
+//! instance metadata service (IMDS) are not supported.
+
+mod identity;
+mod sas;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use self::identity::WorkloadIdentity;
+use self::sas::SasSource;
+pub(super) use self::sas::SasToken;
+use super::EnvLookup;
+use super::base_url::RequestTarget;
+use super::client::HttpFailure;
+use super::credentials::Credential;
+use crate::bindings::kuorum::policy::outbound_http::Response;
+
+const SOURCES: &str =
+    r#"azure takes one of sas, sas_file and from = "workload-identity"; account keys and IMDS are not supported"#;
+/// Headers that would let a request exceed its grant: they move other blobs, or give others access.
+const HEADERS_BEYOND: [&str; 6] =
+    ["x-ms-rename-source", "x-ms-blob-public-access", "x-ms-acl", "x-ms-permissions", "x-ms-owner", "x-ms-group"];
+/// Operations that give others access, or return a key that signs SAS tokens.
+const OPERATIONS_BEYOND: [&str; 2] = ["comp=acl", "comp=userdelegationkey"];
+
+/// The table as it is written. It has no `Debug`, so that no secret gets into a log.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct AzureConfig {
+    sas: Option<String>,
+    sas_file: Option<PathBuf>,
+    from: Option<String>,
+    /// Overrides `AZURE_CLIENT_ID`.
+    client_id: Option<String>,
+    /// Overrides `AZURE_TENANT_ID`.
+    tenant_id: Option<String>,
+    /// Overrides `AZURE_FEDERATED_TOKEN_FILE`.
+    token_file: Option<PathBuf>,
+    /// Overrides `AZURE_AUTHORITY_HOST`.
+    endpoint: Option<String>,
+}
+
+/// Adds the current credentials to requests.
+pub(super) enum AzureLogin {
+    Sas(SasSource),
+    Identity(Box<WorkloadIdentity>),
+}
+
+impl AzureConfig {
+    /// Checks that the fields fit together. The error is a sentence.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        match (&self.sas, &self.sas_file, self.from.as_deref()) {
+            (Some(sas), None, None) => drop(SasToken::parse(sas, "azure.sas")?),
+            (None, Some(path), None) if path.to_string_lossy().contains("sig=") => {
+                return Err("azure.sas_file is the path of a file; the token itself goes into azure.sas".to_owned());
+            }
+            (None, Some(_), None) => {}
+            (None, None, Some("workload-identity")) => return Ok(()),
+            _ => return Err(SOURCES.to_owned()),
+        }
+        let fields = [
+            ("client_id", self.client_id.is_some()),
+            ("tenant_id", self.tenant_id.is_some()),
+            ("token_file", self.token_file.is_some()),
+            ("endpoint", self.endpoint.is_some()),
+        ];
+        match fields.iter().find(|(_, is_set)| *is_set) {
+            Some((name, _)) => Err(format!("azure.{name} has no effect with a SAS token; remove it")),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn has_secret(&self) -> bool {
+        self.sas.is_some()
+    }
+
+    /// Resolves the source without sending a request. `entry` holds this table. The error is a sentence.
+    pub(super) fn login(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<AzureLogin, String> {
+        Ok(match (&self.sas, &self.sas_file) {
+            (Some(sas), _) => AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, "azure.sas")?)),
+            (None, Some(path)) => AzureLogin::Sas(SasSource::file(path.clone())),
+            (None, None) => AzureLogin::Identity(Box::new(WorkloadIdentity::new(self, entry, env)?)),
+        })
+    }
+}
+
+impl AzureLogin {
+    /// Adds the credentials to a request. Returns the SAS token, if the query now has one. May have to fetch a token first.
+    pub(super) fn authorize(
+        &self,
+        target: &mut RequestTarget,
+        headers: &mut Vec<(String, String)>,
+    ) -> Result<Option<Arc<SasToken>>, HttpFailure> {
+        let mut names = headers.iter().map(|(name, _)| name.to_ascii_lowercase());
+        let mut pairs = target.query.split('&').map(str::to_ascii_lowercase);
+        let header = names.find(|name| HEADERS_BEYOND.contains(&name.as_str()));
+        if let Some(beyond) = header.or_else(|| pairs.find(|pair| OPERATIONS_BEYOND.contains(&pair.as_str()))) {
+            return Err(HttpFailure::denied(format!("{beyond} is not for plugins")));
+        }
+        match self {
+            Self::Sas(source) => {
+                let token = source.current().map_err(HttpFailure::no_credentials)?;
+                token.add_to(target).map_err(HttpFailure::denied)?;
+                Ok(Some(token))
+            }
+            Self::Identity(identity) => identity.add_to(headers).map(|()| None),
+        }
+    }
+
+    /// Discards an access token that the server refuses, whatever this member's clock says.
+    pub(super) fn observe(&self, response: &Response) {
+        if let (Self::Identity(identity), 401) = (self, response.status) {
+            identity.invalidate();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::server::tests::{request, serve, server_with};
+    use super::*;
+
+    const SAS: &str = "azure.sas = '?sv=1&se=2001-02-03&sig=s3cretAB%2Bs3cretCD%2Fs3cretEF%3D'";
+
+    #[test]
+    fn a_table_names_one_source() {
+        for (table, part) in [
+            ("", "azure takes one of"),
+            ("from = 'managed-identity'", "IMDS are not supported"),
+            ("sas = 'sv=1&sig=s3cret'\nsas_file = 'a'", "azure takes one of"),
+            ("sas = 'sv=1&sig=s3cret'\nclient_id = 'a'", "azure.client_id has no effect"),
+            ("sas = 's3cret=='", "azure.sas is no SAS token"),
+            ("sas_file = 'sv=1&sig=s3cret'", "the token itself goes into azure.sas"),
+        ] {
+            let error = toml::from_str::<AzureConfig>(table).unwrap().validate().unwrap_err();
+            assert!(error.contains(part) && !error.contains("s3cret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_sas_token_goes_into_the_query_and_does_not_come_back() {
+        let dir = tempfile::tempdir().unwrap();
+        for status in [200, 307, 400] {
+            let location = "Location: http://127.0.0.1:1/?sig=s3cretAB%2bs3cretCD";
+            let body = if status == 200 { "data" } else { "<Error>'s3cretAB s3cretCD/s3...'</Error>" };
+            let answer = format!("HTTP/1.1 {status} A\r\n{location}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            let (port, served) = serve(vec![answer]);
+            let response = server_with(&dir, port, SAS).send(&request("GET", "/a?comp=list", &[])).unwrap();
+            let shown = format!("{:?} {}", response.headers, String::from_utf8_lossy(&response.body));
+            assert!(response.status == status && shown.contains("/?sig=*") && !shown.contains("cret"), "{shown}");
+            let sent = "GET /a?comp=list&sv=1&se=2001-02-03&sig=s3cretAB%2Bs3cretCD%2Fs3cretEF%3D HTTP/1.1\r\n";
+            assert!(served.join().unwrap().starts_with(sent));
+        }
+    }
+
+    #[test]
+    fn a_refusal_of_an_expired_token_says_what_to_do() {
+        let dir = tempfile::tempdir().unwrap();
+        let (port, _served) = serve(vec!["HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n".to_owned()]);
+        let failure = server_with(&dir, port, SAS).send(&request("GET", "/a", &[])).unwrap_err();
+        assert!(
+            failure.text.starts_with("the SAS token in azure.sas expired at 2001-02-03T00:00:00Z; "),
+            "{failure:?}"
+        );
+    }
+
+    #[test]
+    fn requests_that_would_widen_access_are_not_sent() {
+        let login = AzureLogin::Sas(SasSource::inline(SasToken::parse("sv=1&sig=s3cret", "a").unwrap()));
+        for (query, header) in [("SIG=a", "x"), ("comp=ACL", "x"), ("", "X-Ms-Rename-Source")] {
+            let mut target = RequestTarget { path: "/a".to_owned(), query: query.to_owned() };
+            let failure = login.authorize(&mut target, &mut vec![(header.to_owned(), String::new())]).err().unwrap();
+            assert!(failure.text.ends_with("is not for plugins"), "{failure:?}");
+        }
+    }
+}

@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`parallel`]: further threads for work that a user waits for
 //! - [`io_worker`]: whether the calling thread may wait for peers
 //! - [`failpoint`]: failpoints for the simulation, absent from releases
 //! - `seed`: the seeds of random tests, absent from releases
@@ -21,6 +22,7 @@ pub mod io_worker;
 pub mod logging;
 pub mod method;
 pub mod metrics;
+pub mod parallel;
 pub mod position;
 pub mod progress;
 #[cfg(any(test, feature = "testing"))]

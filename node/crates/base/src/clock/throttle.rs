@@ -58,6 +58,11 @@ pub fn enable_yielding() {
     CURRENT_SLICE.set(Some((Pause::Yield, Stopwatch::start())));
 }
 
+/// Whether the calling thread is throttled.
+pub fn is_enabled() -> bool {
+    CURRENT_SLICE.get().is_some()
+}
+
 /// Pauses if the calling thread is throttled and its time slice has ended. Long loops call this while they hold no lock.
 pub fn pause_if_due() {
     let Some((pause, began)) = CURRENT_SLICE.get() else { return };

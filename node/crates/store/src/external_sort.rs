@@ -8,7 +8,7 @@
 //! neighbours compress only once they are in one run, so the runs are merged early when the disk gets full.
 //!
 //! ```text
-//! block    length u32, then LZ4 of whole records, with their size in front
+//! block    stored length u32, length u32, LZ4 of whole records; the records themselves if the two lengths are equal
 //! record   key length u32, value length u32, key, value
 //! ```
 
@@ -41,6 +41,11 @@ const MERGE_DIVISOR: u64 = 4;
 /// A run that is read for the last time is freed in this many steps.
 const FREE_STEPS: u64 = 16;
 const LENGTH_BYTES: usize = 4;
+const BLOCK_HEADER_BYTES: usize = 2 * LENGTH_BYTES;
+/// An unpaced sorter stores this many blocks uncompressed after one that did not shrink by half.
+const PLAIN_BLOCKS_MAX: u32 = 15;
+/// It does so while the disk has this much free, and twice the size of the file.
+const PLAIN_FREE_BYTES_MIN: u64 = 1 << 30;
 /// The prefix of the temporary file's name, which exists only for a moment.
 pub const FILE_PREFIX: &str = "sorting.";
 
@@ -49,8 +54,16 @@ pub struct ExternalSorter {
     dir: PathBuf,
     buffered: SortBuffer,
     run_bytes_max: usize,
+    pace: Pace,
     /// Created for the first run.
     file: Option<RunFile>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// The file is synced in small steps, so that its write-back does not stall a WAL.
+    Paced,
+    Unpaced,
 }
 
 struct RunFile {
@@ -65,8 +78,13 @@ struct RunWriter<'a> {
     written: Range<u64>,
     /// The offset up to which the disk was found to have space.
     checked: u64,
+    /// Space for the header, and the records of the next block.
     block: Vec<u8>,
-    unsynced: UnsyncedBytes,
+    /// Scratch space.
+    compressed: Vec<u8>,
+    /// The blocks to store before the next attempt to compress. `None` if every block gets one.
+    plain_blocks: Option<u32>,
+    unsynced: Option<UnsyncedBytes>,
 }
 
 /// Records in one buffer, with their positions.
@@ -78,6 +96,8 @@ struct SortBuffer {
 
 #[derive(Clone, Copy)]
 struct RecordSpan {
+    /// The first bytes in which the keys of the buffer differ. Most comparisons need no more, which saves cache misses.
+    head: [u8; 8],
     start: u32,
     key_bytes: u32,
     value_bytes: u32,
@@ -100,8 +120,18 @@ impl ExternalSorter {
         Self::with_run_bytes(dir, RUN_BYTES_MAX)
     }
 
+    /// A sorter for work beside which no member serves. Its file is never synced, so it may never reach the disk.
+    pub fn unpaced(dir: &Path) -> Self {
+        Self { pace: Pace::Unpaced, ..Self::new(dir) }
+    }
+
+    /// The directory of the file.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     fn with_run_bytes(dir: &Path, run_bytes_max: usize) -> Self {
-        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), run_bytes_max, file: None }
+        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), run_bytes_max, pace: Pace::Paced, file: None }
     }
 
     /// Adds a record. Its value is the concatenation of the parts in `value`.
@@ -115,7 +145,7 @@ impl ExternalSorter {
         self.buffered.bytes.extend_from_slice(key);
         value.iter().for_each(|part| self.buffered.bytes.extend_from_slice(part));
         let value_bytes = length(value.iter().map(|part| part.len()).sum())?;
-        self.buffered.spans.push(RecordSpan { start, key_bytes: length(key.len())?, value_bytes });
+        self.buffered.spans.push(RecordSpan { head: [0; 8], start, key_bytes: length(key.len())?, value_bytes });
         Ok(())
     }
 
@@ -134,7 +164,7 @@ impl ExternalSorter {
             file @ None => file.insert(RunFile::new(&self.dir)?),
         };
         self.buffered.sort();
-        let mut run = RunWriter::new(&self.dir, file);
+        let mut run = RunWriter::new(&self.dir, file, self.pace);
         self.buffered.spans.iter().try_for_each(|span| run.push(self.buffered.record(*span)))?;
         self.buffered.bytes.clear();
         self.buffered.spans.clear();
@@ -150,7 +180,7 @@ impl ExternalSorter {
         };
         let Some(RunFile { file, runs }) = self.file.take_if(is_due) else { return Ok(()) };
         let mut records = RunMerger::new(&file, &runs, Reading::Last)?;
-        let mut run = RunWriter::new(&self.dir, self.file.insert(RunFile::new(&self.dir)?));
+        let mut run = RunWriter::new(&self.dir, self.file.insert(RunFile::new(&self.dir)?), self.pace);
         while let Some(record) = records.next()? {
             run.push(record)?;
         }
@@ -165,9 +195,19 @@ impl RunFile {
 }
 
 impl<'a> RunWriter<'a> {
-    fn new(dir: &'a Path, file: &'a mut RunFile) -> Self {
+    fn new(dir: &'a Path, file: &'a mut RunFile, pace: Pace) -> Self {
         let end = file.runs.last().map_or(0, |run| run.end);
-        Self { dir, file, written: end..end, checked: end, block: Vec::new(), unsynced: UnsyncedBytes::default() }
+        let may_skip = pace == Pace::Unpaced && disk_reserve::available_bytes(dir) >= PLAIN_FREE_BYTES_MIN + 2 * end;
+        Self {
+            dir,
+            file,
+            written: end..end,
+            checked: end,
+            block: vec![0; BLOCK_HEADER_BYTES],
+            compressed: Vec::new(),
+            plain_blocks: may_skip.then_some(0),
+            unsynced: (pace == Pace::Paced).then(UnsyncedBytes::default),
+        }
     }
 
     fn push(&mut self, (key, value): RecordRef<'_>) -> io::Result<()> {
@@ -180,23 +220,47 @@ impl<'a> RunWriter<'a> {
     }
 
     fn write_block(&mut self) -> io::Result<()> {
-        let compressed = lz4_flex::block::compress_prepend_size(&self.block);
-        let stored = [&length_of(&compressed)?.to_le_bytes()[..], &compressed].concat();
+        let length = length_of(&self.block[BLOCK_HEADER_BYTES..])?;
+        let stored = match self.compress()? {
+            Some(bytes) => &mut self.compressed[..BLOCK_HEADER_BYTES + bytes],
+            None => &mut self.block[..],
+        };
+        let stored_length = length_of(&stored[BLOCK_HEADER_BYTES..])?;
+        stored[..BLOCK_HEADER_BYTES]
+            .copy_from_slice([stored_length.to_le_bytes(), length.to_le_bytes()].as_flattened());
         let end = self.written.end + stored.len() as u64;
         if end > self.checked {
             self.checked = end + CHECKED_BYTES;
             disk_reserve::check(self.dir, self.checked - self.written.end)?;
         }
-        self.file.file.write_all_at(&stored, self.written.end)?;
-        self.unsynced.add(stored.len(), &self.file.file)?;
+        self.file.file.write_all_at(stored, self.written.end)?;
+        if let Some(unsynced) = &mut self.unsynced {
+            unsynced.add(stored.len(), &self.file.file)?;
+        }
         self.written.end = end;
-        self.block.clear();
+        self.block.truncate(BLOCK_HEADER_BYTES);
         throttle::pause_if_due();
         Ok(())
     }
 
+    /// Compresses the block's records into the scratch space, behind a header. Returns their size, if that is a saving.
+    fn compress(&mut self) -> io::Result<Option<usize>> {
+        if let Some(left @ 1..) = &mut self.plain_blocks {
+            *left -= 1;
+            return Ok(None);
+        }
+        let records = &self.block[BLOCK_HEADER_BYTES..];
+        self.compressed.resize(BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(records.len()), 0);
+        let bytes = lz4_flex::block::compress_into(records, &mut self.compressed[BLOCK_HEADER_BYTES..])
+            .map_err(io::Error::other)?;
+        if bytes > records.len() / 2 {
+            self.plain_blocks = self.plain_blocks.and(Some(PLAIN_BLOCKS_MAX));
+        }
+        Ok((bytes < records.len()).then_some(bytes))
+    }
+
     fn finish(mut self) -> io::Result<()> {
-        if !self.block.is_empty() {
+        if self.block.len() > BLOCK_HEADER_BYTES {
             self.write_block()?;
         }
         self.file.runs.push(self.written);
@@ -220,7 +284,19 @@ impl SortBuffer {
 
     fn sort(&mut self) {
         let mut spans = std::mem::take(&mut self.spans);
-        spans.sort_unstable_by(|one, other| self.record(*one).0.cmp(self.record(*other).0));
+        let key = |span: &RecordSpan| self.record(*span).0;
+        let mut common = spans.first().map_or(&[][..], key);
+        for other in spans.iter().map(key) {
+            if !other.starts_with(common) {
+                common = &common[..common.iter().zip(other).take_while(|(one, other)| one == other).count()];
+            }
+        }
+        for span in &mut spans {
+            let rest = &key(span)[common.len()..];
+            span.head.iter_mut().zip(rest).for_each(|(head, byte)| *head = *byte);
+        }
+        let head = |span: &RecordSpan| u64::from_be_bytes(span.head);
+        spans.sort_unstable_by(|one, other| head(one).cmp(&head(other)).then_with(|| key(one).cmp(key(other))));
         self.spans = spans;
     }
 }
@@ -371,7 +447,8 @@ impl<'a> RunReader<'a> {
             if self.offset >= self.run.end {
                 return Ok(false);
             }
-            (self.block, at) = (self.read_block()?, 0);
+            self.read_block()?;
+            at = 0;
         }
         let length = |at: usize| {
             let bytes = self.block.get(at..).and_then(<[u8]>::first_chunk::<LENGTH_BYTES>);
@@ -383,12 +460,23 @@ impl<'a> RunReader<'a> {
         if self.value.end <= self.block.len() { Ok(true) } else { Err(corrupt()) }
     }
 
-    fn read_block(&mut self) -> io::Result<Vec<u8>> {
-        let mut length = [0; LENGTH_BYTES];
-        self.file.read_exact_at(&mut length, self.offset)?;
-        let mut compressed = vec![0; u32::from_le_bytes(length) as usize];
-        self.file.read_exact_at(&mut compressed, self.offset + LENGTH_BYTES as u64)?;
-        self.offset += (LENGTH_BYTES + compressed.len()) as u64;
+    fn read_block(&mut self) -> io::Result<()> {
+        let mut header = [[0; LENGTH_BYTES]; 2];
+        self.file.read_exact_at(header.as_flattened_mut(), self.offset)?;
+        let [stored_bytes, bytes] = header.map(|length| u32::from_le_bytes(length) as usize);
+        let stored_at = self.offset + BLOCK_HEADER_BYTES as u64;
+        self.offset = stored_at + stored_bytes as u64;
+        self.block.resize(bytes, 0);
+        self.block.shrink_to(4 * BLOCK_BYTES);
+        if stored_bytes == bytes {
+            self.file.read_exact_at(&mut self.block, stored_at)?;
+        } else {
+            let mut compressed = vec![0; stored_bytes];
+            self.file.read_exact_at(&mut compressed, stored_at)?;
+            if lz4_flex::block::decompress_into(&compressed, &mut self.block).ok() != Some(bytes) {
+                return Err(corrupt());
+            }
+        }
         let Range { start, end } = self.run;
         if self.freed.is_some_and(|freed| self.offset >= end.min(freed + (end - start) / FREE_STEPS)) {
             // Best effort: a file system without holes frees the file when it is closed.
@@ -396,7 +484,7 @@ impl<'a> RunReader<'a> {
                 .ok();
             self.freed = Some(self.offset);
         }
-        lz4_flex::block::decompress_size_prepended(&compressed).map_err(|_| corrupt())
+        Ok(())
     }
 }
 
@@ -447,15 +535,25 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn records_are_sorted_and_rereadable_for_any_run_size(
-            records in prop::collection::btree_map(prop::collection::vec(any::<u8>(), 0..4), 0..300_usize, 0..60),
+            records in prop::collection::btree_map(prop::collection::vec(0..5_u8, 0..4), 0..300_usize, 0..60),
             run_bytes_max in 1..2_000_usize,
             step in 1..60_usize,
+            is_paced: bool,
+            common_bytes in 0..12_usize,
         ) {
             let dir = tempfile::tempdir().unwrap();
-            let mut sorter = ExternalSorter::with_run_bytes(dir.path(), run_bytes_max);
-            // Some values are longer than one block.
+            let pace = if is_paced { Pace::Paced } else { Pace::Unpaced };
+            let mut sorter = ExternalSorter { pace, ..ExternalSorter::with_run_bytes(dir.path(), run_bytes_max) };
+            // Some values are longer than one block, and some do not compress.
+            let noise = crate::storage::tests::Noise(1).bytes(300 * 300);
+            let value = |size: usize| if size % 3 == 1 { noise[..size * size].to_vec() } else { vec![b'v'; size * size] };
+            // Keys with the same first byte differ only after many more.
+            let key = |key: Vec<u8>| {
+                let (first, rest) = key.split_at(key.len().min(1));
+                [b"common", first, &vec![0; first.len() * common_bytes], rest].concat()
+            };
             let expected: Vec<(Vec<u8>, Vec<u8>)> =
-                records.into_iter().map(|(key, size)| (key, vec![b'v'; size * size])).collect();
+                records.into_iter().map(|(bytes, size)| (key(bytes), value(size))).collect();
             for start in 0..step {
                 for (key, value) in expected.iter().skip(start).step_by(step) {
                     let (one, other) = value.split_at(value.len() / 3);

@@ -451,6 +451,17 @@ impl StorageView {
         if values::has_pointer(&record) { self.values().inline(name, record) } else { Ok(record) }
     }
 
+    /// The first record key of each table that the engine has now, in no order.
+    pub(crate) fn first_keys_of_tables(&self, keyspace: Keyspace) -> Vec<Bytes> {
+        match &self.0 {
+            EngineView::Fjall(view) => {
+                view.engine.trees.table_ranges(keyspace).into_iter().map(|(first, _)| first).collect()
+            }
+            #[cfg(any(test, feature = "testing"))]
+            EngineView::Memory(_) => Vec::new(),
+        }
+    }
+
     pub(crate) fn limits(&self) -> &StorageLimits {
         match &self.0 {
             EngineView::Fjall(view) => &view.engine.limits,

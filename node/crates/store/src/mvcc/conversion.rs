@@ -5,12 +5,12 @@ use std::collections::BinaryHeap;
 use bytes::Bytes;
 use kuorum_base::clock::throttle;
 
-use crate::mvcc::LastApplied;
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::export::StoreExport;
 use crate::mvcc::record::{self, BAD_VERSION, ValueRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
+use crate::mvcc::{LastApplied, StorePart};
 use crate::storage::{Keyspace, StorageError};
 
 /// The memory overhead of a key that [`StoreExport::visit_by_revision`] collects.
@@ -34,7 +34,26 @@ impl StoreExport {
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut key = Vec::new();
-        self.visit_records(compacted, &mut |record_key, _, record| self.decode((record_key, record), &mut key, visit))
+        self.visit_records(&StorePart::default(), compacted, &mut |record_key, _, record| {
+            self.decode((record_key, record), &mut key, visit)
+        })
+    }
+
+    /// Splits the store, for threads that share a scan.
+    pub fn parts(&self) -> Vec<StorePart> {
+        StorePart::all_of(&self.view)
+    }
+
+    /// Visits all stored versions of one part.
+    pub fn visit_part<E: From<StorageError>>(
+        &self,
+        part: &StorePart,
+        visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut key = Vec::new();
+        self.visit_records(part, Revision(0), &mut |record_key, _, record| {
+            self.decode((record_key, record), &mut key, visit)
+        })
     }
 
     /// Visits the versions that the export's own compaction keeps, in revision order and without a temporary file. Each scan
@@ -47,7 +66,7 @@ impl StoreExport {
         let (mut next, mut key) = (Some(ChangeId::default()), Vec::new());
         while let Some(first) = next.take() {
             let (mut window, mut bytes) = (BinaryHeap::<(ChangeId, Box<[u8]>)>::new(), 0);
-            self.visit_records::<StorageError>(self.compacted, &mut |record_key, id, _| {
+            self.visit_records::<StorageError>(&StorePart::default(), self.compacted, &mut |record_key, id, _| {
                 if id >= first && next.is_none_or(|next| id < next) {
                     window.push((id, record_key.into()));
                     bytes += WINDOW_KEY_BYTES + record_key.len();
@@ -70,12 +89,13 @@ impl StoreExport {
     /// Visits the records of the versions of [`StoreExport::visit_versions`], without reading value files.
     fn visit_records<E: From<StorageError>>(
         &self,
+        part: &StorePart,
         compacted: Revision,
         visit: &mut RecordVisitor<'_, E>,
     ) -> Result<(), E> {
         // The current key, escaped. `is_decided` is true once its version at the compacted revision was seen.
         let (mut last_prefix, mut is_decided) = (Vec::new(), false);
-        for found in self.view.all(Keyspace::Kv) {
+        for found in part.scan(&self.view) {
             throttle::pause_if_due();
             let (record_key, record) = found?;
             let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_VERSION)?;

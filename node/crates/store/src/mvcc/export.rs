@@ -8,8 +8,9 @@ use bytes::Bytes;
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
+use crate::mvcc::startup::IndexSource;
 use crate::mvcc::store::Store;
-use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, record, startup};
+use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, VersionIndexer, record, startup};
 use crate::storage::values::has_pointer;
 use crate::storage::{BulkLoad, EngineOptions, Keyspace, Record, Storage, StorageError, StorageView};
 
@@ -77,15 +78,40 @@ pub fn import(
     options: MvccOptions,
     next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
-    let floor = CompactionFloor::new();
-    let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
-    let engine = EngineOptions { limits: options.storage_limits, block_cache_bytes: options.block_cache_bytes };
-    let storage = Storage::bulk_load(path, floor.filters(), engine, source)?;
-    let mut batch = storage.batch();
-    batch.put(Keyspace::Sys, local_record.0, local_record.1);
-    batch.commit()?;
-    storage.persist()?;
+    let ImportedStore { storage, floor, options } = ImportedStore::write(path, local_record, options, next)?;
     startup::open(storage, floor, options)
+}
+
+/// A store that is durable, but has no key index yet.
+pub struct ImportedStore {
+    storage: Storage,
+    floor: CompactionFloor,
+    options: MvccOptions,
+}
+
+impl ImportedStore {
+    /// Like [`import`], but does not open the store.
+    pub fn write(
+        path: &Path,
+        local_record: (&'static [u8], Vec<u8>),
+        options: MvccOptions,
+        next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
+    ) -> Result<Self, StorageError> {
+        let floor = CompactionFloor::new();
+        let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
+        let engine = EngineOptions { limits: options.storage_limits, block_cache_bytes: options.block_cache_bytes };
+        let storage = Storage::bulk_load(path, floor.filters(), engine, source)?;
+        let mut batch = storage.batch();
+        batch.put(Keyspace::Sys, local_record.0, local_record.1);
+        batch.commit()?;
+        storage.persist()?;
+        Ok(Self { storage, floor, options })
+    }
+
+    /// Opens the store without a scan. `indexer` has seen all its records of `kv`.
+    pub fn open_indexed(self, indexer: VersionIndexer) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
+        startup::open_from(self.storage, self.floor, self.options, IndexSource::Import(indexer))
+    }
 }
 
 #[cfg(test)]

@@ -83,21 +83,43 @@ pub(super) fn hash(
     at: Revision,
     purpose: HashPurpose,
 ) -> Result<u32, StorageError> {
-    let sort_error = |source| StorageError::Io { path: store.options.sort_dir().to_owned(), source };
-    let mut sorter = ExternalSorter::new(store.options.sort_dir());
-    let mut any_visible = false;
-    let mut scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
-    let (mut key, mut encoded) = (Vec::new(), Vec::new());
+    let mut hasher = HistoryHasher::new(ExternalSorter::new(store.options.sort_dir()), compacted, at, purpose);
     let everything = (Bound::Unbounded, Bound::Unbounded);
     long_scan::visit(&store.storage, Keyspace::Kv, everything, &mut |_, record_key, value| {
+        hasher.push(record_key, value)
+    })?;
+    hasher.finish()
+}
+
+/// Takes all records of `kv` in their order, and hashes the history up to a revision.
+pub struct HistoryHasher {
+    sorter: ExternalSorter,
+    compacted: Revision,
+    at: Revision,
+    purpose: HashPurpose,
+    any_visible: bool,
+    scan: KeyScan,
+    /// Scratch space.
+    key: Vec<u8>,
+    encoded: Vec<u8>,
+}
+
+impl HistoryHasher {
+    pub fn new(sorter: ExternalSorter, compacted: Revision, at: Revision, purpose: HashPurpose) -> Self {
+        let scan = KeyScan { key: Vec::new(), visible_found: false, retained_found: false };
+        Self { sorter, compacted, at, purpose, any_visible: false, scan, key: Vec::new(), encoded: Vec::new() }
+    }
+
+    pub fn push(&mut self, record_key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        let Self { compacted, at, purpose, .. } = *self;
         let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_VERSION)?;
         if id.main > at {
             return Ok(());
         }
         let tombstone = record::is_tombstone(value);
-        let (visible, retained) = scan.classify(prefix, id, tombstone, compacted);
+        let (visible, retained) = self.scan.classify(prefix, id, tombstone, compacted);
         let tombstone_kept = purpose == HashPurpose::Compaction && tombstone && id.main == at;
-        any_visible |= visible || tombstone_kept;
+        self.any_visible |= visible || tombstone_kept;
         let retention = match (id.main > compacted, visible, retained) {
             (true, ..) => Retention::Always,
             (false, true, _) => Retention::Visible,
@@ -108,21 +130,27 @@ pub(super) fn hash(
             return Ok(());
         }
         let put = if tombstone { None } else { Some(record::stored_version(value).ok_or(BAD_VERSION)?) };
-        record::unescape_into(prefix, &mut key);
-        let (crc, length) = record_crc(&mut encoded, &key, id, put);
+        record::unescape_into(prefix, &mut self.key);
+        let (crc, length) = record_crc(&mut self.encoded, &self.key, id, put);
         let part = RecordCrc { crc, length: u32::try_from(length).map_err(|_| BAD_VERSION)?, retention };
-        sorter.push(&record::rev_key(id), &[&part.encode()]).map_err(sort_error)
-    })?;
-    let sorted = sorter.finish().map_err(sort_error)?;
-    let mut records = sorted.records().map_err(sort_error)?;
-    let mut hash = crc32c::crc32c(SEED);
-    while let Some((_, part)) = records.next().map_err(sort_error)? {
-        let part = RecordCrc::decode(part).expect("a piece was sorted");
-        if part.retention != Retention::Superseded || !any_visible {
-            hash = combine(hash, part.crc, part.length);
-        }
+        let pushed = self.sorter.push(&record::rev_key(id), &[&part.encode()]);
+        pushed.map_err(|source| StorageError::Io { path: self.sorter.dir().to_owned(), source })
     }
-    Ok(hash)
+
+    pub fn finish(self) -> Result<u32, StorageError> {
+        let dir = self.sorter.dir().to_owned();
+        let sort_error = |source| StorageError::Io { path: dir.clone(), source };
+        let sorted = self.sorter.finish().map_err(sort_error)?;
+        let mut records = sorted.records().map_err(sort_error)?;
+        let mut hash = crc32c::crc32c(SEED);
+        while let Some((_, part)) = records.next().map_err(sort_error)? {
+            let part = RecordCrc::decode(part).expect("a piece was sorted");
+            if part.retention != Retention::Superseded || !self.any_visible {
+                hash = combine(hash, part.crc, part.length);
+            }
+        }
+        Ok(hash)
+    }
 }
 
 /// The CRC of a concatenation from those of its parts.

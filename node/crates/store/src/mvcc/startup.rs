@@ -18,10 +18,11 @@ use parking_lot::RwLock;
 
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::filter::CompactionFloor;
-use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex, KeyIndexBuilder, KeyState};
+use crate::mvcc::indexer::{VersionIndexer, scan_index};
+use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex};
 use crate::mvcc::limits::UsageCache;
 use crate::mvcc::pin::RevisionPins;
-use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, BAD_VERSION, ChangeRecord, PutMetadata};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_KV_KEY, ChangeRecord};
 use crate::mvcc::replay::replay;
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{PublishedState, Store, StoreInner};
@@ -93,7 +94,24 @@ pub fn open_with(
     loaded: Option<LoadedCheckpoint>,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let loaded = loaded.filter(|_| storage.may_have_checkpoint());
-    let opened = load(storage.clone(), floor, options, loaded).map_err(|error| storage.name_table(error))?;
+    open_from(storage, floor, options, IndexSource::Checkpoint(loaded))
+}
+
+/// The origin of the key index of a store that is being opened.
+pub(super) enum IndexSource {
+    /// A checkpoint, or else a scan.
+    Checkpoint(Option<LoadedCheckpoint>),
+    /// An indexer that has seen all records of a new store.
+    Import(VersionIndexer),
+}
+
+pub(super) fn open_from(
+    storage: Storage,
+    floor: CompactionFloor,
+    options: MvccOptions,
+    source: IndexSource,
+) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
+    let opened = load(storage.clone(), floor, options, source).map_err(|error| storage.name_table(error))?;
     opened.0.settle_value_files()?;
     Ok(opened)
 }
@@ -102,7 +120,7 @@ fn load(
     storage: Storage,
     floor: CompactionFloor,
     options: MvccOptions,
-    loaded: Option<LoadedCheckpoint>,
+    source: IndexSource,
 ) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
     let view = storage.view();
     let (state, compacted) = read_state(&view)?;
@@ -117,7 +135,15 @@ fn load(
             what: "a directory in store/keyspaces is older than the others, as in a mixed copy",
         });
     }
-    let (index, checkpointed) = load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?;
+    let (index, checkpointed) = match source {
+        IndexSource::Checkpoint(loaded) => {
+            load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?
+        }
+        IndexSource::Import(indexer) => {
+            assert_eq!(indexer.revision, state.revision, "an import was indexed at another revision");
+            (indexer.finish(), Revision(0))
+        }
+    };
     if checkpointed == Revision(0) {
         storage.mark_no_checkpoint();
     }
@@ -256,27 +282,6 @@ fn load_index(
     Ok((scan_index(view, revision)?, Revision(0)))
 }
 
-fn scan_index(view: &StorageView, revision: Revision) -> Result<KeyIndex, StorageError> {
-    let mut builder = KeyIndexBuilder::new();
-    let mut decided: Vec<u8> = Vec::new();
-    for found in view.scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded)) {
-        let (record_key, value) = found?;
-        let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
-        if id.main > revision || decided == prefix {
-            continue;
-        }
-        prefix.clone_into(&mut decided);
-        if !record::is_tombstone(&value) {
-            let (PutMetadata { created, version, lease }, _) = record::stored_version(&value).ok_or(BAD_VERSION)?;
-            let record_bytes = u32::try_from(record_key.len() + record::inline_bytes(&value)).unwrap_or(u32::MAX);
-            let key = record::unescape(prefix);
-            let state = KeyState { modified: id, created, version, lease, record_bytes };
-            builder.push(&key, state).map_err(|_| CorruptRecord { what: "versions are out of key order" })?;
-        }
-    }
-    Ok(builder.finish())
-}
-
 impl Store {
     /// The revision of the index checkpoint. 0 when there is none.
     pub fn checkpointed(&self) -> Revision {
@@ -336,7 +341,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::record::VersionRecord;
+    use crate::mvcc::key_index::KeyIndexBuilder;
+    use crate::mvcc::record::{PutMetadata, VersionRecord};
 
     /// Writes a new version of the key "k" without the state record, as a crash may leave it.
     fn put_change(storage: &Storage, main: i64, version: i64) {

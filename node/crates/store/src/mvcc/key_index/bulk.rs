@@ -76,6 +76,11 @@ impl KeyIndexBuilder {
         Ok(())
     }
 
+    /// Adds the keys of another builder. They must be above all keys so far.
+    pub(crate) fn append(&mut self, other: Self) -> Result<(), UnsortedKey> {
+        other.leaves.into_iter().filter(|leaf| leaf.len() > 0).try_for_each(|leaf| self.push_leaf(leaf))
+    }
+
     pub fn finish(self) -> KeyIndex {
         let (mut nodes, mut separators) = group(self.leaves, self.separators, InnerNode::of_leaves);
         while nodes.len() > 1 {

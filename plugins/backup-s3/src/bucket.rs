@@ -87,7 +87,7 @@ impl Bucket {
     }
 }
 
-fn unless_gone(answer: Answer) -> Result<Option<Answer>, Failure> {
+pub(crate) fn unless_gone(answer: Answer) -> Result<Option<Answer>, Failure> {
     // A 404 without a body may also mean that the bucket is missing. The next request reveals that.
     match answer.0.status == 404 && !answer.text().contains("NoSuchBucket") {
         true => Ok(None),
@@ -97,10 +97,15 @@ fn unless_gone(answer: Answer) -> Result<Option<Answer>, Failure> {
 
 /// Percent-encodes a string for a URL.
 pub(crate) fn escaped(text: &str, is_path: bool) -> String {
-    let byte = |byte: u8| match byte {
-        b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),
-        b'/' if is_path => "/".into(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(byte).collect()
+    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+    let digit = |bits: u8| char::from(DIGITS[usize::from(bits)]);
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => escaped.push(char::from(byte)),
+            b'/' if is_path => escaped.push('/'),
+            _ => escaped.extend(['%', digit(byte >> 4), digit(byte & 15)]),
+        }
+    }
+    escaped
 }

@@ -61,7 +61,7 @@ pub(crate) struct Lock {
     pub(crate) days: u32,
 }
 
-#[derive(Clone, Copy, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Mode {
     /// Privileged users of the bucket may remove the lock.
@@ -91,8 +91,11 @@ impl Config {
             text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || others.contains(&byte))
         };
         let bucket = &self.bucket;
-        let is_bucket = (3..=63).contains(&bucket.len()) && is_of(bucket, b"-.") && !bucket.starts_with(['.', '-']);
-        expect(is_bucket, "bucket", "3 to 63 small letters, digits, dashes and dots");
+        // Google Cloud Storage allows underscores, and up to 222 characters in a name with dots.
+        let length_max = if bucket.contains('.') { 222 } else { 63 };
+        let is_bucket =
+            (3..=length_max).contains(&bucket.len()) && is_of(bucket, b"-._") && !bucket.starts_with(['.', '-']);
+        expect(is_bucket, "bucket", "3 to 63 small letters, digits, dashes, underscores and dots");
         let prefix = &self.prefix;
         let is_prefix =
             is_of(&prefix.to_ascii_lowercase(), b"-_./") && !prefix.contains("//") && !prefix.contains("..");

@@ -4,6 +4,7 @@ mod answer;
 mod bucket;
 mod config;
 mod listing;
+mod lock;
 mod moment;
 mod name;
 mod removal;
@@ -15,6 +16,7 @@ use std::rc::Rc;
 use bucket::{Bucket, Call};
 use config::Config;
 use kuorum_plugin_sdk::{Failure, FieldError, Plugin, backup_target::Blobs, host::log};
+use lock::ChainLock;
 use name::Kind;
 use upload::Upload;
 
@@ -57,7 +59,10 @@ impl Blobs for S3 {
         {
             log::warn("unfinished uploads can't be cleaned up", &[("reason", &why)]);
         }
-        Ok(Upload::new(Rc::clone(&self.bucket), key, now))
+        let mut lock = ChainLock::plan(&self.bucket, name, now)?;
+        // The host limits each call, so a long chain is extended in two: here, and when the upload is committed.
+        lock.iter_mut().try_for_each(|lock| lock.advance(&self.bucket))?;
+        Ok(Upload::new(Rc::clone(&self.bucket), key, lock))
     }
 
     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure> {

@@ -1,11 +1,11 @@
 //! Deletes objects. In a versioned bucket, a DELETE without a version id only hides the object behind a delete marker.
 
-use kuorum_plugin_sdk::Failure;
+use kuorum_plugin_sdk::{Failure, host::log};
 
 use crate::{
     answer::Answer,
-    bucket::{Bucket, escaped},
-    moment::Moment,
+    bucket::{Bucket, Call, escaped, unless_gone},
+    lock::Retention,
     name::{self, Kind},
 };
 
@@ -18,31 +18,38 @@ impl Bucket {
             let is_marker = |answer: &Answer| answer.header("x-amz-delete-marker") == Some("true");
             let Some(marker) = self.delete(&key, "")?.filter(is_marker) else { return Ok(()) };
             // Hidden pieces would pile up, cost money and slow every listing. The marker hides the version id too.
-            if !self.delete_version(&key, &marker)? {
+            if let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
+                self.delete_version(&key, &marker)
+            {
+                log::warn("a removed piece stays as a noncurrent version", &[("reason", &why)]);
                 return Ok(());
             }
         }
         let Some(object) = self.head(&key)? else { return Ok(()) };
-        let until = object.header("x-amz-object-lock-retain-until-date").and_then(Moment::of_list);
-        match until.filter(|until| object.now().is_ok_and(|now| now < *until)) {
+        match Retention::of(&object).map(|lock| lock.until) {
             Some(until) if !is_piece => Err(Failure::Permanent(format!("{name} is locked until {}", until.text()))),
-            None if !is_piece => self.delete(&key, &version_query(&object).unwrap_or_default()).map(drop),
-            None if self.delete_version(&key, &object)? => Ok(()),
-            Some(_) | None => self.delete(&key, "").map(drop),
+            Some(_) => self.delete(&key, "").map(drop),
+            None => match self.delete_version(&key, &object) {
+                // A legal hold, or a lock that the access key may not read.
+                Err(Failure::Permanent(_)) if is_piece => self.delete(&key, "").map(drop),
+                outcome => outcome,
+            },
         }
     }
 
-    /// Deletes the version that a response names. False if it names none, or if the server keeps that version.
-    fn delete_version(&self, key: &str, answer: &Answer) -> Result<bool, Failure> {
-        let Some(query) = version_query(answer) else { return Ok(false) };
-        match self.delete(key, &query) {
-            // A legal hold, or a lock that the key may not read.
-            Err(Failure::Permanent(_)) => Ok(false),
-            outcome => outcome.map(|_| true),
+    /// Deletes the version that a response names, or else the object.
+    fn delete_version(&self, key: &str, answer: &Answer) -> Result<(), Failure> {
+        if let Some(version) = answer.header("x-amz-version-id") {
+            let query = format!("?versionId={}", escaped(version, false));
+            // Cloudflare R2 gives out version ids, and has no versions.
+            let is_implemented = self.ask(&Call::new("DELETE", key, &query), |answer| match answer.0.status {
+                501 => Ok(false),
+                _ => unless_gone(answer).map(|_| true),
+            })?;
+            if is_implemented {
+                return Ok(());
+            }
         }
+        self.delete(key, "").map(drop)
     }
-}
-
-fn version_query(answer: &Answer) -> Option<String> {
-    answer.header("x-amz-version-id").map(|version| format!("?versionId={}", escaped(version, false)))
 }

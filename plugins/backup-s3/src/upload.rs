@@ -7,8 +7,8 @@ use kuorum_plugin_sdk::{Failure, backup_target::BlobWriter, host::log};
 use crate::{
     answer::{Answer, unfit},
     bucket::{Bucket, Call, Headers, escaped},
-    config::{Encryption, Lock, PART_MIB_MAX},
-    moment::Moment,
+    config::{Encryption, PART_MIB_MAX},
+    lock::ChainLock,
     xml::{element, unescaped},
 };
 
@@ -16,8 +16,6 @@ const MIB: usize = 1 << 20;
 
 /// Parts that one object can have.
 const PARTS_MAX: usize = 10_000;
-/// Bytes of a date down to its second: 2026-12-19T18:20:00.
-const SECOND_BYTES: usize = 19;
 
 /// An object that is being written. It becomes visible once it is complete.
 pub struct Upload {
@@ -31,8 +29,7 @@ pub struct Upload {
     parts: Vec<Part>,
     /// Bytes in all parts.
     sent: u64,
-    /// The end of the lock. `None` if the object gets none.
-    until: Option<Moment>,
+    lock: Option<ChainLock>,
 }
 
 struct Part {
@@ -41,26 +38,23 @@ struct Part {
 }
 
 impl Upload {
-    pub(crate) fn new(bucket: Rc<Bucket>, key: String, begun: Moment) -> Self {
+    pub(crate) fn new(bucket: Rc<Bucket>, key: String, lock: Option<ChainLock>) -> Self {
         let mut upload = Self::of_piece(bucket, key);
         upload.part_bytes = upload.bucket.0.part_mib as usize * MIB;
-        upload.until = upload.bucket.0.lock.map(|lock| begun.plus_days(lock.days));
+        upload.lock = lock;
         upload
     }
 
     /// A piece of the tail gets no lock, and is one PUT if the host can send that.
     pub(crate) fn of_piece(bucket: Rc<Bucket>, key: String) -> Self {
         let part_bytes = PART_MIB_MAX as usize * MIB;
-        Self { bucket, key, part_bytes, rest: Vec::new(), id: None, parts: Vec::new(), sent: 0, until: None }
+        Self { bucket, key, part_bytes, rest: Vec::new(), id: None, parts: Vec::new(), sent: 0, lock: None }
     }
 
     /// The headers that give the object its encryption and its lock.
     fn properties(&self) -> Headers {
         let mut headers = self.bucket.0.encryption.as_ref().map(Encryption::headers).unwrap_or_default();
-        if let Some((Lock { mode, .. }, until)) = self.bucket.0.lock.zip(self.until) {
-            headers.push(("x-amz-object-lock-mode".into(), mode.as_str().into()));
-            headers.push(("x-amz-object-lock-retain-until-date".into(), until.text()));
-        }
+        headers.extend(self.lock.iter().flat_map(|lock| lock.retention.headers()));
         headers
     }
 
@@ -119,39 +113,6 @@ impl Upload {
         let name = &self.key[self.bucket.0.prefix.len()..];
         self.bucket.objects(name).is_ok_and(|listed| listed.blobs.contains(&(name.to_string(), self.sent)))
     }
-
-    /// Whether the object is locked at least until `until`. No server shortens a lock.
-    fn is_locked(&self, key: &str, until: &str) -> Result<bool, Failure> {
-        let found = self.bucket.head(key)?;
-        let lasts = found.as_ref().and_then(|found| found.header("x-amz-object-lock-retain-until-date"));
-        // Both begin with the same form of a date, down to the second.
-        Ok(lasts
-            .and_then(|lasts| lasts.get(..SECOND_BYTES))
-            .is_some_and(|lasts| Some(lasts) >= until.get(..SECOND_BYTES)))
-    }
-
-    /// Extends the locks of this backup's base backups to last as long as its own.
-    fn lock_bases(&self) -> Result<(), Failure> {
-        let Some((Lock { mode, .. }, until)) = self.bucket.0.lock.zip(self.until) else { return Ok(()) };
-        let (mode, until) = (mode.as_str(), until.text());
-        let body = format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
-        let all = self.bucket.objects("")?.blobs;
-        let mut name = self.key.as_str();
-        // Visit each backup at most once, even if the names form a cycle.
-        for _ in 0..all.len() {
-            let Some(base) = name.rsplit('@').next().filter(|base| !base.is_empty()) else { break };
-            let begin = format!("{base}@");
-            let Some((found, _)) = all.iter().find(|(name, _)| name.starts_with(&begin)) else { break };
-            let (body, key) = (body.as_bytes(), self.bucket.key(found));
-            let call = Call { headers: self.bucket.checksum(body), body, ..Call::new("PUT", &key, "?retention") };
-            let locked = self.bucket.ask(&call, Answer::accepted);
-            if locked.is_err() && !self.is_locked(&key, &until)? {
-                locked?;
-            }
-            name = found;
-        }
-        Ok(())
-    }
 }
 
 impl BlobWriter for Upload {
@@ -174,7 +135,7 @@ impl BlobWriter for Upload {
 
     fn commit(mut self) -> Result<(), Failure> {
         // Lock the bases first: a stored backup must never lack them.
-        self.lock_bases()?;
+        self.lock.iter_mut().try_for_each(|lock| lock.finish(&self.bucket))?;
         let rest = mem::take(&mut self.rest);
         if self.id.is_none() {
             let headers = [self.properties(), self.bucket.checksum(&rest)].concat();

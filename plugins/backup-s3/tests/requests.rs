@@ -55,18 +55,21 @@ fn keep(s3: &mut S3, base: Option<&str>, pieces: usize) -> Result<(), Failure> {
 fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
     let config = r#"{"bucket": "backups", "prefix": "a/", "lock": {"mode": "compliance", "days": 7}}"#;
     let mut s3: S3 = testing::plugin(config);
-    let asked = server(|request| match request.path.contains("list-type") && request.path.ends_with("=a%2F") {
+    let asked = server(|request| match request.path.ends_with("=a%2F") || request.path.ends_with("=a%2Fb1%40") {
         true => {
             (200, "<ListBucketResult><Contents><Key>a/b1@3@0@0@@</Key><Size>5</Size></Contents></ListBucketResult>")
         }
         false => answer(request),
     });
     keep(&mut s3, Some("b1"), 1).expect("all is answered");
-    let lock = "x-amz-object-lock-mode=COMPLIANCE x-amz-object-lock-retain-until-date=2026-12-26T18:20:00Z";
+    let lock = "x-amz-object-lock-mode=COMPLIANCE x-amz-object-lock-retain-until-date=2026-12-28T00:00:00Z";
     let expected = [
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb2%407%400%400%40%40b1 0".to_string(),
+        "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb1%40 0".to_string(),
+        "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),
-        "PUT /backups/a/b1%403%400%400%40%40?retention 101 x-amz-checksum-crc32c=j+wUxQ==".to_string(),
+        "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
+        "PUT /backups/a/b1%403%400%400%40%40?retention 101 x-amz-checksum-crc32c=mHzLpw==".to_string(),
         format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} x-amz-checksum-crc32c=FCmMEg=="),
     ];
     assert_eq!(*asked.borrow(), expected);
@@ -143,4 +146,11 @@ fn a_wrong_configuration_is_told_by_field() {
     );
     let fields: Vec<&str> = errors.iter().filter_map(|error| error.split(':').next()).collect();
     assert_eq!(fields, ["bucket", "prefix", "part_mib", "lock.days", "encryption.mode", "encryption.kms_key_id"]);
+}
+
+#[test]
+fn the_bucket_names_of_google_cloud_storage_are_taken() {
+    for bucket in ["my_backups".to_string(), format!("{}.example.com", "a".repeat(63))] {
+        assert!(testing::config_errors::<S3>(&format!(r#"{{"bucket": "{bucket}"}}"#)).is_empty(), "{bucket}");
+    }
 }

@@ -22,6 +22,7 @@
 //! | `outside` | servers and directories that plugins are granted |
 //! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
+//! | `locks` | S3 Object Lock |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
@@ -55,6 +56,7 @@ mod hostile;
 mod joining;
 mod languages;
 mod lifecycle;
+mod locks;
 mod mixed_load;
 mod notices;
 mod offline;

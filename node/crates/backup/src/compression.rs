@@ -4,17 +4,20 @@
 //! KUORUMZ1 | block ...      block: stored length u32, length u32, LZ4 of that many bytes
 //! ```
 
-use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt as _;
 
 use bytes::Buf as _;
+use parking_lot::Mutex;
 
 pub(crate) const MAGIC: &[u8; 8] = b"KUORUMZ1";
 /// The content of each block but the last. A block holds a large value whole, so it compresses as well as in the store.
 const BLOCK_BYTES: usize = 1 << 20;
 const HEADER_BYTES: usize = 8;
+/// A walk through a snapshot reads each branch before its leaves, which lie in the blocks before it.
+const CACHED_BLOCKS_MAX: usize = 4;
 
 /// Compresses all of `source` into `out`.
 pub(crate) fn compress(source: &mut dyn Read, out: &mut dyn Write) -> io::Result<()> {
@@ -38,8 +41,9 @@ pub(crate) struct CompressedFile {
     blocks: Vec<(u64, usize)>,
     /// The length of the content.
     pub(crate) bytes: u64,
-    /// The number and the content of the block that was read last.
-    cached: RefCell<Option<(usize, Vec<u8>)>>,
+    /// The number and the content of the blocks that were read last, the latest first.
+    // A lock, since a restore reads on another thread.
+    cached: Mutex<VecDeque<(usize, Vec<u8>)>>,
 }
 
 impl CompressedFile {
@@ -57,21 +61,23 @@ impl CompressedFile {
             blocks.push((offset + HEADER_BYTES as u64, stored));
             (offset, bytes) = (offset + (HEADER_BYTES + stored) as u64, bytes + length as u64);
         }
-        Ok(Self { file, blocks, bytes, cached: RefCell::default() })
+        Ok(Self { file, blocks, bytes, cached: Mutex::default() })
     }
 
     /// Fills `out` from this offset of the content.
     pub(crate) fn read_exact_at(&self, mut out: &mut [u8], offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(|_| ErrorKind::UnexpectedEof)?;
         let (mut number, mut within) = (offset / BLOCK_BYTES, offset % BLOCK_BYTES);
-        let mut cached = self.cached.borrow_mut();
+        let mut cached = self.cached.lock();
         while !out.is_empty() {
-            let block = match cached.take() {
-                Some((last, block)) if last == number => block,
-                _ => self.read_block(number)?,
+            let position = cached.iter().position(|(cached, _)| *cached == number);
+            let block = match position.and_then(|position| cached.remove(position)) {
+                Some((_, block)) => block,
+                None => self.read_block(number)?,
             };
             out.write(block.get(within..).ok_or(ErrorKind::UnexpectedEof)?).map(drop)?;
-            *cached = Some((number, block));
+            cached.push_front((number, block));
+            cached.truncate(CACHED_BLOCKS_MAX);
             (number, within) = (number + 1, 0);
         }
         Ok(())

@@ -20,6 +20,7 @@ use age::{DecryptError, Decryptor, EncryptError, x25519};
 use age_core::format::{self, Stanza};
 use kuorum_base::files;
 use kuorum_config::age::Recipient;
+use parking_lot::Mutex;
 
 use crate::compression::{self, CompressedFile};
 
@@ -175,7 +176,8 @@ impl Write for SharedBuffer {
 pub(crate) enum Plaintext {
     Unencrypted(File),
     Compressed(CompressedFile),
-    Decrypted { stream: Box<RefCell<StreamReader<BufReader<File>>>>, bytes: u64 },
+    // A lock, since a read moves the stream, and a restore reads on another thread.
+    Decrypted { stream: Box<Mutex<StreamReader<BufReader<File>>>>, bytes: u64 },
 }
 
 impl Plaintext {
@@ -196,7 +198,7 @@ impl Plaintext {
         let mut stream = decrypt(&head, file, keys)?;
         // Seeking to the end authenticates the last chunk, which detects truncation.
         let bytes = stream.seek(SeekFrom::End(0)).map_err(reworded)?;
-        Ok(Self::Decrypted { stream: Box::new(RefCell::new(stream)), bytes })
+        Ok(Self::Decrypted { stream: Box::new(Mutex::new(stream)), bytes })
     }
 
     /// The length of the plaintext.
@@ -218,7 +220,7 @@ impl Plaintext {
             }
             Self::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
             Self::Decrypted { stream, .. } => {
-                let mut stream = stream.borrow_mut();
+                let mut stream = stream.lock();
                 stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read(out)).map_err(reworded)
             }
         }
@@ -236,7 +238,7 @@ impl Plaintext {
                 Err(ErrorKind::UnexpectedEof.into())
             }
             Self::Decrypted { stream, .. } => {
-                let mut stream = stream.borrow_mut();
+                let mut stream = stream.lock();
                 stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read_exact(out)).map_err(reworded)
             }
         }

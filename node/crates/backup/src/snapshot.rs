@@ -17,6 +17,7 @@ mod buckets;
 mod error;
 mod etcd;
 mod etcd_dir;
+mod history;
 mod live;
 mod policy;
 mod replay;

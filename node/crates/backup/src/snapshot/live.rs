@@ -31,7 +31,8 @@ use super::bolt::{BoltReader, BoltRecord, Direction};
 use super::buckets::{self, Buckets, CopiedBuckets, key_bucket};
 use super::error::RestoreError;
 use super::etcd;
-use super::restore::{HistorySorter, RestoreSource};
+use super::history::HistorySorter;
+use super::restore::RestoreSource;
 use crate::encryption::Plaintext;
 
 /// The bytes of history that one read takes from either end. That lasts a fraction of a millisecond.

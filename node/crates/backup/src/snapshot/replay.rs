@@ -52,6 +52,7 @@ pub struct Replay {
     pub(crate) is_partial: bool,
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(super) last_non_kv_change: Option<Index>,
+    pub(super) last_hash: Option<KvHash>,
 }
 
 impl Replay {
@@ -81,6 +82,7 @@ impl Replay {
             at_ms: None,
             is_partial: false,
             last_non_kv_change: None,
+            last_hash: None,
         })
     }
 
@@ -173,7 +175,7 @@ impl Replay {
     /// HashKV as of the last entry.
     pub(crate) fn hash(&mut self) -> Result<KvHash, ReadError> {
         self.applier.commit(self.applied)?;
-        self.store.hash(0)
+        Ok(*self.last_hash.insert(current_hash(&self.store, self.last_hash)?))
     }
 
     /// Commits, and gives back the writer and the policy.
@@ -185,4 +187,10 @@ impl Replay {
         }
         Ok((self.applier.into_writer(), self.policy))
     }
+}
+
+/// The store's HashKV. That takes a scan, unless the history has not changed since the `last` hash.
+pub(super) fn current_hash(store: &Store, last: Option<KvHash>) -> Result<KvHash, ReadError> {
+    let is_current = |last: &KvHash| (last.revision, last.compact_revision) == (store.revision(), store.compacted().0);
+    last.filter(is_current).map_or_else(|| store.hash(0), Ok)
 }

@@ -1,7 +1,7 @@
 //! Restores a store from a snapshot.
 //!
 //! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are then sorted
-//! back by revision. Finally the new store's whole history is compared with the file's.
+//! back by revision. Finally the new store's whole history is compared with the file's. See [`super::history`].
 //!
 //! The sort files shrink while the store grows, so a restore needs little more disk space than the store.
 
@@ -9,33 +9,27 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use kuorum_base::bounds::KEY_BYTES_MAX;
-use kuorum_base::clock::{date, throttle};
-use kuorum_base::files::{self, disk_reserve};
-use kuorum_base::progress::Progress;
+use kuorum_base::clock::date;
+use kuorum_base::files;
+use kuorum_base::parallel::Threads;
 use kuorum_proto::leasepb::Lease;
-use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::alarm;
 use kuorum_state::apply;
 use kuorum_state::auth::Auth;
 use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Members, VERSIONS_KEY};
 use kuorum_state::lease::{LeaseId, StoredLease};
-use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
-use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
-use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{self, ExportedVersion, InitialState, LastApplied, MvccOptions, Store, StoreWriter};
-use kuorum_store::storage::{Keyspace, Record, StorageError};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{self, InitialState, LastApplied, MvccOptions, Store};
+use kuorum_store::storage::{Record, StorageError};
 use kuorum_wal::Index;
-use prost::Message;
-use sha2::{Digest as _, Sha256};
 
-use super::bolt::{BoltReader, BoltRecord};
+use super::bolt::BoltReader;
 use super::buckets::{Buckets, Compactions, key_bucket};
 use super::error::RestoreError;
-use super::etcd;
 use super::etcd_dir::EtcdDataDir;
+use super::history::{HistorySorter, HistoryTotals, StorePlan, VerifiedStore};
 use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
-use super::replay::Replay;
+use super::replay::{Replay, current_hash};
 use crate::encryption::{DecryptionKeys, Plaintext};
 
 /// Where an etcd data directory has its database and its WAL.
@@ -43,8 +37,6 @@ const SNAP_DIR: &str = "member/snap";
 const WAL_DIR: &str = "member/wal";
 /// The size of each cache of the new store. Hardly anything is read twice before the restore closes the store.
 const CACHE_BYTES: u64 = 4 << 20;
-/// The bytes of records between two checks of the free space. A member's verification must leave the reserve alone.
-const CHECKED_BYTES: u64 = 1 << 20;
 
 /// The source of a restore: an open snapshot, or the database of a stopped etcd.
 pub struct RestoreSource {
@@ -187,28 +179,26 @@ impl RestoreSource {
         (dir, store_dir): (&Path, &Path),
         options: MvccOptions,
     ) -> Result<RestoreSummary, RestoreError> {
-        let mut history = self.history(dir)?.finish()?;
+        // A copy of a running etcd must leave the machine to that etcd.
+        let threads = if matches!(self.buckets, Buckets::File(_)) { Threads::of_cores() } else { Threads::ONE };
+        let history = match &self.buckets {
+            Buckets::File(reader) => HistorySorter::of_file(reader, dir, threads)?,
+            Buckets::Copied(_) => self.history.take().unwrap_or_else(|| HistorySorter::new(dir)),
+        };
+        let history = history.finish()?;
+        let HistoryTotals { newest, written, written_bytes, digest } = history.totals;
         let Compactions { scheduled, finished } = self.buckets.compactions()?;
-        let last = history.newest.max(scheduled).max(finished).max(Revision::INITIAL);
+        let last = newest.max(scheduled).max(finished).max(Revision::INITIAL);
         if last > Revision::RESTORED_MAX {
             return Err(RestoreError::RevisionsExhausted { revision: last });
         }
         // Entries that follow the snapshot are replayed at their own revisions, so the bump comes after them.
         let revision = if self.replay_fn.is_some() { last } else { bumped(last, bump)? };
         let compacted = if revision > last { revision } else { scheduled.max(finished) };
-        let (mut changes, written_bytes) = changes(&history.versions, finished, dir)?;
         let state = InitialState { applied: target.applied, revision, compacted, removed: finished, written_bytes };
         let sys_records = self.sys_records(target, state)?;
-        let mut records = StoreRecords {
-            dir,
-            versions: history.versions.drain()?,
-            changes: changes.drain()?,
-            unchecked_bytes: 0,
-            sys_records: sys_records.into_iter(),
-            progress: Progress::new("writing the store", written_bytes),
-        };
         // Values do not affect the cluster id. The corruption check compares them once the members serve.
-        let figures = [revision.0.unsigned_abs(), history.digest.count, written_bytes];
+        let figures = [revision.0.unsigned_abs(), digest.count, written_bytes];
         let cluster_id = match target.is_new_cluster {
             true => target.identity.cluster_id.restored(figures),
             false => target.identity.cluster_id,
@@ -216,13 +206,9 @@ impl RestoreSource {
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         let checkpoint = options.checkpoint_path.clone();
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let (store, writer, _) = mvcc::import(store_dir, identity_record, options, &mut move || records.next())?;
-        drop((history.versions, changes));
-        if digest_of(&store)? != history.digest {
-            return Err(RestoreError::Mismatch);
-        }
-        let imported = ImportedFile { cluster_id, last, written: history.written, bump };
-        let summary = self.complete((&store, writer), target, imported, dir)?;
+        let plan = StorePlan { dir, store_dir, options, state, sys_records, identity_record };
+        let verified = history.into_store(plan, threads)?;
+        let summary = self.complete(verified, target, ImportedFile { cluster_id, last, written, bump }, dir)?;
         // A replay may have written one, and a start takes that for a sign of other data.
         if checkpoint.exists() {
             std::fs::remove_file(checkpoint)?;
@@ -233,7 +219,7 @@ impl RestoreSource {
     /// Adds the policy and the entries that follow the file to an imported store, and makes it durable.
     fn complete(
         self,
-        (store, mut writer): (&Store, StoreWriter),
+        VerifiedStore { ref store, mut writer, mut hash }: VerifiedStore,
         target: &RestoreTarget<'_>,
         ImportedFile { mut cluster_id, last, written, bump }: ImportedFile,
         dir: &Path,
@@ -246,12 +232,13 @@ impl RestoreSource {
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         if let Some(replay_fn) = self.replay_fn {
             let mut replay = Replay::new((store, writer, dir), policy, target.applied, target.ttl_seconds_min)?;
+            replay.last_hash = Some(hash);
             replay_fn(&mut replay)?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
             if target.is_new_cluster {
                 // Members restored to different points must get different cluster ids, though they began with the same file.
-                let hash = replay.hash().map_err(hash_error)?;
+                hash = replay.hash().map_err(hash_error)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
                 // The hash covers keys alone.
                 cluster_id =
@@ -277,7 +264,7 @@ impl RestoreSource {
             revision: store.revision(),
             compacted: store.compacted(),
             keys: store.key_count(),
-            hash: store.hash(0).map_err(hash_error)?.hash,
+            hash: current_hash(store, Some(hash)).map_err(hash_error)?.hash,
             cluster_id,
             verified_revision,
             source_revision,
@@ -287,17 +274,6 @@ impl RestoreSource {
             policy,
             etcd_bytes: self.buckets.etcd_bytes(written)?,
         })
-    }
-
-    fn history(&mut self, dir: &Path) -> Result<HistorySorter, RestoreError> {
-        let mut history = self.history.take().unwrap_or_else(|| HistorySorter::new(dir));
-        if let Buckets::File(reader) = &self.buckets {
-            let mut progress = Progress::new("reading the history", reader.database_bytes());
-            for found in key_bucket(reader)?.records() {
-                history.push(&found?, &mut progress)?;
-            }
-        }
-        Ok(history)
     }
 
     /// The records of the keyspace `sys`, sorted.
@@ -321,142 +297,9 @@ impl RestoreSource {
     }
 }
 
-/// Sorts the MVCC history of a file by key. Takes the records in any order.
-pub(super) struct HistorySorter {
-    versions: ExternalSorter,
-    newest: Revision,
-    /// The revision of the newest write. A bump raises only `newest`.
-    written: Revision,
-    digest: RecordsDigest,
-}
-
-struct SortedHistory {
-    /// Records of the keyspace `kv`.
-    versions: SortedRecords,
-    newest: Revision,
-    written: Revision,
-    digest: RecordsDigest,
-}
-
-impl HistorySorter {
-    pub(super) fn new(dir: &Path) -> Self {
-        Self {
-            versions: ExternalSorter::new(dir),
-            newest: Revision(0),
-            written: Revision(0),
-            digest: RecordsDigest::default(),
-        }
-    }
-
-    /// Adds a record of the bucket `key`.
-    pub(super) fn push(&mut self, found: &BoltRecord, progress: &mut Progress) -> Result<(), RestoreError> {
-        throttle::pause_if_due();
-        progress.add((found.key.len() + found.value.len()) as u64);
-        let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: found.key.clone() };
-        let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
-        self.newest = self.newest.max(id.main);
-        if found.value.is_empty() {
-            // A restore bumped the revision to this one without writing a key.
-            return Ok(());
-        }
-        self.written = self.written.max(id.main);
-        let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
-        if kv.key.len() > KEY_BYTES_MAX {
-            return Err(RestoreError::LongKey { key: kv.key });
-        }
-        if kv.key.is_empty() || id.main.0 == 0 || (!is_deletion && kv.mod_revision != id.main.0) {
-            return Err(unreadable());
-        }
-        let version = match is_deletion {
-            true => VersionRecord::Tombstone,
-            false => VersionRecord::Value {
-                created: Revision(kv.create_revision),
-                version: kv.version,
-                lease: kv.lease,
-                value: kv.value,
-            },
-        };
-        self.digest.add(&found.key, &[&found.value]);
-        Ok(self.versions.push(&record::kv_key(&kv.key, id), &[&version.encode()])?)
-    }
-
-    fn finish(self) -> io::Result<SortedHistory> {
-        Ok(SortedHistory {
-            versions: self.versions.finish()?,
-            newest: self.newest,
-            written: self.written,
-            digest: self.digest,
-        })
-    }
-}
-
 fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {
     let higher = i64::try_from(bump).ok().and_then(|bump| revision.0.checked_add(bump)).map(Revision);
     higher.filter(|higher| *higher <= Revision::RESTORED_MAX).ok_or(RestoreError::BumpTooLarge)
-}
-
-/// The records of the keyspace `rev`, and the total bytes of all versions. A store has no changes below its last physical
-/// compaction, which is at `removed`.
-fn changes(versions: &SortedRecords, removed: Revision, dir: &Path) -> Result<(SortedRecords, u64), RestoreError> {
-    let mut changes = ExternalSorter::new(dir);
-    let mut written_bytes = 0;
-    let mut records = versions.records()?;
-    // The previous record, which is the next newer version if it has the same key. What it replaced is not known yet.
-    let mut newer: Option<(ChangeId, Vec<u8>, ChangeRecord)> = None;
-    while let Some((kv_key, value)) = records.next()? {
-        let (prefix, id) = record::split_kv_key(kv_key).expect("the key was made here");
-        let record_bytes =
-            u32::try_from(kv_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
-        written_bytes += u64::from(record_bytes);
-        let tombstone = record::is_tombstone(value);
-        let is_replaced = newer.as_ref().is_some_and(|(_, key, _)| key == prefix) && !tombstone;
-        push(&mut changes, newer.take(), if is_replaced { record_bytes } else { 0 })?;
-        let key = record::unescape(prefix).into();
-        let change = ChangeRecord { tombstone, record_bytes, superseded_bytes: 0, put: None, key };
-        newer = (id.main >= removed).then(|| (id, prefix.to_vec(), change));
-    }
-    push(&mut changes, newer, 0)?;
-    Ok((changes.finish()?, written_bytes))
-}
-
-fn push(
-    changes: &mut ExternalSorter,
-    change: Option<(ChangeId, Vec<u8>, ChangeRecord)>,
-    superseded_bytes: u32,
-) -> io::Result<()> {
-    let Some((id, _, change)) = change else { return Ok(()) };
-    changes.push(&record::rev_key(id), &[&ChangeRecord { superseded_bytes, ..change }.encode()])
-}
-
-/// The records of a store, keyspace by keyspace.
-struct StoreRecords<'a> {
-    /// The directory of the sort files and the store.
-    dir: &'a Path,
-    versions: SortedCursor<'a>,
-    changes: SortedCursor<'a>,
-    /// The bytes of records since the last check of the free space.
-    unchecked_bytes: u64,
-    sys_records: std::vec::IntoIter<Record>,
-    progress: Progress,
-}
-
-impl StoreRecords<'_> {
-    fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
-        let failed = |source| StorageError::Io { path: self.dir.to_owned(), source };
-        if self.unchecked_bytes >= CHECKED_BYTES {
-            disk_reserve::check(self.dir, std::mem::take(&mut self.unchecked_bytes)).map_err(failed)?;
-        }
-        for (keyspace, records) in [(Keyspace::Kv, &mut self.versions), (Keyspace::Rev, &mut self.changes)] {
-            if let Some((key, value)) = records.next().map_err(failed)? {
-                throttle::pause_if_due();
-                let bytes = (key.len() + value.len()) as u64;
-                self.progress.add(bytes);
-                self.unchecked_bytes += bytes;
-                return Ok(Some((keyspace, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))));
-            }
-        }
-        Ok(self.sys_records.next().map(|record| (Keyspace::Sys, record)))
-    }
 }
 
 fn is_auth_enabled(store: &Store) -> Result<bool, StorageError> {
@@ -469,39 +312,5 @@ fn hash_error(error: mvcc::ReadError) -> RestoreError {
     match error {
         mvcc::ReadError::Storage(error) => error.into(),
         error => io::Error::other(error.to_string()).into(),
-    }
-}
-
-/// The digest of all versions in a store, in etcd's encoding.
-fn digest_of(store: &Store) -> Result<RecordsDigest, RestoreError> {
-    let (mut digest, mut encoded) = (RecordsDigest::default(), etcd::EncodedKeyValue::default());
-    let mut progress = Progress::new("verifying the store", store.in_use_bytes());
-    store.export()?.visit_versions::<StorageError>(Revision(0), &mut |version: ExportedVersion<'_>| {
-        encoded.set(&version);
-        let value = version.value.map_or(&[][..], |record| record.value);
-        throttle::pause_if_due();
-        progress.add((encoded.head.len() + value.len()) as u64);
-        digest.add(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail]);
-        Ok(())
-    })?;
-    Ok(digest)
-}
-
-/// An order-independent digest of records: the sum of the first half of each record's SHA-256.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-struct RecordsDigest {
-    count: u64,
-    sum: u128,
-}
-
-impl RecordsDigest {
-    fn add(&mut self, key: &[u8], value: &[&[u8]]) {
-        let mut hash = Sha256::new();
-        hash.update((key.len() as u64).to_be_bytes());
-        hash.update(key);
-        value.iter().for_each(|part| hash.update(part));
-        let half = hash.finalize()[..16].try_into().expect("half of 32 bytes");
-        self.count += 1;
-        self.sum = self.sum.wrapping_add(u128::from_be_bytes(half));
     }
 }

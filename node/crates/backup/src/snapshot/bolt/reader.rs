@@ -4,6 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 
 use bytes::Bytes;
+use kuorum_base::parallel::Threads;
 use kuorum_base::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
@@ -89,16 +90,21 @@ impl BoltReader {
             return Ok(false);
         }
         let end = self.file_bytes - HASH_BYTES as u64;
-        let (mut hash, mut chunk, mut offset) = (Sha256::new(), vec![0; HASH_CHUNK_BYTES], 0);
-        let mut progress = Progress::new("checking the hash", end);
-        while offset < end {
-            let length = (end - offset).min(HASH_CHUNK_BYTES as u64);
-            chunk.truncate(usize::try_from(length).expect("a chunk is small"));
-            read_at(&self.content, &mut chunk, offset)?;
-            hash.update(&chunk);
-            offset += length;
-            progress.set(offset);
-        }
+        let (mut hash, mut progress) = (Sha256::new(), Progress::new("checking the hash", end));
+        let mut offsets = (0..end).step_by(HASH_CHUNK_BYTES);
+        let read_chunk = |offset: u64| {
+            let mut chunk =
+                vec![0; usize::try_from(end - offset).map_or(HASH_CHUNK_BYTES, |left| left.min(HASH_CHUNK_BYTES))];
+            read_at(&self.content, &mut chunk, offset).map(|()| chunk)
+        };
+        let read = || offsets.next().map(read_chunk).transpose();
+        Threads::of_cores().read_ahead("restore-read", read, |next| -> Result<(), BoltReadError> {
+            while let Some(chunk) = next()? {
+                hash.update(&chunk);
+                progress.add(chunk.len() as u64);
+            }
+            Ok(())
+        })?;
         let mut expected = [0; HASH_BYTES];
         read_at(&self.content, &mut expected, end)?;
         match hash.finalize()[..] == expected {

@@ -1,0 +1,361 @@
+//! The MVCC history on its way from a file into a new store.
+//!
+//! ```text
+//!            another thread                          the calling thread
+//! 1. sort    reads and decodes the file's records -> sorts them by key
+//! 2. write   merges the runs; derives the changes,
+//!            the key index and HashKV             -> writes the tables
+//! 3. verify  all threads read the store back, and compare its digest with the file's
+//! ```
+
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_base::clock::throttle;
+use kuorum_base::files::disk_reserve;
+use kuorum_base::parallel::{Next, Threads, Weighed};
+use kuorum_base::progress::Progress;
+use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
+use kuorum_store::mvcc::hash::{HashPurpose, HistoryHasher};
+use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::{
+    ExportedVersion, ImportedStore, InitialState, KvHash, MvccOptions, Store, StorePart, StoreWriter, VersionIndexer,
+};
+use kuorum_store::storage::{Keyspace, Record, StorageError};
+use parking_lot::Mutex;
+use prost::Message as _;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::bolt::{BoltReader, BoltRecord};
+use super::buckets::key_bucket;
+use super::error::RestoreError;
+use super::etcd;
+
+/// The bytes of records between two checks of the free space. A member's verification must leave the reserve alone.
+const CHECKED_BYTES: u64 = 1 << 20;
+/// The bytes that a thread verifies between two reports of its progress.
+const REPORTED_BYTES: u64 = 1 << 20;
+
+/// Sorts the MVCC history of a file by key. Takes the records in any order.
+pub(super) struct HistorySorter {
+    versions: ExternalSorter,
+    totals: HistoryTotals,
+}
+
+pub(super) struct SortedHistory {
+    /// Records of the keyspace `kv`.
+    versions: SortedRecords,
+    pub(super) totals: HistoryTotals,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct HistoryTotals {
+    pub(super) newest: Revision,
+    /// The revision of the newest write. A bump raises only `newest`.
+    pub(super) written: Revision,
+    /// The size of all records of `kv`.
+    pub(super) written_bytes: u64,
+    pub(super) digest: RecordsDigest,
+}
+
+/// A record of the keyspace `kv`. Its value is `head`, followed by the user's value.
+struct Version {
+    key: Vec<u8>,
+    head: Vec<u8>,
+    value: Bytes,
+}
+
+/// The parts of a new store other than its history.
+pub(super) struct StorePlan<'a> {
+    /// The directory of the sort files, on the store's disk.
+    pub(super) dir: &'a Path,
+    pub(super) store_dir: &'a Path,
+    pub(super) options: MvccOptions,
+    pub(super) state: InitialState,
+    /// The records of the keyspace `sys`, sorted, and the one that names the member.
+    pub(super) sys_records: Vec<Record>,
+    pub(super) identity_record: (&'static [u8], Vec<u8>),
+}
+
+/// A store whose history is known to equal the file's.
+pub(super) struct VerifiedStore {
+    pub(super) store: Store,
+    pub(super) writer: StoreWriter,
+    pub(super) hash: KvHash,
+}
+
+impl HistorySorter {
+    /// A sorter that leaves the disk to a server beside it.
+    pub(super) fn new(dir: &Path) -> Self {
+        Self { versions: ExternalSorter::new(dir), totals: HistoryTotals::default() }
+    }
+
+    /// Reads the whole history of a file.
+    pub(super) fn of_file(reader: &BoltReader, dir: &Path, threads: Threads) -> Result<Self, RestoreError> {
+        let (mut versions, mut totals) = (sorter(dir, threads), HistoryTotals::default());
+        let mut progress = Progress::new("reading the history", reader.database_bytes());
+        let mut records = key_bucket(reader)?.records();
+        let read = || -> Result<Option<Version>, RestoreError> {
+            for found in records.by_ref() {
+                if let Some(version) = totals.add(&found?, &mut progress)? {
+                    return Ok(Some(version));
+                }
+            }
+            Ok(None)
+        };
+        threads.read_ahead("restore-read", read, |next| -> Result<(), RestoreError> {
+            while let Some(version) = next()? {
+                version.push_to(&mut versions)?;
+            }
+            Ok(())
+        })?;
+        Ok(Self { versions, totals })
+    }
+
+    /// Adds a record of the bucket `key`.
+    pub(super) fn push(&mut self, found: &BoltRecord, progress: &mut Progress) -> Result<(), RestoreError> {
+        let Some(version) = self.totals.add(found, progress)? else { return Ok(()) };
+        Ok(version.push_to(&mut self.versions)?)
+    }
+
+    pub(super) fn finish(self) -> io::Result<SortedHistory> {
+        Ok(SortedHistory { versions: self.versions.finish()?, totals: self.totals })
+    }
+}
+
+/// Only work beside a server has a single thread.
+fn sorter(dir: &Path, threads: Threads) -> ExternalSorter {
+    if threads == Threads::ONE { ExternalSorter::new(dir) } else { ExternalSorter::unpaced(dir) }
+}
+
+impl HistoryTotals {
+    /// Checks and counts a record of the bucket `key`. Returns its version, if it has one.
+    fn add(&mut self, found: &BoltRecord, progress: &mut Progress) -> Result<Option<Version>, RestoreError> {
+        throttle::pause_if_due();
+        progress.add((found.key.len() + found.value.len()) as u64);
+        let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: found.key.clone() };
+        let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
+        self.newest = self.newest.max(id.main);
+        if found.value.is_empty() {
+            // A restore bumped the revision to this one without writing a key.
+            return Ok(None);
+        }
+        self.written = self.written.max(id.main);
+        let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
+        if kv.key.len() > KEY_BYTES_MAX {
+            return Err(RestoreError::LongKey { key: kv.key });
+        }
+        if kv.key.is_empty() || id.main.0 == 0 || (!is_deletion && kv.mod_revision != id.main.0) {
+            return Err(unreadable());
+        }
+        let KeyValue { key, create_revision, version, lease, value, .. } = kv;
+        let (head, value) = match is_deletion {
+            true => (VersionRecord::Tombstone, Bytes::new()),
+            false => (
+                VersionRecord::Value { created: Revision(create_revision), version, lease, value: Bytes::new() },
+                value,
+            ),
+        };
+        let version = Version { key: record::kv_key(&key, id), head: head.encode(), value };
+        self.digest.add(&found.key, &[&found.value]);
+        self.written_bytes += version.weight_bytes() as u64;
+        Ok(Some(version))
+    }
+}
+
+impl Version {
+    fn push_to(&self, sorter: &mut ExternalSorter) -> io::Result<()> {
+        sorter.push(&self.key, &[&self.head, &self.value])
+    }
+}
+
+impl Weighed for Version {
+    fn weight_bytes(&self) -> usize {
+        self.key.len() + self.head.len() + self.value.len()
+    }
+}
+
+impl SortedHistory {
+    /// Writes the store, opens it, and compares its whole history with the file's.
+    pub(super) fn into_store(mut self, plan: StorePlan<'_>, threads: Threads) -> Result<VerifiedStore, RestoreError> {
+        let StorePlan { dir, store_dir, options, state, sys_records, identity_record } = plan;
+        let InitialState { revision, compacted, removed, written_bytes, .. } = state;
+        let mut indexer = VersionIndexer::new(revision);
+        let mut hasher = HistoryHasher::new(sorter(dir, threads), compacted, revision, HashPurpose::Read);
+        let mut sorted_changes = None;
+        let mut records = StoreRecords {
+            dir,
+            versions: self.versions.drain()?,
+            indexer: &mut indexer,
+            hasher: &mut hasher,
+            unsorted: Some((ChangeSorter { sorter: sorter(dir, threads), removed, newer: None }, &mut sorted_changes)),
+            changes: None,
+            sys_records: sys_records.into_iter(),
+            unchecked_bytes: 0,
+            progress: Progress::new("writing the store", written_bytes),
+        };
+        let write = |next: &mut Next<'_, StoreRecord, StorageError>| {
+            let mut next = || Ok(next()?.map(|StoreRecord { keyspace, record }| (keyspace, record)));
+            ImportedStore::write(store_dir, identity_record, options, &mut next)
+        };
+        let imported = threads.read_ahead("restore-merge", move || records.next(), write)?;
+        drop((self.versions, sorted_changes));
+        let hash =
+            KvHash { hash: hasher.finish()?, compact_revision: compacted.0, hash_revision: revision.0, revision };
+        let (store, writer, _) = imported.open_indexed(indexer)?;
+        if digest_of(&store, threads)? != self.totals.digest {
+            return Err(RestoreError::Mismatch);
+        }
+        Ok(VerifiedStore { store, writer, hash })
+    }
+}
+
+/// Derives the records of the keyspace `rev` from those of `kv`, and sorts them.
+struct ChangeSorter {
+    sorter: ExternalSorter,
+    /// A store has no changes below its last physical compaction, which is at this revision.
+    removed: Revision,
+    /// The previous record, which is the next newer version if it has the same key. What it replaced is not known yet.
+    newer: Option<(ChangeId, ChangeRecord)>,
+}
+
+impl ChangeSorter {
+    fn push(&mut self, kv_key: &[u8], value: &[u8]) -> io::Result<()> {
+        let (prefix, id) = record::split_kv_key(kv_key).ok_or_else(|| io::Error::other("a sorted key is malformed"))?;
+        let record_bytes =
+            u32::try_from(kv_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
+        let (key, tombstone) = (Bytes::from(record::unescape(prefix)), record::is_tombstone(value));
+        let is_replaced = self.newer.as_ref().is_some_and(|(_, newer)| newer.key == key) && !tombstone;
+        self.push_newer(if is_replaced { record_bytes } else { 0 })?;
+        let change = ChangeRecord { tombstone, record_bytes, superseded_bytes: 0, put: None, key };
+        self.newer = (id.main >= self.removed).then_some((id, change));
+        Ok(())
+    }
+
+    fn push_newer(&mut self, superseded_bytes: u32) -> io::Result<()> {
+        let Some((id, change)) = self.newer.take() else { return Ok(()) };
+        self.sorter.push(&record::rev_key(id), &[&ChangeRecord { superseded_bytes, ..change }.encode()])
+    }
+
+    fn finish(mut self) -> io::Result<SortedRecords> {
+        self.push_newer(0)?;
+        self.sorter.finish()
+    }
+}
+
+/// The records of a store, keyspace by keyspace.
+struct StoreRecords<'a> {
+    /// The directory of the sort files and the store.
+    dir: &'a Path,
+    versions: SortedCursor<'a>,
+    indexer: &'a mut VersionIndexer,
+    hasher: &'a mut HistoryHasher,
+    /// The changes until the last version has passed, and the place that holds them once they are sorted.
+    unsorted: Option<(ChangeSorter, &'a mut Option<SortedRecords>)>,
+    changes: Option<SortedCursor<'a>>,
+    sys_records: std::vec::IntoIter<Record>,
+    /// The bytes of records since the last check of the free space.
+    unchecked_bytes: u64,
+    progress: Progress,
+}
+
+struct StoreRecord {
+    keyspace: Keyspace,
+    record: Record,
+}
+
+impl Weighed for StoreRecord {
+    fn weight_bytes(&self) -> usize {
+        self.record.0.len() + self.record.1.len()
+    }
+}
+
+impl StoreRecords<'_> {
+    fn next(&mut self) -> Result<Option<StoreRecord>, StorageError> {
+        if self.unchecked_bytes >= CHECKED_BYTES {
+            disk_reserve::check(self.dir, std::mem::take(&mut self.unchecked_bytes)).map_err(io_error(self.dir))?;
+        }
+        let Some(record) = self.next_of_history()? else {
+            return Ok(self.sys_records.next().map(|record| StoreRecord { keyspace: Keyspace::Sys, record }));
+        };
+        throttle::pause_if_due();
+        self.progress.add(record.weight_bytes() as u64);
+        self.unchecked_bytes += record.weight_bytes() as u64;
+        Ok(Some(record))
+    }
+
+    fn next_of_history(&mut self) -> Result<Option<StoreRecord>, StorageError> {
+        let failed = io_error(self.dir);
+        let copy = |keyspace, (key, value): (&[u8], &[u8])| StoreRecord {
+            keyspace,
+            record: (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+        };
+        if let Some((changes, _)) = &mut self.unsorted
+            && let Some((key, value)) = self.versions.next().map_err(&failed)?
+        {
+            changes.push(key, value).map_err(&failed)?;
+            self.indexer.push(key, value)?;
+            self.hasher.push(key, value)?;
+            return Ok(Some(copy(Keyspace::Kv, (key, value))));
+        }
+        if let Some((changes, sorted)) = self.unsorted.take() {
+            self.changes = Some(sorted.insert(changes.finish().map_err(&failed)?).drain().map_err(&failed)?);
+        }
+        let Some(changes) = &mut self.changes else { return Ok(None) };
+        Ok(changes.next().map_err(&failed)?.map(|record| copy(Keyspace::Rev, record)))
+    }
+}
+
+fn io_error(dir: &Path) -> impl Fn(io::Error) -> StorageError {
+    move |source| StorageError::Io { path: dir.to_owned(), source }
+}
+
+/// The digest of all versions in a store, in etcd's encoding.
+fn digest_of(store: &Store, threads: Threads) -> Result<RecordsDigest, StorageError> {
+    // A lock, since all threads report to one bar.
+    let progress = Mutex::new(Progress::new("verifying the store", store.in_use_bytes()));
+    let export = store.export()?;
+    let digest_part = |part: &StorePart| -> Result<RecordsDigest, StorageError> {
+        let (mut digest, mut encoded) = (RecordsDigest::default(), etcd::EncodedKeyValue::default());
+        let mut unreported_bytes = 0;
+        export.visit_part::<StorageError>(part, &mut |version: ExportedVersion<'_>| {
+            encoded.set(&version);
+            let value = version.value.map_or(&[][..], |record| record.value);
+            digest.add(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail]);
+            unreported_bytes += (encoded.head.len() + value.len()) as u64;
+            if unreported_bytes >= REPORTED_BYTES {
+                progress.lock().add(std::mem::take(&mut unreported_bytes));
+            }
+            Ok(())
+        })?;
+        Ok(digest)
+    };
+    let parts = threads.map("restore-verify", &export.parts(), digest_part)?;
+    Ok(parts.into_iter().fold(RecordsDigest::default(), RecordsDigest::joined))
+}
+
+/// An order-independent digest of records: the sum of their 128-bit hashes. It finds faults of this code and of the disk. The
+/// author of a file chooses its content anyway, so the hash need not be cryptographic.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(super) struct RecordsDigest {
+    pub(super) count: u64,
+    sum: u128,
+}
+
+impl RecordsDigest {
+    fn add(&mut self, key: &[u8], value: &[&[u8]]) {
+        let mut hash = Xxh3Default::new();
+        hash.update(&(key.len() as u64).to_be_bytes());
+        hash.update(key);
+        value.iter().for_each(|part| hash.update(part));
+        *self = self.joined(Self { count: 1, sum: hash.digest128() });
+    }
+
+    fn joined(self, other: Self) -> Self {
+        Self { count: self.count + other.count, sum: self.sum.wrapping_add(other.sum) }
+    }
+}

@@ -1,18 +1,39 @@
 //! Downloads backups from a target into a directory, from which a restore reads them.
+//!
+//! A chain may have thousands of small backups, and each costs a round trip. So several are downloaded at once, while the full
+//! backup still runs. A member's backup thread is throttled, and downloads one after the other.
 
-use std::io::{self, Read};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use kuorum_base::clock::throttle;
+use kuorum_base::files::disk_reserve;
+use kuorum_base::files::unsynced::UnsyncedBytes;
+use kuorum_base::parallel::Threads;
 use kuorum_base::progress::Progress;
 use kuorum_state::policy::backup::ExistingBackup;
+use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::directory::DirectoryTarget;
 use super::restore::{RestoreRequest, chain_to, inventory_of, total_bytes};
 use super::stream::{DownloadReader, UploadWriter};
-use super::target::{ListedObject, ObjectMeta, Target};
+use super::target::{self, ListedObject, ObjectMeta, Target};
 use super::writer::BackupError;
 use crate::compression;
 use crate::encryption::{self, DecryptionKeys};
+
+/// The most downloads at a time. They wait for the network, so the number of cores does not matter. Each has a plugin instance.
+const DOWNLOADS_MAX: usize = 8;
+/// The longest file name on common file systems.
+const NAME_BYTES_MAX: usize = 255;
+/// The characters that a format can't have in a file name of [`super::blobs`].
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
+/// The bytes of a temporary copy between two checks of the free space.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// How downloaded backups are stored.
 #[derive(Clone, Copy)]
@@ -20,6 +41,7 @@ pub enum CopyForm<'a> {
     /// Byte for byte.
     Exact,
     /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a restore.
+    /// It is not durable.
     Compressed(&'a DecryptionKeys),
 }
 
@@ -36,51 +58,145 @@ pub fn fetch(
     Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
 
-/// Copies these backups into a directory. Reads no more than the listed size, so that a faulty target can't fill the disk.
+/// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk. `objects`
+/// is the target's listing.
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
     backups: &[&ExistingBackup],
     (dir, form): (&Path, CopyForm<'_>),
 ) -> Result<(), BackupError> {
-    let mut copies = DirectoryTarget::new(dir);
-    let mut progress = Progress::new("downloading", total_bytes(backups.iter().copied()));
-    for backup in backups {
-        let object = objects.iter().find(|object| object.meta.id == backup.id);
-        let ListedObject { meta, bytes, .. } =
-            object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
-        let download = DownloadReader::new(target.open(&backup.id)?);
-        let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, progress: &mut progress };
-        // The size of a compressed copy is not known yet.
-        let size_hint_bytes = if matches!(form, CopyForm::Exact) { *bytes } else { 0 };
-        let mut sink = UploadWriter::new(copies.begin(&ObjectMeta { size_hint_bytes, ..meta.clone() })?, &|_| true);
-        let copied = match form {
-            CopyForm::Exact => io::copy(&mut source, &mut sink).map(drop),
-            CopyForm::Compressed(keys) => encryption::plaintext_of(source, keys)
-                .and_then(|mut plaintext| compression::compress(&mut plaintext, &mut sink)),
+    let find = |backup: &&ExistingBackup| {
+        target::find(objects, &backup.id).ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))
+    };
+    let mut wanted = backups.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    // A running cluster soon removes the pieces at the end of the chain, so they go first.
+    wanted.reverse();
+    let more = Threads::up_to(DOWNLOADS_MAX.min(wanted.len())).count() - 1;
+    let mut others: Vec<_> = std::iter::from_fn(|| target.another()).take(more).collect();
+    if !others.is_empty() {
+        // The full backup takes longest, and runs beside them.
+        wanted.rotate_right(1);
+    }
+    let threads = Threads::up_to(others.len() + 1);
+    let mut idle: Vec<&mut dyn Target> = vec![target];
+    for other in &mut others {
+        idle.push(&mut **other);
+    }
+    // A lock, since any thread takes any handle. There is one for each thread.
+    let idle = Mutex::new(idle);
+    let progress = Mutex::new(Progress::new("downloading", total_bytes(backups.iter().copied())));
+    let copies = Copies { dir, form, progress, has_failed: AtomicBool::new(false) };
+    let download = |object: &&ListedObject| {
+        let target = idle.lock().pop().expect("each thread has a handle");
+        let copied = copies.download(target, object);
+        idle.lock().push(target);
+        // The first failure breaks off the other downloads, and is the one to report.
+        copied.or_else(|failure| if copies.has_failed.swap(true, Ordering::Relaxed) { Ok(()) } else { Err(failure) })
+    };
+    threads.map("download", &wanted, download).map(drop)
+}
+
+/// The destination of all downloads.
+struct Copies<'a> {
+    dir: &'a Path,
+    form: CopyForm<'a>,
+    // A lock, since all threads report to one bar.
+    progress: Mutex<Progress>,
+    has_failed: AtomicBool,
+}
+
+impl Copies<'_> {
+    fn download(&self, target: &mut dyn Target, object: &ListedObject) -> Result<(), BackupError> {
+        let ListedObject { meta, bytes, .. } = object;
+        let download = DownloadReader::new(target.open(&meta.id)?);
+        let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, copies: self };
+        let mut write = |sink: &mut dyn Write| match self.form {
+            CopyForm::Exact => io::copy(&mut source, sink).map(drop),
+            CopyForm::Compressed(keys) => {
+                compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink)
+            }
         };
-        if let Err(error) = copied {
+        let failed = |error: io::Error| BackupError::new(format!("backup {}: {error}", meta.id));
+        let is_exact = matches!(self.form, CopyForm::Exact);
+        if let Some(name) = file_name(meta).filter(|_| !is_exact) {
+            return write_temporary(self.dir, &name, &mut write).map_err(failed);
+        }
+        // The size of a compressed copy is not known yet.
+        let meta = ObjectMeta { size_hint_bytes: if is_exact { *bytes } else { 0 }, ..meta.clone() };
+        let mut directory = DirectoryTarget::new(self.dir);
+        let mut sink = UploadWriter::new(directory.begin(&meta)?, &|_| true);
+        if let Err(error) = write(&mut sink) {
             sink.abort();
-            return Err(BackupError::new(format!("backup {}: {error}", backup.id)));
+            return Err(failed(error));
         }
         sink.finish()?;
+        Ok(())
     }
-    Ok(())
+}
+
+/// The name of a backup in the layout of [`super::blobs`], which needs only one file and no sync. `None` if it is too long.
+fn file_name(meta: &ObjectMeta) -> Option<String> {
+    let ObjectMeta { id, base, revision, raft_index, cluster, format, .. } = meta;
+    let (format, base) = (utf8_percent_encode(format, ESCAPED), base.as_deref().unwrap_or_default());
+    Some(format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}@{base}"))
+        .filter(|name| name.len() <= NAME_BYTES_MAX)
+}
+
+/// Writes a new file that need not outlast this process. Removes it after an error.
+fn write_temporary(dir: &Path, name: &str, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let path = dir.join(name);
+    // Other users must not read the file, since it holds keys and values.
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(in_dir(dir))?;
+    let unsynced = throttle::is_enabled().then(UnsyncedBytes::default);
+    // Best effort: the directory is temporary too.
+    write(&mut TemporaryCopy { dir, file, unsynced }).inspect_err(|_| drop(fs::remove_file(&path)))
+}
+
+struct TemporaryCopy<'a> {
+    dir: &'a Path,
+    file: File,
+    /// Only a member syncs, to keep the write-back from stalling its WAL.
+    unsynced: Option<UnsyncedBytes>,
+}
+
+impl Write for TemporaryCopy<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        disk_reserve::check(self.dir, chunk.len() as u64).map_err(in_dir(self.dir))?;
+        let written = match &mut self.unsynced {
+            Some(unsynced) => unsynced.write(chunk, &self.file),
+            None => self.file.write_all(chunk),
+        };
+        throttle::pause_if_due();
+        written.map(|()| chunk.len()).map_err(in_dir(self.dir))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn in_dir(dir: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()))
 }
 
 /// A download that fails unless it has its listed size.
-pub(super) struct ListedDownload<'a, 'b> {
-    pub(super) download: DownloadReader<'a>,
-    pub(super) listed_bytes: u64,
-    pub(super) read_bytes: u64,
-    pub(super) progress: &'b mut Progress,
+struct ListedDownload<'a, 'b> {
+    download: DownloadReader<'a>,
+    listed_bytes: u64,
+    read_bytes: u64,
+    copies: &'b Copies<'b>,
 }
 
 impl Read for ListedDownload<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.copies.has_failed.load(Ordering::Relaxed) {
+            return Err(io::Error::other("another download has failed"));
+        }
         let length = self.download.read(out)?;
         self.read_bytes += length as u64;
-        self.progress.add(length as u64);
+        self.copies.progress.lock().add(length as u64);
         let has_ended = length == 0 && !out.is_empty();
         if self.read_bytes > self.listed_bytes || (has_ended && self.read_bytes < self.listed_bytes) {
             return Err(io::Error::other(format!("it does not have its listed size of {} bytes", self.listed_bytes)));
@@ -91,17 +207,24 @@ impl Read for ListedDownload<'_, '_> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::{Arc, Barrier};
+
     use kuorum_policy::backup_id::BackupKind;
 
     use super::super::restore::complete_backups;
     use super::super::restore::tests::{name, object};
     use super::super::target::{Download, TargetError, Upload};
     use super::*;
+    use crate::encryption::Plaintext;
 
-    /// A target that returns these bytes, whatever its listing says.
-    struct LyingTarget(&'static [u8]);
+    type Content = dyn Fn(&str) -> Result<&'static [u8], TargetError> + Send + Sync;
 
-    impl Target for LyingTarget {
+    /// A target that returns the bytes that a function gives for an id, whatever its listing says.
+    #[derive(Clone)]
+    struct ScriptedTarget(Arc<Content>);
+
+    impl Target for ScriptedTarget {
         fn begin(&mut self, _: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
             unreachable!("nothing is written there")
         }
@@ -110,26 +233,88 @@ mod tests {
             unreachable!("the list is known")
         }
 
-        fn open(&mut self, _: &str) -> Result<Box<dyn Download + '_>, TargetError> {
-            Ok(Box::new(self.0))
+        fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+            Ok(Box::new(self.0(id)?))
         }
 
         fn remove(&mut self, _: &str) -> Result<(), TargetError> {
             unreachable!("nothing is removed")
         }
+
+        fn another(&self) -> Option<Box<dyn Target>> {
+            Some(Box::new(self.clone()))
+        }
+    }
+
+    /// A full backup and its increments, each of one byte.
+    fn chain(length: u64) -> Vec<ListedObject> {
+        let id = |number| name(10 + number, 100, if number == 0 { BackupKind::Full } else { BackupKind::Increment });
+        (0..length).map(|number| object(&id(number), number.checked_sub(1).map(id).as_deref())).collect()
+    }
+
+    fn check(objects: &[ListedObject], to: (&Path, CopyForm<'_>), content: Arc<Content>) -> Result<(), BackupError> {
+        let backups = complete_backups(objects, None);
+        copy(&mut ScriptedTarget(content), objects, &backups.iter().collect::<Vec<_>>(), to)
     }
 
     #[test]
     fn no_more_is_copied_than_the_list_names() {
-        let id = name(10, 100, BackupKind::Full);
-        let objects = [object(&id, None)];
-        let complete_backups = complete_backups(&objects, None);
+        let keys = DecryptionKeys::default();
         for (bytes, is_fine) in [(&b""[..], false), (b"1", true), (b"12", false), (&[7; 1 << 20], false)] {
-            let dir = tempfile::tempdir().unwrap();
-            let copied =
-                copy(&mut LyingTarget(bytes), &objects, &[&complete_backups[0]], (dir.path(), CopyForm::Exact));
-            assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
-            assert_eq!(DirectoryTarget::new(dir.path()).list().unwrap().len(), usize::from(is_fine));
+            for form in [CopyForm::Exact, CopyForm::Compressed(&keys)] {
+                let dir = tempfile::tempdir().unwrap();
+                let copied = check(&chain(1), (dir.path(), form), Arc::new(move |_| Ok(bytes)));
+                assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
+                assert_eq!(fs::read_dir(dir.path()).unwrap().count(), usize::from(is_fine));
+            }
         }
+    }
+
+    #[test]
+    fn the_newest_backups_are_downloaded_beside_the_full_one() {
+        let (dir, keys, mut objects) = (tempfile::tempdir().unwrap(), DecryptionKeys::default(), chain(30));
+        objects[3].meta.format = "a/b@c%20ä".to_owned();
+        objects[4].meta.format = "x".repeat(NAME_BYTES_MAX);
+        let first = objects.iter().rev().take(DOWNLOADS_MAX - 1).chain(&objects[..1]);
+        let first: Vec<String> = first.map(|object| object.meta.id.clone()).collect();
+        let (all_open, opened) = (Barrier::new(DOWNLOADS_MAX), AtomicUsize::new(0));
+        let content = move |id: &str| {
+            let number = opened.fetch_add(1, Ordering::Relaxed) + 1;
+            if number <= DOWNLOADS_MAX {
+                all_open.wait();
+            }
+            let is_in_turn = (number <= DOWNLOADS_MAX) == first.iter().any(|first| first == id);
+            if is_in_turn { Ok(&b"1"[..]) } else { Err(TargetError::Permanent(format!("{id} is download {number}"))) }
+        };
+        check(&objects, (dir.path(), CopyForm::Compressed(&keys)), Arc::new(content)).unwrap();
+        let mut copies = DirectoryTarget::for_reading(dir.path()).unwrap();
+        let listed = copies.list().unwrap();
+        assert_eq!(listed.len(), objects.len());
+        for (copy, object) in listed.into_iter().zip(objects) {
+            assert_eq!(ObjectMeta { size_hint_bytes: 0, ..copy.meta }, object.meta);
+            let file = File::open(copies.file(&object.meta.id).unwrap()).unwrap();
+            assert_eq!(Plaintext::open(file, &keys).unwrap().bytes().unwrap(), 1);
+        }
+    }
+
+    #[test]
+    fn the_failure_that_ends_the_other_downloads_is_reported() {
+        let (dir, objects) = (tempfile::tempdir().unwrap(), chain(30));
+        let lost = objects[25].meta.id.clone();
+        let content =
+            move |id: &str| if id == lost { Err(TargetError::Permanent("lost".into())) } else { Ok(&b"1"[..]) };
+        let failure = check(&objects, (dir.path(), CopyForm::Exact), Arc::new(content)).unwrap_err();
+        assert_eq!(failure.to_string(), "lost");
+    }
+
+    #[test]
+    fn a_throttled_thread_downloads_everything_itself() {
+        let download = || {
+            throttle::enable_yielding();
+            let (dir, own) = (tempfile::tempdir().unwrap(), std::thread::current().id());
+            let content = move |_: &str| Ok(if std::thread::current().id() == own { &b"1"[..] } else { b"" });
+            check(&chain(20), (dir.path(), CopyForm::Compressed(&DecryptionKeys::default())), Arc::new(content))
+        };
+        std::thread::spawn(download).join().unwrap().unwrap();
     }
 }

@@ -94,6 +94,10 @@ impl Target for PluginTarget {
         check_id(id)?;
         self.0.remove_backup(id).map_err(|failure| self.label().error(&failure))
     }
+
+    fn another(&self) -> Option<Box<dyn Target>> {
+        Some(Box::new(Self(self.0.clone())))
+    }
 }
 
 /// Converts an entry of a plugin's listing. `None` if it can't be one of our backups.

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use kuorum_base::parallel::{Next, Threads, Weighed};
+use bytes::Bytes;
 use kuorum_base::progress::Progress;
 use kuorum_base::{files, warn};
 use kuorum_config::RestoreMoment;
@@ -19,6 +21,7 @@ use super::encrypted::PlaintextDownload;
 use super::increment::{IncrementReader, MemberHash};
 use super::inventory::{Inventory, InventoryItem};
 use super::origin;
+use super::tail::pieces::PieceId;
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
 use crate::encryption::{DecryptionKeys, Plaintext};
 use crate::snapshot::{Replay, RestoreError, RestoreSource};
@@ -166,15 +169,21 @@ pub(super) fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result
     Ok(chain)
 }
 
-/// Opens the backups in a directory for a restore to the end of backup `id`.
+/// Opens the backups in a directory for a restore to the end of the backup or piece `id`.
 ///
 /// # Errors
 /// When that backup or one of its bases is unusable.
 pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
+    let missing = || RestoreError::Backups(format!("a part of backup {id} is missing"));
+    if PieceId::parse(id).is_some() {
+        // A piece names no base, so only a listing finds its chain.
+        let inventory = inventory(dir, None).map_err(unreadable)?;
+        let chain = inventory.chain_to_piece(id).ok_or_else(missing)?;
+        return open_chain(directory, &chain, (RestorePoint::Newest, false), keys);
+    }
     let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
-    let chain = chain(&complete_backups, id)
-        .ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
+    let chain = chain(&complete_backups, id).ok_or_else(missing)?;
     open_chain(directory, &chain, (RestorePoint::Newest, false), keys)
 }
 
@@ -201,29 +210,16 @@ fn open_chain(
     keys: DecryptionKeys,
 ) -> Result<RestoreSource, RestoreError> {
     let source = RestoreSource::open(&directory.file(&chain[0].id).map_err(unreadable)?, false, &keys)?;
-    let mut cursor = ChainReplay { point, reached: source.index()?, last: None };
+    let mut cursor = ChainReplay { point, reached: source.index()?, last: None, last_change: None };
     let chain: Vec<ExistingBackup> = chain.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
         (replay.at_ms, replay.is_partial) = (Some(chain[0].taken_ms), is_partial);
-        let mut progress = Progress::new("replaying incremental backups", total_bytes(&chain[1..]));
-        for (base, backup) in chain.iter().zip(&chain[1..]) {
-            let reason = |reason| RestoreError::Increment { id: backup.id.clone(), reason };
-            match cursor.replay_increment(backup, &|| open_download(&directory, &backup.id, &keys), replay) {
-                Ok(true) => replay.at_ms = Some(backup.taken_ms),
-                Ok(false) => break,
-                // The earlier backups reach the revision. Corruption in a later one must not prevent the restore.
-                Err(ReplayError::Unreadable(_)) if point == RestorePoint::Revision(Revision(base.revision)) => {
-                    replay.is_partial = true;
-                    break;
-                }
-                Err(ReplayError::Unreadable(error)) => {
-                    return Err(reason(format!("{error}; the nearest revision before it is {}", base.revision)));
-                }
-                Err(ReplayError::Mismatch(text)) => return Err(reason(text)),
-                Err(ReplayError::Storage(error)) => return Err(error.into()),
-            }
-            progress.add(backup.bytes);
-        }
+        let start = || {
+            let mut reader =
+                ChainReader { directory: &directory, keys: &keys, point, left: chain[1..].iter(), open: None };
+            move || reader.next()
+        };
+        Threads::of_cores().read_ahead_with("restore-read", start, |next| cursor.replay_chain(&chain, next, replay))?;
         cursor.check_end(replay)
     };
     Ok(source.followed_by(Box::new(follow)))
@@ -240,7 +236,12 @@ pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<String
         Some(fault) => Some(format!("backup {fault}")),
         None => Some(format!("backup {}: {}", backup.id, check_one(&directory, backup, keys).err()?)),
     };
-    let faults = inventory.items.iter().filter_map(fault).collect();
+    let mut faults: Vec<String> = inventory.items.iter().filter_map(fault).collect();
+    for tail in &inventory.tails {
+        let corrupt = |piece| Some((piece, check_one(&directory, piece, keys).err()?));
+        faults.extend(tail.pieces.iter().filter_map(corrupt).map(|(piece, error)| format!("piece {}: {error}", piece.id)));
+        faults.extend(tail.hole.map(|_| format!("the piece after {} is lost", tail.end().id)));
+    }
     Ok((inventory, faults))
 }
 
@@ -260,6 +261,54 @@ fn open_download(directory: &DirectoryTarget, id: &str, keys: &DecryptionKeys) -
     Ok(Box::new(PlaintextDownload { plaintext: Plaintext::open(file, keys)?, offset: 0 }))
 }
 
+/// Reads, decrypts and checks the increments of a chain, ahead of their replay.
+struct ChainReader<'a> {
+    directory: &'a DirectoryTarget,
+    keys: &'a DecryptionKeys,
+    point: RestorePoint,
+    left: std::slice::Iter<'a, ExistingBackup>,
+    open: Option<IncrementReader<'static>>,
+}
+
+/// The parts of an increment, in their order.
+enum IncrementPart {
+    Begin {
+        member_hash: Option<MemberHash>,
+        /// The last entry before the wanted time, if the increment was taken after that time.
+        last: Option<Index>,
+    },
+    Block(Block),
+    /// The file's SHA-256 is verified.
+    End,
+}
+
+impl Weighed for IncrementPart {
+    fn weight_bytes(&self) -> usize {
+        let Self::Block(block) = self else { return 0 };
+        block.entries.iter().map(|entry| size_of_val(entry) + entry.1.len()).sum()
+    }
+}
+
+impl ChainReader<'_> {
+    fn next(&mut self) -> io::Result<Option<IncrementPart>> {
+        if let Some(increment) = &mut self.open {
+            let block = increment.next_block()?;
+            self.open.take_if(|_| block.is_none());
+            return Ok(Some(block.map_or(IncrementPart::End, IncrementPart::Block)));
+        }
+        let Some(backup) = self.left.next() else { return Ok(None) };
+        let open = || IncrementReader::open(open_download(self.directory, &backup.id, self.keys)?);
+        let last = match self.point {
+            RestorePoint::Time(at_ms) if at_ms < backup.taken_ms => Some(last_until(open()?, at_ms, backup.taken_ms)?),
+            RestorePoint::Time(_) | RestorePoint::Revision(_) | RestorePoint::Newest => None,
+        };
+        let increment = open()?;
+        let member_hash = increment.header.member_hash;
+        self.open = Some(increment);
+        Ok(Some(IncrementPart::Begin { member_hash, last }))
+    }
+}
+
 /// The progress of a restore through a chain.
 struct ChainReplay {
     point: RestorePoint,
@@ -267,6 +316,8 @@ struct ChainReplay {
     reached: Index,
     /// The last entry before the wanted time, once it is known.
     last: Option<Index>,
+    /// The last entry that was replayed. The next piece may have it too, and must agree.
+    last_change: Option<(Index, Bytes)>,
 }
 
 /// The reason why an increment was not replayed.
@@ -292,23 +343,52 @@ impl From<StorageError> for ReplayError {
 }
 
 impl ChainReplay {
+    /// Replays the increments of a chain up to the restore point. `next` returns their parts.
+    fn replay_chain(
+        &mut self,
+        chain: &[ExistingBackup],
+        next: &mut Next<'_, IncrementPart, io::Error>,
+        replay: &mut Replay,
+    ) -> Result<(), RestoreError> {
+        let mut progress = Progress::new("replaying incremental backups", total_bytes(&chain[1..]));
+        for (base, backup) in chain.iter().zip(&chain[1..]) {
+            let reason = |reason| RestoreError::Increment { id: backup.id.clone(), reason };
+            match self.replay_increment(next, replay) {
+                Ok(true) => replay.at_ms = Some(backup.taken_ms),
+                Ok(false) => break,
+                // The earlier backups reach the revision. Corruption in a later one must not prevent the restore.
+                Err(ReplayError::Unreadable(_)) if self.point == RestorePoint::Revision(Revision(base.revision)) => {
+                    replay.is_partial = true;
+                    break;
+                }
+                Err(ReplayError::Unreadable(error)) => {
+                    return Err(reason(format!("{error}; the nearest revision before it is {}", base.revision)));
+                }
+                Err(ReplayError::Mismatch(text)) => return Err(reason(text)),
+                Err(ReplayError::Storage(error)) => return Err(error.into()),
+            }
+            progress.add(backup.bytes);
+        }
+        Ok(())
+    }
+
     /// Replays an increment up to the restore point. Returns true if it replayed all entries.
     fn replay_increment(
         &mut self,
-        backup: &ExistingBackup,
-        open: &dyn Fn() -> io::Result<Box<dyn Download>>,
+        next: &mut Next<'_, IncrementPart, io::Error>,
         replay: &mut Replay,
     ) -> Result<bool, ReplayError> {
-        if let RestorePoint::Time(at_ms) = self.point
-            && at_ms < backup.taken_ms
-        {
-            self.last = Some(last_until(IncrementReader::open(open()?)?, at_ms, backup.taken_ms)?);
-        }
-        let mut increment = IncrementReader::open(open()?)?;
-        let mut member_hash = increment.header.member_hash;
+        let Some(IncrementPart::Begin { mut member_hash, last }) = next()? else {
+            unreachable!("the increment before was read to its end")
+        };
+        self.last = last.or(self.last);
         Self::compare_hash(&mut member_hash, replay)?;
         while self.last.is_none_or(|last| self.reached < last) {
-            let Some(block) = increment.next_block()? else { return Ok(true) };
+            let block = match next()? {
+                Some(IncrementPart::Block(block)) => block,
+                Some(IncrementPart::End) => return Ok(true),
+                Some(IncrementPart::Begin { .. }) | None => unreachable!("an increment has an end, or an error"),
+            };
             if !self.replay_block(block, &mut member_hash, replay)? {
                 break;
             }
@@ -328,10 +408,16 @@ impl ChainReplay {
             let text = format!("it starts after entry {after}, but its base ends with entry {}", self.reached);
             return Err(ReplayError::Mismatch(text));
         }
+        if let Some((last, replayed)) = self.last_change.as_ref().filter(|(last, _)| after < *last && *last <= through)
+            && !entries.iter().any(|(index, data)| index == last && data == replayed)
+        {
+            return Err(ReplayError::Mismatch(format!("it differs from its base at entry {last}")));
+        }
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
             if self.point == RestorePoint::Revision(replay.revision()) && replay.would_write(&data)? {
                 return Ok(false);
             }
+            self.last_change = Some((index, data.clone()));
             if !replay.apply(index, data)? {
                 let text = format!("entry {index} was applied by the member, but is refused on replay");
                 return Err(ReplayError::Mismatch(text));

@@ -24,6 +24,11 @@ pub trait Target: Send {
 
     /// Removes a backup, finished or not. One that is gone already is no error.
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
+
+    /// Another handle to the same storage, for a download on another thread. `None` if one at a time must do.
+    fn another(&self) -> Option<Box<dyn Target>> {
+        None
+    }
 }
 
 /// A backup that is being written to the target.

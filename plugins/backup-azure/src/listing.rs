@@ -1,0 +1,131 @@
+//! Lists the backups in a container that other applications may share.
+//!
+//! Foreign blobs are never touched, and folders below the prefix are not entered. Azure can't start a listing at
+//! a name. So when a page ends among foreign names, the rest is listed by the prefixes with which a backup's id can begin.
+
+use std::collections::BTreeMap;
+
+use kuorum_plugin_sdk::Failure;
+use kuorum_plugin_sdk::backup_target::is_blob_name;
+use kuorum_plugin_sdk::host::http_stream::path_segment;
+
+use crate::refusal::{NO_CONTAINER, error_code, unfit};
+use crate::request::{Call, container_path};
+use crate::xml;
+
+/// Names per page. The host takes responses of 4 MiB, and Azure's default of 5,000 may exceed that.
+const PAGE_NAMES: usize = 1_000;
+/// Pages of one listing. Azure may send empty ones.
+const PAGES_MAX: usize = 2_000;
+/// Bytes of one listing. The fuel of one call reads a little more: a blob has 900 bytes, and costs under 90,000.
+const LIST_BYTES_MAX: usize = 46 << 20;
+/// An id begins with its year, or is one of `kuorum plugin test`.
+const ID_PREFIXES: [&str; 4] = ["19", "20", "21", "kuorum-plugin-test"];
+
+#[derive(Clone, Default)]
+pub(crate) struct Blob {
+    /// The name without the configured prefix.
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+    /// The ETag, without quotes.
+    pub(crate) etag: String,
+    pub(crate) is_archived: bool,
+}
+
+struct Listing<'a> {
+    /// The configured prefix.
+    root: &'a str,
+    blobs: BTreeMap<String, Blob>,
+    pages: usize,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Page {
+    /// The blobs whose names may be those of backups.
+    backups: Vec<Blob>,
+    /// The last name of a blob, or else of a folder.
+    last: Option<String>,
+    /// The position of the next page. Empty on the last one.
+    marker: String,
+    bytes: usize,
+}
+
+/// Lists the backups whose names begin with `prefix`, in the order of their names. `root` is the configured prefix.
+pub(crate) fn list(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
+    let mut listing = Listing { root, blobs: BTreeMap::new(), pages: 0, bytes: 0 };
+    if let Some(foreign) = listing.read(prefix)? {
+        for prefix in ID_PREFIXES.into_iter().filter(|prefix| *prefix > foreign.as_str()) {
+            listing.read(prefix)?;
+        }
+    }
+    // The SDK drops foreign names from a whole listing, and a second check of each name costs much fuel. But a foreign blob
+    // must cause neither a deletion nor a warning.
+    let is_kept = |blob: &Blob| prefix.is_empty() && !blob.is_archived || is_blob_name(&blob.name);
+    Ok(listing.blobs.into_values().filter(is_kept).collect())
+}
+
+impl Listing<'_> {
+    /// Adds the backups with a prefix. With an empty one, it may stop at a foreign name, and returns that.
+    fn read(&mut self, prefix: &str) -> Result<Option<String>, Failure> {
+        let (container, names) = (container_path()?, path_segment(&format!("{}{prefix}", self.root)));
+        let first = format!("{container}?restype=container&comp=list&delimiter=%2F&maxresults={PAGE_NAMES}");
+        let first = if names.is_empty() { first } else { format!("{first}&prefix={names}") };
+        let mut path = first.clone();
+        while self.pages < PAGES_MAX && self.bytes <= LIST_BYTES_MAX {
+            let call = Call::new("GET", &path, format!("list {container}"));
+            let page = call.send(|response| match error_code(&response).as_str() {
+                "BlobNotFound" => Err(Failure::Permanent(NO_CONTAINER.into())),
+                _ => Page::parse(&call.accepted(response)?.body, self.root),
+            })?;
+            (self.pages, self.bytes) = (self.pages + 1, self.bytes + page.bytes);
+            self.blobs.extend(page.backups.into_iter().map(|blob| (blob.name.clone(), blob)));
+            if page.marker.is_empty() {
+                return Ok(None);
+            }
+            let is_foreign = |last: &String| !is_blob_name(last) && !ID_PREFIXES.iter().any(|id| last.starts_with(id));
+            if let Some(foreign) = page.last.filter(|last| prefix.is_empty() && is_foreign(last)) {
+                return Ok(Some(foreign));
+            }
+            path = format!("{first}&marker={}", path_segment(&page.marker));
+        }
+        Err(Failure::Permanent(
+            "the container has too many blobs to list; give the backups a `prefix` of their own, or keep fewer".into(),
+        ))
+    }
+}
+
+impl Page {
+    fn parse(body: &[u8], root: &str) -> Result<Self, Failure> {
+        let mut page = Self { bytes: body.len(), ..Self::default() };
+        let (mut blob, mut bytes, mut folder) = (Blob::default(), None, None);
+        let (mut is_whole, mut lacks_size, mut is_account) = (false, false, false);
+        xml::read(body, |parent, name, text| match (parent, name) {
+            (b"Blob", b"Name") => {
+                page.last = text.strip_prefix(root).map(str::to_owned);
+                blob.name = page.last.clone().unwrap_or_default();
+            }
+            (b"Properties", b"Content-Length") => bytes = text.parse().ok(),
+            (b"Properties", b"Etag") => blob.etag = text.trim_matches('"').to_owned(),
+            (b"Properties", b"AccessTier") => blob.is_archived = text == "Archive",
+            (b"Blobs", b"Blob") => match (std::mem::take(&mut blob), bytes.take()) {
+                (blob, _) if !blob.name.contains('@') => {}
+                (blob, Some(bytes)) => page.backups.push(Blob { bytes, ..blob }),
+                (_, None) => lacks_size = true,
+            },
+            // With a hierarchical namespace, a folder sorts as if it had no slash.
+            (b"BlobPrefix", b"Name") => folder = text.strip_prefix(root).map(|name| name.trim_end_matches('/').into()),
+            (b"EnumerationResults", b"NextMarker") => page.marker = text.to_owned(),
+            (b"EnumerationResults", b"Containers") => is_account = true,
+            (b"", b"EnumerationResults") => is_whole = true,
+            _ => {}
+        });
+        if is_account {
+            return Err(Failure::Permanent(NO_CONTAINER.into()));
+        }
+        if !is_whole || lacks_size {
+            return Err(unfit("is cut off, or is no list of blobs"));
+        }
+        Ok(Self { last: page.last.or(folder), ..page })
+    }
+}

@@ -56,7 +56,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test console-test kubernetes-rules languages-test
+.PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test azure-test console-test kubernetes-rules languages-test
 .PHONY: help test-all long-test sim-test script-test suite-binary advisories
 .PHONY: check compat release release-test run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
@@ -339,6 +339,12 @@ WEBDAV_MB ?= 1000
 
 webdav-test: build ## back up to WebDAV, and restore: WEBDAV_MB=100
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_WEBDAV_MB=$(WEBDAV_MB) $(CARGO_TEST) --test plugin -- --include-ignored --nocapture from_a_webdav_server
+
+# The same with Azurite, and equal hashes. `make test-all` runs it on 4 MB.
+AZURE_MB ?= 200
+
+azure-test: build ## back up to Azurite, and restore: AZURE_MB=100
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_AZURE_MB=$(AZURE_MB) $(CARGO_TEST) --test plugin -- --include-ignored --nocapture from_azurite
 
 ##@ Benchmarks
 

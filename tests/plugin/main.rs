@@ -23,6 +23,7 @@
 //! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
 //! | `locks` | S3 Object Lock |
+//! | `azure` | backups to Azurite, SAS tokens and workload identity |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
@@ -38,6 +39,7 @@
 
 mod activation;
 mod admission;
+mod azure;
 mod backups;
 mod builtin;
 mod command_line;

@@ -24,6 +24,7 @@
 //! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`pace`]
 //!   distinguishes a member that blocks clients from a machine that stalls.
 
+pub mod azurite;
 pub mod certificates;
 pub mod client;
 pub mod clock;

@@ -61,12 +61,12 @@ pub fn oracle(program: &str) -> PathBuf {
     binary
 }
 
-/// Makes a command without this machine's AWS and proxy variables, so that no test uses its identity or leaves it.
+/// Makes a command without this machine's AWS, Azure and proxy variables, so that no test uses its identity or leaves it.
 pub fn isolated(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let upper = name.to_string_lossy().to_ascii_uppercase();
-        if upper.starts_with("AWS_") || upper.ends_with("_PROXY") {
+        if upper.starts_with("AWS_") || upper.starts_with("AZURE_") || upper.ends_with("_PROXY") {
             command.env_remove(name);
         }
     }

@@ -61,6 +61,8 @@ pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is another store's.
 const NO_CHECKPOINT: &str = "no-checkpoint";
+/// The key index that a restore leaves for the first start. It lies in the store, so it moves with it. Earlier releases ignore it.
+const FIRST_INDEX: &str = "first-index";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keyspace {
@@ -359,6 +361,11 @@ impl Storage {
         if let Some(engine) = self.fjall() {
             engine.reload_unread_copies();
         }
+    }
+
+    /// The file of [`crate::mvcc::Store::leave_index`]. `None` for a store in memory.
+    pub(crate) fn first_index_path(&self) -> Option<std::path::PathBuf> {
+        Some(self.fjall()?.path.join(FIRST_INDEX))
     }
 
     /// Whether an index checkpoint can be this store's.

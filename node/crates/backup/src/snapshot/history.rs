@@ -11,7 +11,7 @@
 use std::io;
 use std::path::Path;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
@@ -37,6 +37,8 @@ use super::etcd;
 
 /// The bytes of records between two checks of the free space. A member's verification must leave the reserve alone.
 const CHECKED_BYTES: u64 = 1 << 20;
+/// Values are copied into buffers of this size, which saves an allocation for each.
+const VALUE_BUFFER_BYTES: usize = 64 << 10;
 /// The bytes that a thread verifies between two reports of its progress.
 const REPORTED_BYTES: u64 = 1 << 20;
 
@@ -195,6 +197,7 @@ impl SortedHistory {
             unsorted: Some((ChangeSorter { sorter: sorter(dir, threads), removed, newer: None }, &mut sorted_changes)),
             changes: None,
             sys_records: sys_records.into_iter(),
+            values: BytesMut::new(),
             unchecked_bytes: 0,
             progress: Progress::new("writing the store", written_bytes),
         };
@@ -258,6 +261,7 @@ struct StoreRecords<'a> {
     unsorted: Option<(ChangeSorter, &'a mut Option<SortedRecords>)>,
     changes: Option<SortedCursor<'a>>,
     sys_records: std::vec::IntoIter<Record>,
+    values: BytesMut,
     /// The bytes of records since the last check of the free space.
     unchecked_bytes: u64,
     progress: Progress,
@@ -290,9 +294,14 @@ impl StoreRecords<'_> {
 
     fn next_of_history(&mut self) -> Result<Option<StoreRecord>, StorageError> {
         let failed = io_error(self.dir);
-        let copy = |keyspace, (key, value): (&[u8], &[u8])| StoreRecord {
-            keyspace,
-            record: (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+        let values = &mut self.values;
+        let mut copy = |keyspace, (key, value): (&[u8], &[u8])| {
+            if values.capacity() < value.len() {
+                *values = BytesMut::with_capacity(VALUE_BUFFER_BYTES.max(value.len()));
+            }
+            values.extend_from_slice(value);
+            // A key shares no buffer, since a table's index keeps some keys until the table is complete.
+            StoreRecord { keyspace, record: (Bytes::copy_from_slice(key), values.split().freeze()) }
         };
         if let Some((changes, _)) = &mut self.unsorted
             && let Some((key, value)) = self.versions.next().map_err(&failed)?

@@ -208,10 +208,15 @@ impl RestoreSource {
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
         let plan = StorePlan { dir, store_dir, options, state, sys_records, identity_record };
         let verified = history.into_store(plan, threads)?;
+        let store = verified.store.clone();
         let summary = self.complete(verified, target, ImportedFile { cluster_id, last, written, bump }, dir)?;
         // A replay may have written one, and a start takes that for a sign of other data.
         if checkpoint.exists() {
             std::fs::remove_file(checkpoint)?;
+        }
+        // Nobody starts on the store of a member's verification, and no outage waits for that of a follower.
+        if threads != Threads::ONE {
+            store.leave_index();
         }
         Ok(summary)
     }

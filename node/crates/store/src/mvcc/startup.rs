@@ -137,7 +137,10 @@ fn load(
     }
     let (index, checkpointed) = match source {
         IndexSource::Checkpoint(loaded) => {
-            load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?
+            match take_first_index(&storage, state.revision).filter(|_| loaded.is_none()) {
+                Some(index) => (index, Revision(0)),
+                None => load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?,
+            }
         }
         IndexSource::Import(indexer) => {
             assert_eq!(indexer.revision, state.revision, "an import was indexed at another revision");
@@ -257,6 +260,15 @@ fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<
     Ok(Some(Revision(i64::from_be_bytes(bytes))))
 }
 
+/// Reads and removes the index that a restore has left. `None` if there is none, or if the store has changed since.
+fn take_first_index(storage: &Storage, revision: Revision) -> Option<KeyIndex> {
+    let path = storage.first_index_path()?;
+    let loaded = LoadedCheckpoint::read(&path);
+    // A file that stays is harmless, since its revision is checked.
+    fs::remove_file(path).ok();
+    Some(loaded.filter(|loaded| loaded.revision == revision)?.index)
+}
+
 /// Returns the key index and the revision of its checkpoint, which is 0 when no checkpoint is usable.
 ///
 /// Compaction drops only changes that the newest checkpoint covers. A crash or a copy may bring back an older checkpoint. `retained_from`,
@@ -323,6 +335,16 @@ impl Store {
         Ok(())
     }
 
+    /// Saves the next start its scan, without a checkpoint beside the store. Call it after the last write is durable. If the
+    /// disk has no room for the file, that start only takes longer.
+    pub fn leave_index(&self) {
+        let Some(path) = self.0.storage.first_index_path() else { return };
+        let has_room = || self.check_free_space(CHECKPOINT_RESERVE_BYTES.max(disk_reserve::reserved_bytes())).is_ok();
+        if !(has_room() && self.write_checkpoint(&path, self.revision()).is_ok() && has_room()) {
+            fs::remove_file(path).ok();
+        }
+    }
+
     /// Writes the index block by block. Filling a block holds the index lock for under a millisecond. Writing it holds no lock.
     fn write_checkpoint(&self, path: &Path, revision: Revision) -> io::Result<()> {
         let file = File::create(path)?;
@@ -385,6 +407,25 @@ mod tests {
         let revision = txn.finish();
         writer.commit(LastApplied::default()).unwrap();
         assert_eq!(store.get_at(b"k", revision).unwrap(), None);
+    }
+
+    #[test]
+    fn a_left_index_serves_one_start_of_the_unchanged_store() {
+        let (dir, store, mut writer) = crate::mvcc::store::tests::filled(3);
+        let (storage, path) = (store.0.storage.clone(), dir.path().join("store/first-index"));
+        store.leave_index();
+        let index = take_first_index(&storage, store.revision()).unwrap();
+        assert!(index.get(b"00002").is_some() && index.get(b"00002") == store.0.published.read().index.get(b"00002"));
+        assert!(!path.exists());
+        // An earlier release ignores the file, and writes.
+        store.leave_index();
+        let mut txn = writer.txn();
+        txn.put("later".into(), Bytes::new(), 0);
+        txn.finish();
+        writer.commit(LastApplied::default()).unwrap();
+        let options = MvccOptions::small(dir.path().join("index"), 100);
+        let (again, ..) = open(storage, CompactionFloor::new(), options).unwrap();
+        assert_eq!((again.key_count(), again.checkpointed(), path.exists()), (4, Revision(0), false));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!   [`plugins`] those for plugins. [`upkeep`] has compaction, defragmentation, snapshot and restart of a large store.
 //!   [`large_values`] has values of the size of Kubernetes' pods, and [`disk`] measures what they cost on disk.
 //!   [`browse`] has the console's calls, and [`lag`] the lag of watchers and the traffic of Kubernetes.
+//!   [`restore`] has the time from a snapshot to the first get, and [`tail`] the cost of backups within seconds.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
@@ -21,8 +22,10 @@ mod load;
 mod plugins;
 mod profile;
 mod report;
+mod restore;
 mod servers;
 mod stages;
+mod tail;
 mod traffic;
 mod upkeep;
 mod watchers;

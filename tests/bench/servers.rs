@@ -6,7 +6,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
 /// The flags besides names, addresses and certificates. Some rows write far more than the default quota of 2 GiB.
-const FLAGS: [&str; 1] = ["--quota-backend-bytes=100000000000"];
+pub(crate) const FLAGS: [&str; 1] = ["--quota-backend-bytes=100000000000"];
 
 /// Starts a lone member, and waits until it answers.
 pub(crate) fn member(subject: &Subject, secured: Option<&Secured>) -> Member {

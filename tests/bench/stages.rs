@@ -122,10 +122,12 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     clusters::run(plan, report)?;
+    super::tail::run(plan, report)?;
     large_values::run(plan, report)?;
     super::lag::run(plan, report)?;
     plugins::run(plan, report)?;
     upkeep::run(plan, report)?;
+    super::restore::run(plan, report)?;
     super::browse::run(plan, report)?;
     upkeep::run_backup(plan, report)
 }
@@ -333,8 +335,6 @@ pub(crate) fn kill_under_puts(member: &mut Member, clients: usize, source: Sourc
 /// Ends the member and starts it. Waits for its answer to one linearizable get.
 pub(crate) fn restart_member(member: &mut Member, end: End, keys: Keys, seed: u64) -> Result<Duration, String> {
     const STOP_WITHIN: Duration = Duration::from_secs(60);
-    const ANSWER_WITHIN: Duration = Duration::from_secs(600);
-    const POLL: Duration = Duration::from_millis(2);
     match end {
         End::Terminated => {
             member.signal("TERM");
@@ -342,6 +342,13 @@ pub(crate) fn restart_member(member: &mut Member, end: End, keys: Keys, seed: u6
         }
         End::Killed => member.kill(),
     }
+    start_until_get(member, keys, seed)
+}
+
+/// Starts the member. Returns the time until its answer to one linearizable get.
+pub(crate) fn start_until_get(member: &mut Member, keys: Keys, seed: u64) -> Result<Duration, String> {
+    const ANSWER_WITHIN: Duration = Duration::from_secs(600);
+    const POLL: Duration = Duration::from_millis(2);
     member.start();
     let deadline = Deadline::after(ANSWER_WITHIN);
     loop {

@@ -14,6 +14,8 @@ const TICKS_PER_SECOND: u64 = 100;
 const USER_TICKS_FIELD: usize = 11;
 /// The field with the system time, counted in the same way.
 const SYSTEM_TICKS_FIELD: usize = 12;
+/// The fields with these two times of the children that the process has waited for.
+const CHILDREN_TICKS_FIELDS: [usize; 2] = [13, 14];
 
 /// A child process that ends with its test.
 pub struct KillOnDrop(pub Child);
@@ -57,11 +59,15 @@ pub struct Process(pub u32);
 impl Process {
     /// The CPU time so far. Zero for a process that has ended, whose row fails anyway.
     fn cpu(self) -> Duration {
+        self.sum_of_times([USER_TICKS_FIELD, SYSTEM_TICKS_FIELD])
+    }
+
+    fn sum_of_times(self, wanted: [usize; 2]) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();
         let fields: Vec<&str> =
             stat.rsplit_once(')').map_or(Vec::new(), |(_, fields)| fields.split_whitespace().collect());
         let ticks = |field: usize| fields.get(field).and_then(|ticks| ticks.parse::<u64>().ok()).unwrap_or(0);
-        let ticks = ticks(USER_TICKS_FIELD) + ticks(SYSTEM_TICKS_FIELD);
+        let ticks = wanted.into_iter().map(ticks).sum::<u64>();
         Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND)
     }
 
@@ -75,6 +81,11 @@ impl Process {
         let kibibytes = line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok());
         kibibytes.unwrap_or(0) * 1_024
     }
+}
+
+/// The CPU time of all children that this process has waited for.
+pub fn ended_children_cpu() -> Duration {
+    Process(std::process::id()).sum_of_times(CHILDREN_TICKS_FIELDS)
 }
 
 /// The most memory that a running process has had so far.

@@ -242,9 +242,12 @@ impl Upload for DirectoryUpload<'_> {
         let text = meta_file.to_json();
         let write_all = || {
             file.sync_all()?;
+            // SMB refuses to rename a directory while a file in it is open.
+            drop(file);
             let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part.join(META_FILE))?;
             file.write_all(&text)?;
             file.sync_all()?;
+            drop(file);
             File::open(&part)?.sync_all()?;
             fs::rename(&part, &final_path)
         };

@@ -56,6 +56,9 @@ pub struct PluginDownload {
     bytes: u64,
 }
 
+/// Removes many backups in one instance, which has listed them. So the plugin need not look each of them up.
+pub struct PluginRemover(TargetInstance);
+
 impl PreparedPlugin {
     pub fn list_backups(&self) -> CallResult<Vec<ListedBackup>> {
         self.target()?.invoke_with_retries(|store, guest| guest.call_list_objects(store))
@@ -63,6 +66,12 @@ impl PreparedPlugin {
 
     pub fn remove_backup(&self, id: &str) -> CallResult<()> {
         self.target()?.invoke_with_retries(|store, guest| guest.call_remove(store, id))
+    }
+
+    pub fn begin_removals(&self) -> CallResult<PluginRemover> {
+        let mut target = self.target()?;
+        target.invoke_with_retries(|store, guest| guest.call_list_objects(store))?;
+        Ok(PluginRemover(target))
     }
 
     pub fn begin_backup(&self, meta: BackupMeta<'_>) -> CallResult<PluginUpload> {
@@ -150,6 +159,13 @@ fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailur
         };
     }
     PluginFailure::of_plugin(failure)
+}
+
+impl PluginRemover {
+    /// After a failure, the instance may be unusable.
+    pub fn remove(&mut self, id: &str) -> CallResult<()> {
+        self.0.invoke_with_retries(|store, guest| guest.call_remove(store, id))
+    }
 }
 
 impl PluginUpload {

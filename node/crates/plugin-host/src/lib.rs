@@ -74,7 +74,7 @@ use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
 pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space, Verdict};
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
-pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginUpload};
+pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginRemover, PluginUpload};
 /// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};

@@ -3,7 +3,9 @@
 //! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and invalid ids
 //! are dropped from its listing. The content is checked only when the backup is read.
 
-use kuorum_plugin_host::{BackupMeta, ListedBackup, PluginDownload, PluginFailure, PluginUpload, PreparedPlugin};
+use kuorum_plugin_host::{
+    BackupMeta, ListedBackup, PluginDownload, PluginFailure, PluginRemover, PluginUpload, PreparedPlugin,
+};
 
 use super::target::{
     Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
@@ -12,7 +14,10 @@ use super::target::{
 /// The longest format string accepted from a plugin.
 const TEXT_CHARS_MAX: usize = 256;
 
-pub struct PluginTarget(PreparedPlugin);
+pub struct PluginTarget {
+    prepared: PreparedPlugin,
+    remover: Option<PluginRemover>,
+}
 
 struct CountedUpload {
     plugin: PluginLabel,
@@ -42,11 +47,11 @@ impl PluginLabel {
 
 impl PluginTarget {
     pub fn new(prepared: PreparedPlugin) -> Self {
-        Self(prepared)
+        Self { prepared, remover: None }
     }
 
     fn label(&self) -> PluginLabel {
-        PluginLabel(self.0.name().to_owned())
+        PluginLabel(self.prepared.name().to_owned())
     }
 }
 
@@ -54,7 +59,7 @@ impl Target for PluginTarget {
     fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
         check_id(&meta.id)?;
         let plugin = self.label();
-        let upload = self.0.begin_backup(BackupMeta {
+        let upload = self.prepared.begin_backup(BackupMeta {
             id: &meta.id,
             base: meta.base.as_deref(),
             revision: meta.revision,
@@ -69,7 +74,7 @@ impl Target for PluginTarget {
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
         let plugin = self.label();
-        let listed = self.0.list_backups().map_err(|failure| plugin.error(&failure))?;
+        let listed = self.prepared.list_backups().map_err(|failure| plugin.error(&failure))?;
         let mut objects: Vec<ListedObject> = listed.into_iter().filter_map(object).collect();
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         // A server may repeat a part of its listing. If two entries with one id differ, a download could return either, so the
@@ -86,17 +91,27 @@ impl Target for PluginTarget {
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
         check_id(id)?;
         let plugin = self.label();
-        let download = self.0.open_backup(id).map_err(|failure| plugin.error(&failure))?;
+        let download = self.prepared.open_backup(id).map_err(|failure| plugin.error(&failure))?;
         Ok(Box::new(NamedDownload { plugin, download }))
     }
 
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {
         check_id(id)?;
-        self.0.remove_backup(id).map_err(|failure| self.label().error(&failure))
+        let removed = match &mut self.remover {
+            Some(remover) => remover.remove(id),
+            None => self.prepared.remove_backup(id),
+        };
+        self.remover.take_if(|_| removed.is_err());
+        removed.map_err(|failure| self.label().error(&failure))
+    }
+
+    fn expect_removals(&mut self) {
+        // If this fails, each removal starts an instance of its own, and reports its own error.
+        self.remover = self.prepared.begin_removals().ok();
     }
 
     fn another(&self) -> Option<Box<dyn Target>> {
-        Some(Box::new(Self(self.0.clone())))
+        Some(Box::new(Self::new(self.prepared.clone())))
     }
 }
 

@@ -25,6 +25,9 @@ pub trait Target: Send {
     /// Removes a backup, finished or not. One that is gone already is no error.
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
 
+    /// Announces the removal of many pieces. A target may list them once, in place of a look-up for each.
+    fn expect_removals(&mut self) {}
+
     /// Another handle to the same storage, for a download on another thread. `None` if one at a time must do.
     fn another(&self) -> Option<Box<dyn Target>> {
         None

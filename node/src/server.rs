@@ -117,7 +117,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let handles = SharedHandles::new(config, &data, (security, logins), member_state, started);
     let handles = handles.map_err(|error| start::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
-    let parts = MemberParts { data, watch_limits, plugin_settings: plugins };
+    let parts = MemberParts { data, watch_limits, plugin_settings: plugins, options };
     let member = RunningMember::start(config, &handles, parts)?;
     let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
     start_healing(config, options, &handles)?;
@@ -244,17 +244,18 @@ struct RunningMember {
 }
 
 /// The data and settings that a member's threads start with.
-struct MemberParts {
+struct MemberParts<'a> {
     data: DataDir,
     watch_limits: WatchLimits,
     plugin_settings: plugins::PluginSettings,
+    options: &'a Options,
 }
 
 impl RunningMember {
     fn start(
         config: &Config,
         handles: &SharedHandles,
-        MemberParts { data, watch_limits, plugin_settings }: MemberParts,
+        MemberParts { data, watch_limits, plugin_settings, options }: MemberParts<'_>,
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
@@ -289,7 +290,7 @@ impl RunningMember {
         )?);
         let background =
             background::start(config, handles, &node, plugin_settings.external.clone(), (durability, &stopped))?;
-        let backups = backups::start(config, handles, &stopped)?;
+        let backups = backups::start(config, options, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
         Ok(Self { node, store, raft, backups, background, events, removed, stop, _lock: data.lock })
     }

@@ -129,6 +129,7 @@ const EDGES: [Edge; 8] = [
             "policy/jobs/trial",
             "backup/backup/runner/cataloging",
             "backup/backup/runner/lineage",
+            "backup/backup/tail/uploader",
             "lifecycle/dir",
             "lifecycle/restore",
             "lifecycle/running/reconcile",

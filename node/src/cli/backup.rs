@@ -163,7 +163,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
 
 /// The backup to verify. Says if a restore would not take it unasked.
 fn newest(inventory: &Inventory) -> Result<&ExistingBackup, String> {
-    let chain = inventory.newest()?;
+    let chain = inventory.with_tail(inventory.newest()?);
     if let Some(refusal) = inventory.problem() {
         output::say(&format!("A restore of the newest backup is refused: {refusal}"));
     }

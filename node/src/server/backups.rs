@@ -4,13 +4,18 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use kuorum_backup::backup::{self, BackupParts, BackupTargets, BackupThreads, Founders};
-use kuorum_config::{BackupConfig, Config};
+use kuorum_config::{BackupConfig, Config, Options};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
 use super::handles::SharedHandles;
 use super::millis;
 
-pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()>) -> std::io::Result<BackupThreads> {
+pub(super) fn start(
+    config: &Config,
+    options: &Options,
+    handles: &SharedHandles,
+    stop: &Receiver<()>,
+) -> std::io::Result<BackupThreads> {
     let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
     let parts = BackupParts {
         store: handles.state.store.clone(),
@@ -24,6 +29,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()
             increment_interval_ms: millis(*interval),
             keep_ms: millis(*keep),
         },
+        tail_interval_ms: options.backup_tail_interval.map(millis),
         plugins: handles.loaded_plugins.clone(),
         registry: handles.state.plugins.clone(),
         handle: handles.backups.clone(),

@@ -4,6 +4,8 @@
 //!   apply --tap--> collector --> spool         entries since the last backup, on this member's disk
 //!   WAL -------------^             |           what the tap lacks after a crash or a burst
 //!   snapshot --> backup thread <---+           takes backups, verifies them, deletes old ones
+//!                     |            |
+//!                     | <-- tail thread        uploads the newest entries every few seconds, see `tail`
 //!                     |
 //!                   target                     a plain directory, or storage behind a plugin
 //!                     |
@@ -67,6 +69,7 @@ use self::rollback::WalAtStart;
 use self::runner::BackupRunner;
 use self::spool::Spool;
 use self::state::BackupState;
+use self::tail::Uploader;
 
 pub use fetch::{CopyForm, fetch};
 pub use gap::BackupGap;
@@ -78,13 +81,14 @@ pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, TakenBackup};
 pub use survey::{BackupSurvey, Founders, OwnBackups, survey, survey_dir};
+pub use tail::{RestorableTail, TailHandle, TailStatus};
 pub use target::Target;
 pub use verification::{CHILD_FLAG, prepare_child};
 
 /// The spool's directory, below this member's backup state directory.
 const SPOOL_DIR: &str = "spool";
 
-/// The running `backup` and `collect` threads.
+/// The running `backup`, `collect` and `tail` threads.
 pub struct BackupThreads(Collector);
 
 /// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL retains
@@ -95,7 +99,7 @@ pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision
     BackupTap::new(refused, opening.applied, revision)
 }
 
-/// Starts both threads. They end when the stop channel closes. `dir` holds this member's spool and backup state.
+/// Starts the threads. They end when the stop channel closes. `dir` holds this member's spool and backup state.
 ///
 /// # Errors
 /// When the OS cannot spawn a thread.
@@ -106,7 +110,13 @@ pub fn start(
     admitter: Admitter,
 ) -> io::Result<BackupThreads> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));
-    let collector = Collector { tap, wal, admitter, spool };
+    let tail = deps.handle.tail.clone();
+    if let Some(interval_ms) = deps.tail_interval_ms {
+        tail.enable(deps.header.member_id, interval_ms);
+        let (targets, recipients, header) = (deps.targets.clone(), deps.recipients.clone(), Arc::clone(&deps.header));
+        Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }.start(deps.stop.clone())?;
+    }
+    let collector = Collector { tap, wal, admitter, spool, tail };
     let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let state = recover(&deps, &dir, &collector);
@@ -144,6 +154,11 @@ impl BackupThreads {
         // If the sync fails, the next start reads the entries from the WAL.
         self.0.sync().ok();
     }
+}
+
+/// Whether this is the id of a backup, of a verification marker or of a piece.
+fn is_own_id(id: &str) -> bool {
+    BackupId::parse(id).is_some() || tail::pieces::PieceId::parse(id).is_some()
 }
 
 /// Treats the removal of a missing file as a success.

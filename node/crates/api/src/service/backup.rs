@@ -17,13 +17,32 @@ use tokio::sync::oneshot;
 
 use super::caller::Caller;
 use super::thread_pool::PEER_CLIENT;
-use super::{Node, Result};
+use super::{Node, Result, plugin_health};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a listing.
 const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
 const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often the members that share a tail ask each other how far it reaches.
+const TAIL_ROUND: Duration = Duration::from_secs(1);
+/// The wait for the first round, once there is a backup to continue.
+const TAIL_POLL: Duration = Duration::from_millis(250);
+
+/// Tells this member's tail what the others have uploaded, until the node stops.
+pub(crate) async fn share_tail(node: Arc<Node>) {
+    let tail = &node.backups.tail;
+    while tail.is_enabled() {
+        if tail.progress().is_none() {
+            tokio::time::sleep(TAIL_POLL).await;
+            continue;
+        }
+        let next_round = tokio::time::sleep(TAIL_ROUND);
+        let answers = plugin_health::ask_members(&node).await.into_iter().filter_map(|health| health.tail);
+        tail.hear(&answers.collect::<Vec<_>>(), node.consensus.status().leader);
+        next_round.await;
+    }
+}
 
 /// Takes a backup. It continues if the caller cancels.
 pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
@@ -53,9 +72,11 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
         let gap = |gap: kuorum_backup::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
+        let listed =
+            |it: &ExistingBackup| Backup { is_encrypted: Some(status.encrypted.contains(&it.id)), ..message(it) };
         let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
         BackupListResponse {
-            backups: status.backups.iter().map(message).collect(),
+            backups: status.backups.iter().map(listed).collect(),
             trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
@@ -63,6 +84,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             gaps: inventory.gaps().into_iter().map(gap).collect(),
             unrestorable: unrestorable.map(|item| item.backup.id.clone()).collect(),
             target,
+            tail: status.tail,
         }
     };
     node.pools.medium.run(caller.peer, list).await
@@ -86,7 +108,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     }
     let (backups, recipients) = (node.backups.clone(), Some(node.backup_recipients.clone()));
     let report = move || {
-        let status = backups.status();
+        let (status, tail) = (backups.status(), backups.tail.status());
         let inventory = Inventory::of_member(status.backups);
         let whole = || inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup);
         Some(BackupReport {
@@ -104,6 +126,9 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
                 target: Some(target),
             }),
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
+            unsaved_age_ms: Some(tail.age_ms),
+            unsaved_age_limit_ms: tail.age_limit_ms,
+            tail_trouble: tail.trouble.unwrap_or_default(),
         })
     };
     node.pools.medium.run(PEER_CLIENT, report).await
@@ -134,5 +159,6 @@ fn message(backup: &ExistingBackup) -> Backup {
         bytes: backup.bytes,
         verified: backup.is_verified,
         raft_index: backup.index,
+        is_encrypted: None,
     }
 }

@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use kuorum_policy::backup_id::BackupId;
-
+use super::is_own_id;
 use super::target::{LISTED_MAX, ListedObject, ObjectMeta};
 
 /// Backups with their files, by id.
@@ -47,7 +46,7 @@ fn meta_of(name: &str) -> Option<ObjectMeta> {
     let [id, revision, raft_index, cluster, format, base] = name.split('@').collect::<Vec<_>>()[..] else {
         return None;
     };
-    let checked = |id: &str| BackupId::parse(id).map(|_| id.to_owned());
+    let checked = |id: &str| is_own_id(id).then(|| id.to_owned());
     Some(ObjectMeta {
         id: checked(id)?,
         base: if base.is_empty() { None } else { Some(checked(base)?) },

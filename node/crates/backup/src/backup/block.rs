@@ -9,7 +9,7 @@
 //! flipped bit in a length is detected. A block holds the applied entries in the range (`after`, `through`], the store's
 //! revision at `through`, and the Unix time in milliseconds.
 
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read, Seek};
 
 use bytes::{Buf as _, Bytes};
 use kuorum_store::mvcc::revision::Revision;
@@ -33,6 +33,34 @@ pub(super) struct Block {
     pub(super) at_ms: u64,
     /// Index and payload of each entry, in ascending order.
     pub(super) entries: Vec<(Index, Bytes)>,
+}
+
+/// The header of a block. Its checksum is not checked, since that takes the whole block.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlockHead {
+    /// The size of the encoded block.
+    pub(super) bytes: u64,
+    pub(super) through: Index,
+    pub(super) revision: Revision,
+    pub(super) at_ms: u64,
+}
+
+impl BlockHead {
+    /// Reads the header of the next block, and skips its entries.
+    pub(super) fn read_and_skip(from: &mut BufReader<impl Read + Seek>) -> io::Result<Self> {
+        let mut head = [0; FRAME_BYTES + HEADER_BYTES];
+        from.read_exact(&mut head)?;
+        let mut rest = &head[..];
+        let (length, _crc, _after) = (rest.get_u32_le(), rest.get_u32_le(), rest.get_u64_le());
+        let entries_bytes = u64::from(length).checked_sub(HEADER_BYTES as u64).ok_or_else(corrupt)?;
+        from.seek_relative(entries_bytes.cast_signed())?;
+        let (through, revision) = (Index::new(rest.get_u64_le()), Revision(rest.get_i64_le()));
+        Ok(Self { bytes: head.len() as u64 + entries_bytes, through, revision, at_ms: rest.get_u64_le() })
+    }
+
+    pub(super) fn has_entries(self) -> bool {
+        self.bytes > (FRAME_BYTES + HEADER_BYTES) as u64
+    }
 }
 
 impl Block {

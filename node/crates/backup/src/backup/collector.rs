@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
+use super::tail::{AgeMeter, TailHandle};
 
 /// How often the thread polls the tap.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,9 +38,9 @@ pub(super) struct Collector {
     pub(super) tap: BackupTap,
     pub(super) wal: Reader,
     pub(super) admitter: Admitter,
-    // A lock, since the backup thread reads what the collect thread writes. No data is copied under the lock: the backup thread
-    // reads only closed segments.
+    // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under the lock.
     pub(super) spool: Arc<Mutex<Spool>>,
+    pub(super) tail: TailHandle,
 }
 
 impl Collector {
@@ -50,12 +51,13 @@ impl Collector {
     }
 
     fn run(&self, stop: &Receiver<()>) {
-        let (mut low_disk_syncs, mut has_failed) = (0, false);
+        let (mut low_disk_syncs, mut has_failed, mut age) = (0, false, AgeMeter::default());
         for poll in (0..POLLS_PER_SYNC).cycle() {
             if stop.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             self.collect();
+            age.update(&self.spool, &self.tail);
             if poll > 0 {
                 continue;
             }
@@ -89,6 +91,14 @@ impl Collector {
         }
     }
 
+    /// The checksum of the last change up to this entry. `None` if the spool lacks it.
+    pub(super) fn checksum_at(&self, index: Index) -> Option<u32> {
+        // On a busy machine the collect thread may not have run since the entry was applied.
+        self.collect();
+        let place = self.spool.lock().checksum_at(index);
+        place?.read()
+    }
+
     /// Makes the spool durable, and lets the WAL release what the spool has.
     pub(super) fn sync(&self) -> io::Result<()> {
         let mut spool = self.spool.lock();
@@ -103,6 +113,7 @@ impl Collector {
 
     /// Collects nothing until the tap is opened again, and drops what was collected.
     pub(super) fn close(&self) -> io::Result<()> {
+        self.tail.clear_target();
         let mut spool = self.spool.lock();
         self.tap.close();
         self.wal.retain_after(None);

@@ -17,14 +17,13 @@ use std::path::{Path, PathBuf};
 
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{self, disk_reserve, removal};
-use kuorum_policy::backup_id::BackupId;
 use serde::{Deserialize, Serialize};
 
 use super::blobs::{self, Blobs};
-use super::ignore_not_found;
 use super::target::{
     Download, LISTED_MAX, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt, check_id,
 };
+use super::{ignore_not_found, is_own_id};
 
 const DATA_FILE: &str = "backup";
 const META_FILE: &str = "meta.json";
@@ -106,7 +105,7 @@ impl DirectoryTarget {
         let mut names: BTreeSet<_> = self.blobs.keys().map(|id| (true, id.clone())).collect();
         for entry in fs::read_dir(&self.path).map_err(io_error(&self.path))? {
             let Ok(name) = entry.map_err(io_error(&self.path))?.file_name().into_string() else { continue };
-            names.insert((BackupId::parse(name.strip_suffix(PART_SUFFIX).unwrap_or(&name)).is_some(), name));
+            names.insert((is_own_id(name.strip_suffix(PART_SUFFIX).unwrap_or(&name)), name));
             if names.len() > max {
                 names.pop_first();
             }
@@ -139,7 +138,7 @@ impl DirectoryTarget {
         match file.and_then(|file| file.take(META_BYTES_MAX).read_to_end(&mut text)) {
             Ok(_) => {}
             // The disk has lost this backup's metadata.
-            Err(error) if is_missing(&error) && BackupId::parse(id).is_some() && dir.is_dir() => {}
+            Err(error) if is_missing(&error) && is_own_id(id) && dir.is_dir() => {}
             // An unrelated directory, or a backup that is being removed.
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(io_error(&dir)(error)),
@@ -431,7 +430,7 @@ mod tests {
 
     #[test]
     fn a_backup_without_metadata_is_listed_as_corrupt() {
-        use kuorum_policy::backup_id::BackupKind;
+        use kuorum_policy::backup_id::{BackupId, BackupKind};
         use kuorum_store::mvcc::revision::Revision;
         let dir = tempfile::tempdir().unwrap();
         let id = BackupId { taken_ms: 1_000, revision: Revision(4), kind: BackupKind::Full }.to_string();

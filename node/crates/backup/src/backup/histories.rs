@@ -12,6 +12,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use super::origin::{BackupOrigin, Beginning, Descent};
 use super::restore::{complete_backups, markers};
+use super::tail::pieces::Pieces;
 use super::target::ListedObject;
 
 /// The revision of a store to which no key was ever written.
@@ -22,7 +23,7 @@ const EMPTY_REVISION: i64 = 1;
 pub(super) struct History {
     pub(super) id: u64,
     pub(super) cluster: u64,
-    /// The most advanced backup.
+    /// The most advanced backup or piece.
     pub(super) newest: ExistingBackup,
     /// The id of the newest verification marker.
     pub(super) marker: Option<String>,
@@ -99,6 +100,12 @@ impl Histories {
             history.add(&backup, BackupOrigin::of(meta));
             if let Some(marker) = marker_of.get(backup.id.as_str()) {
                 history.marker = Some((*marker).to_owned());
+            }
+        }
+        let pieces = Pieces::of(objects);
+        for history in histories.values_mut() {
+            if let Some(last) = pieces.last(history.id).filter(|last| !last.is_covered_by(&history.newest)) {
+                history.newest = last.as_increment_of(&history.newest.id);
             }
         }
         Self(histories.into_values().collect())

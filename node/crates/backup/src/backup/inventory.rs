@@ -13,6 +13,7 @@ use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_unti
 use super::gap::{self, BackupGap};
 use super::histories::Histories;
 use super::restore::{RestorePoint, complete_backups, markers};
+use super::tail::{self, RestorableTail};
 use super::target::ListedObject;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
@@ -27,6 +28,8 @@ pub struct InventoryItem {
     pub history: Option<u64>,
     /// Why the backup can't be restored: it is lost, or one of its bases is.
     pub fault: Option<BackupFault>,
+    /// `None` where that is not known.
+    pub is_encrypted: Option<bool>,
 }
 
 /// A backup that was completed, and is corrupt or missing.
@@ -44,7 +47,7 @@ impl fmt::Display for BackupFault {
 
 impl InventoryItem {
     fn complete(cluster: Option<u64>, backup: ExistingBackup) -> Self {
-        Self { cluster, history: Some(backup.history), backup, fault: None }
+        Self { cluster, history: Some(backup.history), backup, fault: None, is_encrypted: None }
     }
 
     /// Describes a lost backup by its id. `None` if the id is no backup's.
@@ -61,7 +64,7 @@ impl InventoryItem {
             is_verified: false,
         };
         let fault = Some(BackupFault { id: id.to_owned(), is_present: object.is_some() });
-        Some(Self { backup, cluster, history: None, fault })
+        Some(Self { backup, cluster, history: None, fault, is_encrypted: None })
     }
 }
 
@@ -71,6 +74,8 @@ pub struct Inventory {
     pub items: Vec<InventoryItem>,
     /// The backups that can be restored.
     restorable: Vec<ExistingBackup>,
+    /// The pieces that follow the most advanced backup of each history.
+    pub tails: Vec<RestorableTail>,
     histories: Histories,
 }
 
@@ -89,6 +94,9 @@ impl Inventory {
         let newest = complete.last().map_or("", |newest| newest.id.as_str()).to_owned();
         let mut items: Vec<InventoryItem> =
             complete.into_iter().map(|backup| InventoryItem::complete(cluster_of(&backup.id), backup)).collect();
+        for item in &mut items {
+            item.is_encrypted = objects_by_id.get(item.backup.id.as_str()).map(|object| object.is_encrypted());
+        }
         let bases: BTreeSet<String> = items.iter().filter_map(|item| item.backup.base.clone()).collect();
         let corrupt = objects.iter().filter(|object| {
             let id = object.meta.id.as_str();
@@ -101,7 +109,8 @@ impl Inventory {
         let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
-        Self { histories, ..Self::of(items) }
+        let inventory = Self::of(items);
+        Self { histories, tails: tail::tails(objects, &inventory.restorable, was_completed), ..inventory }
     }
 
     /// The inventory of the complete backups that a member knows of.
@@ -130,7 +139,7 @@ impl Inventory {
             faults.insert(item.backup.id.clone(), item.fault.clone());
         }
         let restorable = items.iter().filter(|item| item.fault.is_none()).map(|item| item.backup.clone()).collect();
-        Self { items, restorable, histories: Histories::default() }
+        Self { items, restorable, tails: Vec::new(), histories: Histories::default() }
     }
 
     /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
@@ -149,6 +158,10 @@ impl Inventory {
 
     /// Whether anything in the target shows that a history continued after this backup.
     pub(super) fn continues_after(&self, last: &ExistingBackup) -> bool {
+        let is_in_tail = |tail: &RestorableTail| tail.hole.is_some() || tail.end().index > last.index;
+        if self.tail_of(last.history).is_some_and(is_in_tail) {
+            return true;
+        }
         self.items.iter().any(|InventoryItem { backup, history, .. }| match history {
             Some(history) => *history == last.history && (backup.revision, backup.index) > (last.revision, last.index),
             None => backup.revision >= last.revision && backup.id > last.id,
@@ -158,12 +171,14 @@ impl Inventory {
     /// The reason why a restore of the newest backup is refused, if something is lost or its history is in doubt.
     pub fn problem(&self) -> Option<String> {
         match self.newest() {
-            Ok(chain) => self.check_no_rival(chain[0].history).err(),
+            Ok(chain) => {
+                self.check_no_rival(chain[0].history).and_then(|()| self.check_no_hole(chain[0].history)).err()
+            }
             Err(refusal) => self.items.iter().any(|item| item.fault.is_some()).then_some(refusal),
         }
     }
 
-    /// The chain that reaches a restore point: a full backup, and the increments that follow it.
+    /// The chain that reaches a restore point: a full backup, and the increments and pieces that follow it.
     ///
     /// # Errors
     /// A message that says why there is no such chain, and what can be restored.
@@ -173,20 +188,30 @@ impl Inventory {
                 self.check_no_overlap()?;
                 let chain = self.newest()?;
                 self.check_no_rival(chain[0].history)?;
-                return Ok(chain);
+                self.check_no_hole(chain[0].history)?;
+                return Ok(self.with_tail(chain));
             }
             RestorePoint::Revision(revision) => {
                 self.check_timeline(revision.0)?;
-                (|backup| backup.revision, revision.0, self.chain_to_revision(revision.0))
+                (
+                    |backup| backup.revision,
+                    revision.0,
+                    self.tail_to_revision(revision.0).or_else(|| self.chain_to_revision(revision.0)),
+                )
             }
             RestorePoint::Time(at_ms) => {
                 self.check_no_overlap()?;
                 self.history_at(at_ms).map_or(Ok(()), |history| self.check_no_rival(history))?;
-                (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.chain_to_time(at_ms))
+                (
+                    |backup| backup.taken_ms.cast_signed(),
+                    at_ms.cast_signed(),
+                    self.chain_to_time(at_ms).or_else(|| self.tail_to_time(at_ms)),
+                )
             }
         };
         chain.ok_or_else(|| {
-            let earlier = self.restorable.iter().filter(|backup| position(backup) <= wanted);
+            let ends = self.restorable.iter().chain(self.tails.iter().map(RestorableTail::end));
+            let earlier = ends.filter(|backup| position(backup) <= wanted);
             let before = earlier.max_by_key(|backup| position(backup));
             let after =
                 self.fulls().into_iter().filter(|full| position(full) > wanted).min_by_key(|full| position(full));
@@ -196,9 +221,61 @@ impl Inventory {
             }
             let reaching = self.items.iter().find(|item| position(&item.backup) >= wanted);
             let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
+            let hole = before.and_then(|before| self.tail_of(before.history).filter(|tail| tail.end() == before)?.hole);
+            let reason = reason.or_else(|| hole.map(|_| ", since a piece of the tail is lost".to_owned()));
             let (reason, nearest) = (reason.unwrap_or_default(), nearest.join(", or "));
             format!("no backup reaches that moment{reason}: the nearest that can be restored is {nearest}")
         })
+    }
+
+    fn tail_of(&self, history: u64) -> Option<&RestorableTail> {
+        self.tails.iter().find(|tail| tail.base.history == history)
+    }
+
+    /// Appends the pieces that continue a chain.
+    pub fn with_tail<'a>(&'a self, mut chain: Vec<&'a ExistingBackup>) -> Vec<&'a ExistingBackup> {
+        let tail = self.tails.iter().find(|tail| chain.last().is_some_and(|last| last.id == tail.base.id));
+        chain.extend(tail.into_iter().flat_map(|tail| &tail.pieces));
+        chain
+    }
+
+    /// The chain of a tail, up to its first piece that is late enough, or else up to its end.
+    fn through_tail(
+        &self,
+        tail: &RestorableTail,
+        is_late: impl Fn(&ExistingBackup) -> bool,
+    ) -> Option<Vec<&ExistingBackup>> {
+        let mut chain = self.with_tail(chain(&self.restorable, &tail.base.id)?);
+        let surplus = tail.pieces.iter().position(is_late).map_or(0, |position| tail.pieces.len() - position - 1);
+        chain.truncate(chain.len() - surplus);
+        Some(chain)
+    }
+
+    pub(super) fn chain_to_piece(&self, id: &str) -> Option<Vec<&ExistingBackup>> {
+        let is_it = |piece: &ExistingBackup| piece.id == id;
+        self.through_tail(self.tails.iter().find(|tail| tail.pieces.iter().any(is_it))?, is_it)
+    }
+
+    fn tail_to_revision(&self, revision: i64) -> Option<Vec<&ExistingBackup>> {
+        let has_it = |tail: &&RestorableTail| (tail.base.revision..=tail.end().revision).contains(&revision);
+        self.through_tail(self.tails.iter().find(has_it)?, |piece| piece.revision > revision)
+    }
+
+    fn tail_to_time(&self, at_ms: u64) -> Option<Vec<&ExistingBackup>> {
+        let has_it = |tail: &&RestorableTail| (tail.base.taken_ms..=tail.end().taken_ms).contains(&at_ms);
+        self.through_tail(self.tail_of(self.history_at(at_ms)?).filter(has_it)?, |piece| piece.taken_ms >= at_ms)
+    }
+
+    /// Refuses the newest state of a history whose tail has lost a piece.
+    fn check_no_hole(&self, history: u64) -> Result<(), String> {
+        let Some((tail, reached)) = self.tail_of(history).and_then(|tail| Some((tail, tail.hole?))) else {
+            return Ok(());
+        };
+        Err(format!(
+            "the newest writes, up to revision {reached}, can't be restored, since the piece after {} is lost; {}",
+            gap::describe_end(tail.end()),
+            self.hint_at(tail.end())
+        ))
     }
 
     /// The restorable full backups, the most advanced first.
@@ -290,6 +367,11 @@ impl Inventory {
         let history = self.restorable.last().map(|last| last.history);
         let of_history = self.restorable.iter().filter(|backup| Some(backup.history) == history);
         let Some(last) = of_history.max_by_key(|backup| backup.order()) else { return "nor can any other".to_owned() };
+        self.hint_at(self.tail_of(last.history).map_or(last, RestorableTail::end))
+    }
+
+    /// Says how to get the state at the end of this backup or piece.
+    fn hint_at(&self, last: &ExistingBackup) -> String {
         let cluster_names = self.cluster_names();
         let cluster = cluster_names.get(&last.history).filter(|_| cluster_names.len() > 1);
         let cluster = cluster.map(|cluster| format!(" --cluster {cluster:x}")).unwrap_or_default();
@@ -318,8 +400,10 @@ impl Inventory {
     /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old one, and
     /// reuses the following revisions for other changes.
     fn check_timeline(&self, revision: i64) -> Result<(), String> {
-        let mut reaching =
+        let of_backups =
             self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
+        let tails = self.tails.iter().filter(|tail| tail.hole.unwrap_or(tail.end().revision) >= revision);
+        let mut reaching = of_backups.chain(tails.map(|tail| tail.base.history));
         let Some(one) = reaching.next() else { return Ok(()) };
         let Some(other) = reaching.find(|other| *other != one) else { return Ok(()) };
         let choice = self.choice_hint(one, other);
@@ -375,6 +459,7 @@ mod tests {
 
     use super::super::histories::tests::listing;
     use super::super::restore::tests::{name, object};
+    use super::super::tail::pieces::tests::piece;
     use super::*;
 
     fn inventory(objects: &[ListedObject]) -> Inventory {
@@ -467,6 +552,32 @@ mod tests {
             assert!(message.ends_with(nearest) && !message.contains("since"), "{message}");
         }
         assert_eq!(inventory.problem(), None);
+    }
+
+    #[test]
+    fn pieces_continue_the_newest_backup_and_a_lost_one_is_named() {
+        let mut full = of(1, &name(10, 10, BackupKind::Full), None);
+        full.meta.raft_index = 10;
+        let whole = [full, piece(5, 9), piece(9, 12), piece(12, 15), piece(15, 18)];
+        let minute = |minute: u64| RestorePoint::Time(minute * 60_000);
+        let points = [RestorePoint::Newest, revision(10), revision(12), revision(18), minute(12), minute(13)];
+        assert_eq!(points.map(|point| chain_shape(&inventory(&whole), point).unwrap().1), [4, 2, 3, 4, 2, 3]);
+        let refused = chain_shape(&inventory(&whole), revision(19)).unwrap_err();
+        assert!(refused.ends_with("is revision 18 at 1970-01-01T00:18:00Z"), "{refused}");
+        let mut damaged = whole[..4].to_vec();
+        damaged[3].is_complete = false;
+        assert_eq!(chain_shape(&Inventory::new(&damaged, None, &|_| false), RestorePoint::Newest), Ok((10, 2)));
+        for objects in [[&whole[..3], &whole[4..]].concat(), damaged] {
+            let inventory = inventory(&objects);
+            let refused = chain_shape(&inventory, RestorePoint::Newest).unwrap_err();
+            assert!(refused.ends_with("add --revision 12") && Some(refused) == inventory.problem());
+            assert_eq!(chain_shape(&inventory, revision(12)), Ok((10, 2)));
+            let refused = chain_shape(&inventory, revision(14)).unwrap_err();
+            assert!(refused.contains("tail is lost: the nearest that can be restored is revision 12"), "{refused}");
+        }
+        // A cluster that was restored from revision 11 has reused the later ones.
+        let objects = [&whole[..], &[of(2, &name(30, 16, BackupKind::Full), None)]].concat();
+        assert!(chain_shape(&inventory(&objects), revision(16)).unwrap_err().contains("several clusters"));
     }
 
     #[test]

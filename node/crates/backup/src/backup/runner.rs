@@ -1,7 +1,8 @@
 //! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
 //!
 //! Each step lists the target if needed, plans, and waits for this member's turn ([`scheduling`]). It then takes a backup
-//! ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]).
+//! ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]). After each listing it looks after the
+//! pieces of the tail ([`tailing`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
 //! removes the partial backup, and starts again.
@@ -14,6 +15,7 @@ mod losses;
 mod retention;
 mod scheduling;
 mod status;
+mod tailing;
 mod taking;
 mod verifying;
 
@@ -41,6 +43,7 @@ use self::cataloging::TargetRecord;
 use self::lineage::Lineage;
 use self::listing::Listing;
 use self::scheduling::Pace;
+use self::tailing::Tailing;
 use self::verifying::Verifier;
 use super::BackupHandle;
 use super::collector::Collector;
@@ -48,6 +51,7 @@ use super::selection::{BackupTargets, ChosenTarget};
 use super::state::BackupState;
 use super::status::Consent;
 use super::survey::Founders;
+use super::tail::pieces::Pieces;
 use super::verification::{WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
 
@@ -63,6 +67,8 @@ pub struct BackupParts {
     /// The age recipients that backups are encrypted to.
     pub recipients: Vec<Recipient>,
     pub schedule: BuiltinBackupSchedule,
+    /// The value of `--backup-tail-interval`.
+    pub tail_interval_ms: Option<u64>,
     pub plugins: LoadedPlugins,
     pub registry: PluginRegistry,
     pub handle: BackupHandle,
@@ -91,6 +97,7 @@ pub(super) struct BackupRunner {
     record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
+    tailing: Tailing,
 }
 
 impl BackupRunner {
@@ -106,8 +113,8 @@ impl BackupRunner {
             plans: BTreeMap::new(),
         };
         let (listing, pace, verifier) = (Listing::default(), Pace::default(), Verifier::default());
-        let (record, ancestry) = (TargetRecord::open(&dir), Ancestry::default());
-        Self { deps, dir, collector, state, planner, clocks, listing, ancestry, record, pace, verifier }
+        let (record, ancestry, tailing) = (TargetRecord::open(&dir), Ancestry::default(), Tailing::default());
+        Self { deps, dir, collector, state, planner, clocks, listing, ancestry, record, pace, verifier, tailing }
     }
 
     /// Runs until the stop channel closes.
@@ -154,8 +161,10 @@ impl BackupRunner {
 
     fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
         self.record.begin_listing(&self.deps);
+        let uploaded = self.deps.handle.tail.own_index();
         let listed = self.listing.read(&mut *chosen.target, &mut self.state, self.deps.started);
         let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
+        self.tailing.follow_listing(chosen.settings, uploaded);
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         let Self { deps, collector, state, listing, .. } = self;
@@ -171,7 +180,12 @@ impl BackupRunner {
             );
         }
         self.listing.postpone(self.now_ms(), self.deps.schedule.increment_interval_ms, took_ms);
+        if self.is_behind_pieces() {
+            // They may be of another history, which only a quorum can tell.
+            self.listing.repeat_soon();
+        }
         self.update_catalog(Consent::default())?;
+        self.publish_tail();
         self.check_gaps(&mut *chosen.target)?;
         self.release_spool()
     }
@@ -187,6 +201,7 @@ impl BackupRunner {
     /// Recomputes the backups after a change to the cached listing.
     fn refresh_backups(&mut self) {
         self.listing.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+        self.listing.pieces = Pieces::of(&self.listing.objects);
         self.select_history(&self.all_backups());
     }
 
@@ -201,7 +216,8 @@ impl BackupRunner {
         let clocks = (self.now_ms(), unix_ms());
         self.clocks.track(&backups, clocks, self.listing.listed_ms);
         self.listing.backups = backups;
-        self.deps.handle.set_backups(&self.listing.backups);
+        let encrypted = self.listing.objects.iter().filter(|object| object.is_encrypted());
+        self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());
         self.deps.handle.set_lacks_recipients(self.lacks_recipients());
     }
 

@@ -20,6 +20,7 @@ pub(super) struct ChosenTarget {
 }
 
 /// The targets that this member can use.
+#[derive(Clone)]
 pub struct BackupTargets {
     /// The value of `--backup-dir`.
     pub dir: Option<PathBuf>,

@@ -11,6 +11,8 @@
 //!
 //! The spool is synced each second. Entries that a crash cuts off are applied again, or read from the WAL.
 
+mod heads;
+
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader};
@@ -25,6 +27,8 @@ use kuorum_wal::Index;
 
 use super::block::{self, Block, UNKNOWN_REVISION};
 use super::ignore_not_found;
+
+pub(super) use heads::{Bookmark, SpoolSlice};
 
 /// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -62,6 +66,7 @@ pub(super) struct SpoolEnd {
     pub(super) tail: Option<u32>,
 }
 
+#[derive(Clone)]
 struct SpoolSegment {
     path: PathBuf,
     /// The point before the first block.
@@ -69,6 +74,12 @@ struct SpoolSegment {
     end: SpoolEnd,
     bytes: u64,
     is_synced: bool,
+}
+
+/// The place of a checksum. Reading it may take a whole segment, so that is done without the lock.
+pub(super) struct ChecksumAt {
+    segment: SpoolSegment,
+    index: Index,
 }
 
 /// Entries without a gap, in closed segments.
@@ -190,18 +201,14 @@ impl Spool {
         self.end_after(index).is_some_and(|end| end.through == self.seen_through())
     }
 
-    /// The checksum of the last change up to this entry, see [`SpoolEnd::tail`].
-    pub(super) fn tail_at(&self, index: Index) -> Option<u32> {
-        let segment = self.segments_from(index).next()?;
-        if segment.end.changed <= index {
-            return segment.end.tail;
-        }
-        let mut tail = segment.start.tail;
-        let visited = visit(&segment.path, segment.bytes, &mut |_, block| {
-            tail = block.entries.iter().rfind(|(at, _)| *at <= index).map(checksum).or(tail);
-            Ok(())
-        });
-        visited.ok().and(tail)
+    /// The last entry that changed anything, or may have.
+    pub(super) fn last_change(&self) -> Index {
+        if self.ends_in_gap() { self.skipped } else { self.end().changed }
+    }
+
+    /// Locates the checksum of the last change up to this entry, see [`SpoolEnd::tail`].
+    pub(super) fn checksum_at(&self, index: Index) -> Option<ChecksumAt> {
+        self.segments_from(index).next().map(|segment| ChecksumAt { segment: segment.clone(), index })
     }
 
     /// Adds entries that were just applied.
@@ -307,6 +314,21 @@ impl Spool {
 impl SpoolSegment {
     fn add(&mut self, block: &Block, bytes: u64) {
         (self.end, self.bytes, self.is_synced) = (self.end.with(block), self.bytes + bytes, false);
+    }
+}
+
+impl ChecksumAt {
+    pub(super) fn read(self) -> Option<u32> {
+        let Self { segment, index } = self;
+        if segment.end.changed <= index {
+            return segment.end.tail;
+        }
+        let mut tail = segment.start.tail;
+        let visited = visit(&segment.path, segment.bytes, &mut |_, block| {
+            tail = block.entries.iter().rfind(|(at, _)| *at <= index).map(checksum).or(tail);
+            Ok(())
+        });
+        visited.ok().and(tail)
     }
 }
 
@@ -466,7 +488,7 @@ pub(super) mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut spool = opened(dir.path());
             blocks.iter().for_each(|block| spool.add(block.clone()).unwrap());
-            [3, 4, 5, 6, 7].map(|index| spool.tail_at(Index::new(index)))
+            [3, 4, 5, 6, 7].map(|index| spool.checksum_at(Index::new(index))?.read())
         };
         let one = tails(&[block(3, 6, "a")]);
         assert_eq!(one.map(|tail| tail.is_some()), [false, true, true, true, false]);

@@ -1,5 +1,6 @@
 //! The backup status that operators see, in `kuorum backup list`, Status and the metrics, and their requests for backups.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -7,12 +8,13 @@ use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_proto::kuorum::v1::BackupHealthResponse;
+use kuorum_proto::kuorum::v1::{BackupHealthResponse, BackupTail};
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
 use super::health::BackupHealth;
 use super::survey::OwnBackups;
+use super::tail::TailHandle;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
@@ -69,6 +71,7 @@ pub struct BackupHandle {
     status: Arc<Mutex<BackupStatus>>,
     // A lock, for the same reason.
     pub(super) health: Arc<Mutex<BackupHealth>>,
+    pub tail: TailHandle,
     /// The start of monotonic time in this process.
     started: Instant,
 }
@@ -78,6 +81,10 @@ pub struct BackupHandle {
 pub struct BackupStatus {
     /// The complete backups, the oldest first.
     pub backups: Vec<ExistingBackup>,
+    /// The ids of those that are encrypted.
+    pub encrypted: Arc<BTreeSet<String>>,
+    /// The pieces after the newest one, as of the last listing.
+    pub tail: Option<BackupTail>,
     /// Why a due backup is missing.
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
@@ -108,7 +115,8 @@ impl BackupHandle {
     pub fn new(started: Instant) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
-        Self { requests, request_rx, lists, list_rx, status: Arc::default(), health: Arc::default(), started }
+        let (status, health, tail) = (Arc::default(), Arc::default(), TailHandle::new(started));
+        Self { requests, request_rx, lists, list_rx, status, health, tail, started }
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.
@@ -133,7 +141,7 @@ impl BackupHandle {
     /// Whether this member's backups through a target plugin fail.
     pub fn health(&self) -> BackupHealthResponse {
         let loss = self.status.lock().loss.clone().unwrap_or_default();
-        BackupHealthResponse { loss, ..self.health.lock().report() }
+        BackupHealthResponse { loss, tail: self.tail.progress(), ..self.health.lock().report() }
     }
 
     /// The number of complete backups.
@@ -166,7 +174,7 @@ impl BackupHandle {
         self.status.lock().step_began_ms = is_busy.then(|| now_ms(self.started));
     }
 
-    pub(super) fn set_backups(&self, backups: &[ExistingBackup]) {
+    pub(super) fn set_backups(&self, backups: &[ExistingBackup], encrypted: BTreeSet<String>) {
         let metrics = metrics::get().backups();
         let verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
         let last = backups.iter().max_by_key(|backup| backup.order());
@@ -177,7 +185,12 @@ impl BackupHandle {
             }
         }
         self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
-        self.status.lock().backups = backups.to_vec();
+        let (backups, mut status) = (backups.to_vec(), self.status.lock());
+        (status.backups, status.encrypted) = (backups, Arc::new(encrypted));
+    }
+
+    pub(super) fn set_listed_tail(&self, tail: Option<BackupTail>) {
+        self.status.lock().tail = tail;
     }
 
     pub(super) fn set_lacks_recipients(&self, lacks_recipients: bool) {

@@ -9,7 +9,7 @@ use kuorum_store::storage::StorageError;
 use super::encrypted::{self, EncryptedUpload};
 use super::increment::{self, IncrementHeader};
 use super::origin::BackupOrigin;
-use super::spool::SpoolRun;
+use super::spool::{SpoolRun, SpoolSlice};
 use super::state::BackupRef;
 use super::stream::{UploadWriter, target_error};
 use super::target::{ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
@@ -74,10 +74,10 @@ impl From<StorageError> for BackupError {
 
 /// Writes one backup to a target, and records what happened.
 pub(super) struct BackupWriter<'a> {
-    pub(super) target: &'a mut dyn Target,
-    pub(super) cluster: u64,
+    target: &'a mut dyn Target,
+    cluster: u64,
     /// The age recipients that backups are encrypted to.
-    pub(super) recipients: &'a [Recipient],
+    recipients: &'a [Recipient],
     /// Whether the upload has begun, so that the target may have a partial backup.
     pub(super) has_begun: bool,
     /// The file key of the backup, if it was encrypted.
@@ -85,10 +85,19 @@ pub(super) struct BackupWriter<'a> {
     /// The backup that was written, as the target would list it.
     pub(super) written: Option<ListedObject>,
     /// Gets the number of bytes written so far. Stops the backup by returning false.
-    pub(super) on_progress: &'a dyn Fn(u64) -> bool,
+    on_progress: &'a dyn Fn(u64) -> bool,
 }
 
-impl BackupWriter<'_> {
+impl<'a> BackupWriter<'a> {
+    pub(super) fn new(
+        target: &'a mut dyn Target,
+        cluster: u64,
+        recipients: &'a [Recipient],
+        on_progress: &'a dyn Fn(u64) -> bool,
+    ) -> Self {
+        Self { target, cluster, recipients, has_begun: false, key: None, written: None, on_progress }
+    }
+
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
     pub(super) fn full(
         &mut self,
@@ -133,6 +142,16 @@ impl BackupWriter<'_> {
             let mut is_written = true;
             let visited = run.visit(&mut |bytes, _| out.write_all(bytes).inspect_err(|_| is_written = false));
             visited.map_err(|error| BackupError { is_spool_error: is_written, ..BackupError::from(error) })?;
+            Ok(increment::write_trailer(out)?)
+        })
+    }
+
+    /// Writes a piece of the tail, in the format of an increment.
+    pub(super) fn piece(&mut self, meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
+        let header = IncrementHeader { cluster: self.cluster, member_hash: None };
+        self.write_backup(meta, |out| {
+            increment::write_header(out, header)?;
+            slice.copy_to(out)?;
             Ok(increment::write_trailer(out)?)
         })
     }

@@ -13,6 +13,10 @@ pub struct BackupMetrics {
     pub gaps: Counter,
     pub target_lost: Gauge,
     pub held: Gauge,
+    pub tail_pieces: Counter,
+    pub tail_failures: Counter,
+    unsaved_age_seconds: Gauge,
+    unsaved_age_limit_seconds: Gauge,
 }
 
 /// The gauges that describe one backup.
@@ -40,7 +44,24 @@ impl BackupMetrics {
                 .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
             target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
             held: r.gauge("kuorum_backup_held", "Backups that stay only because an earlier schedule has kept them."),
+            tail_pieces: r.counter("kuorum_backup_tail_pieces_total", "Pieces of the tail that this member uploaded."),
+            tail_failures: r
+                .counter("kuorum_backup_tail_failures_total", "Failed uploads of pieces, and losses of pieces."),
+            unsaved_age_seconds: r.gauge(
+                "kuorum_backup_unsaved_age_seconds",
+                "The age of the oldest write that no backup has, as far as this member knows. 0 if there is none.",
+            ),
+            unsaved_age_limit_seconds: r.gauge(
+                "kuorum_backup_unsaved_age_limit_seconds",
+                "The age above which this member's backups are behind their schedule. 0 if only a plugin knows it.",
+            ),
         }
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
+    pub fn set_unsaved_age(&self, age_ms: u64, limit_ms: Option<u64>) {
+        self.unsaved_age_seconds.set(age_ms as f64 / 1_000.0);
+        self.unsaved_age_limit_seconds.set(limit_ms.unwrap_or(0) as f64 / 1_000.0);
     }
 }
 

@@ -103,6 +103,23 @@ impl TargetRecord {
         self.differs(&self.current(deps))
     }
 
+    /// The newest chain of this target, with the changes of other members since the listing.
+    pub(super) fn newest_chain(&self, deps: &BackupParts) -> Option<CatalogChain> {
+        find_by_id(&self.current(deps), self.target.id)?.chains.last().cloned()
+    }
+
+    /// Whether another member has begun a chain since the listing began, perhaps in this target.
+    pub(super) fn has_new_chain(&self, deps: &BackupParts) -> bool {
+        let newest = |catalog: &BackupCatalog| Some(find_by_id(catalog, self.target.id)?.chains.last()?.full.clone());
+        let current = self.current(deps);
+        newest(&current) > newest(&self.seen) || current.targets.iter().any(|it| it.since_version > self.seen.version)
+    }
+
+    /// Whether the catalog shows that no other member has taken or deleted a backup since the listing began.
+    pub(super) fn vouches_for_listing(&self, deps: &BackupParts) -> bool {
+        (is_replicated(deps) || deps.members.list().len() == 1) && self.failures == 0 && !self.is_stale(deps)
+    }
+
     fn differs(&self, current: &BackupCatalog) -> bool {
         let has_new = current.targets.iter().any(|target| target.since_version > self.seen.version);
         has_new || find_by_id(&self.seen, self.target.id) != find_by_id(current, self.target.id)

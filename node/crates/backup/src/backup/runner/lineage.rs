@@ -1,6 +1,6 @@
 //! Decides which backups in the target belong to this member's history.
 //!
-//! A member compares the newest backup of each history with its own Raft log. If the entries differ, it leaves that history and
+//! A member compares the newest backup and piece of each history with its Raft log. If the entries differ, it leaves that history and
 //! starts a new one. If they match, it joins that history. So the members of a cluster agree without exchanging messages, and no
 //! chain mixes two histories. If several match, the one that began last counts: it has forked from the others.
 
@@ -16,6 +16,7 @@ use crate::backup::collector::Collector;
 use crate::backup::origin::BackupOrigin;
 use crate::backup::state::BackupState;
 use crate::backup::survey::lower_half;
+use crate::backup::tail::pieces::LogPoint;
 use crate::backup::writer::BackupError;
 
 /// The relation of a backup to this member's Raft log.
@@ -62,7 +63,10 @@ impl Lineage<'_> {
             }
             // Other histories need no read index: they count only if the spool has their last entry.
             let is_candidate = is_recorded || (recorded.is_none() && self.may_adopt(full, newest));
-            let relation = self.relation(newest, is_candidate);
+            let mut relation = self.relation(newest, is_candidate);
+            if (relation == Relation::Own || is_candidate) && self.has_foreign_tail(newest) {
+                relation = Relation::Foreign;
+            }
             if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
                 let is_named = self.origin_of(&newest.id).is_some();
                 best = best.max(Some(Candidate { first_id: backups[0].id.clone(), history, is_named }));
@@ -115,19 +119,11 @@ impl Lineage<'_> {
         if last_taken.is_some_and(|last_taken| last_taken.id == backup.id) {
             return Relation::Own;
         }
-        let (index, consensus) = (Index::new(backup.index), &self.deps.consensus);
-        let is_ahead = || index > consensus.status().applied;
-        // A backup holds only committed entries, and this member has applied all of those after a read index.
-        if uses_read_index && is_ahead() && consensus.read_index_and_wait(READ_INDEX_TIMEOUT).is_ok() && is_ahead() {
-            return Relation::Foreign;
-        }
-        self.collector.collect();
         let origin = self.origin_of(&backup.id);
-        let tail = origin.as_ref().and_then(|origin| origin.tail);
-        match tail.and_then(|tail| Some(self.collector.spool.lock().tail_at(index)? == tail)) {
-            Some(true) => return Relation::Own,
-            Some(false) => return Relation::Foreign,
-            None => {}
+        let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.tail) };
+        match self.compare(end, uses_read_index) {
+            Relation::Unknown => {}
+            known @ (Relation::Own | Relation::Foreign) => return known,
         }
         // Only a copy of this single member's data directory can have taken the backup.
         let is_alone = self.deps.members.list().len() == 1;
@@ -135,6 +131,27 @@ impl Lineage<'_> {
         let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
         let is_suspect = self.state.is_forced() || (is_of_copy && self.state.history().is_some());
         if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
+    }
+
+    /// Whether the pieces after a backup have entries that are not in this member's Raft log, as after a rollback.
+    fn has_foreign_tail(&self, newest: &ExistingBackup) -> bool {
+        let last = self.listing.pieces.last(newest.history).filter(|last| !last.is_covered_by(newest));
+        last.is_some_and(|last| self.compare(last.end, true) == Relation::Foreign)
+    }
+
+    /// Compares the end of a backup or a piece with this member's Raft log.
+    fn compare(&self, end: LogPoint, uses_read_index: bool) -> Relation {
+        let (index, consensus) = (Index::new(end.index), &self.deps.consensus);
+        let is_ahead = || index > consensus.status().applied;
+        // A backup holds only committed entries, and this member has applied all of those after a read index.
+        if uses_read_index && is_ahead() && consensus.read_index_and_wait(READ_INDEX_TIMEOUT).is_ok() && is_ahead() {
+            return Relation::Foreign;
+        }
+        match end.checksum.and_then(|checksum| Some(self.collector.checksum_at(index)? == checksum)) {
+            Some(true) => Relation::Own,
+            Some(false) => Relation::Foreign,
+            None => Relation::Unknown,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cached listing of the target.
 //!
-//! Listing many backups is slow. So the target is listed once per backup, and this member's own changes update the cache.
+//! Listing many backups is slow, and costs a request for each page. So a longer listing is repeated less often, and the requests
+//! of an hour do not grow with the number of backups. This member's own changes update the cache.
 
 use std::time::Instant;
 
@@ -10,10 +11,13 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 
 use crate::backup::state::BackupState;
+use crate::backup::tail::pieces::Pieces;
 use crate::backup::target::{ListedObject, Target, find};
 use crate::backup::writer::BackupError;
 
-/// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
+/// The objects that S3 lists with one request.
+const PAGE_OBJECTS: usize = 1_000;
+/// Bounds on the listing interval for each page; within them it is the backup interval. Listing takes at most
 /// 1/`LIST_TIME_DIVISOR` of the time.
 const LIST_INTERVAL_MS_MIN: u64 = 5_000;
 const LIST_INTERVAL_MS_MAX: u64 = 60_000;
@@ -25,6 +29,8 @@ const OPERATOR_LIST_DIVISOR: u64 = 4;
 pub(super) struct Listing {
     /// Sorted by id.
     pub(super) objects: Vec<ListedObject>,
+    /// The pieces among them.
+    pub(super) pieces: Pieces,
     /// This member's history, see [`crate::backup::origin`].
     pub(super) history: u64,
     /// The complete backups of that history.
@@ -70,14 +76,34 @@ impl Listing {
                 state.forget_unfinished()?;
             }
         }
+        self.pieces = Pieces::of(&self.objects);
         Ok(took_ms)
     }
 
     /// Sets the time of the next listing, after one that took `took_ms`.
     pub(super) fn postpone(&mut self, now_ms: u64, interval_ms: u64, took_ms: u64) {
-        self.listed_ms = Some(now_ms);
-        self.list_at_ms =
-            now_ms + interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX).max(took_ms * LIST_TIME_DIVISOR);
+        let pause_ms = interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX) * self.pages();
+        (self.listed_ms, self.list_at_ms) = (Some(now_ms), now_ms + pause_ms.max(took_ms * LIST_TIME_DIVISOR));
+    }
+
+    pub(super) fn pages(&self) -> u64 {
+        self.objects.len().div_ceil(PAGE_OBJECTS).max(1) as u64
+    }
+
+    /// Brings the next listing forward.
+    pub(super) fn repeat_soon(&mut self) {
+        self.list_at_ms = self.list_at_ms.min(self.listed_ms.unwrap_or(0) + LIST_INTERVAL_MS_MIN * self.pages());
+    }
+
+    /// The same, however long the listing is.
+    pub(super) fn repeat_within_a_minute(&mut self) {
+        self.list_at_ms = self.list_at_ms.min(self.listed_ms.unwrap_or(0) + LIST_INTERVAL_MS_MAX);
+    }
+
+    /// Whether a listing before each backup would exceed the rate of requests, if backups are this far apart.
+    pub(super) fn is_too_long_for(&self, interval_ms: u64) -> bool {
+        self.pages() > 1
+            && self.listed_ms.is_some_and(|listed_ms| listed_ms.saturating_add(interval_ms) < self.list_at_ms)
     }
 
     pub(super) fn object(&self, id: &str) -> Option<&ListedObject> {

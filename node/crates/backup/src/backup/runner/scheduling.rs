@@ -7,6 +7,7 @@ use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use super::status::OVERDUE_MS;
 use crate::backup::catalog::Rule;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::turn;
@@ -35,6 +36,8 @@ pub(super) struct Pace {
     pub(super) due_since_ms: Option<u64>,
     /// The backup that the due one is to follow. If that changes, another member has taken it, and the turns begin anew.
     due_after: Option<String>,
+    /// The same by the catalog, which shows such a backup without a listing.
+    cataloged: Option<String>,
     /// The earliest time of the next attempt, and the backoff after the next failure.
     pub(super) retry_at_ms: u64,
     pub(super) backoff: Backoff,
@@ -48,11 +51,19 @@ impl BackupRunner {
             return Ok(self.collector.close()?);
         }
         self.collector.tap.open();
+        let is_native = matches!(self.rule(), Some(Rule::Native { .. }));
+        let limit_ms = self.deps.schedule.increment_interval_ms.saturating_add(OVERDUE_MS);
+        self.deps.handle.tail.set_schedule(is_native.then_some(limit_ms));
         let Some(mut chosen) = self.deps.targets.choose() else { return Ok(()) };
         // An operator may have agreed through another member.
         let may_be_settled = self.deps.handle.awaits_consent() && self.record.is_stale(&self.deps);
         let has_changed = self.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
-        if self.now_ms() >= self.listing.list_at_ms || has_changed || may_be_settled {
+        if self.has_large_backlog() {
+            // Another member is about to back it up. Only a listing lets the spool release it.
+            self.listing.repeat_within_a_minute();
+        }
+        let has_news = has_changed || may_be_settled || self.record.has_new_chain(&self.deps);
+        if self.now_ms() >= self.listing.list_at_ms || has_news {
             let listed = self.list(&mut chosen);
             if listed.is_err() && self.listing.listed_ms.is_none() {
                 self.planner.record_no_input();
@@ -64,10 +75,31 @@ impl BackupRunner {
         if self.owns_newest() && self.now_ms() >= self.pace.delete_at_ms {
             self.delete(&mut *chosen.target, &plan);
         }
-        let taken = self.take_if_due(&mut chosen, &plan);
+        self.remove_old_pieces(&mut *chosen.target);
+        let taken = match self.base_for_repair() {
+            Some(base) => self.take(&mut *chosen.target, Some(&base)).map(drop),
+            None => self.take_if_due(&mut chosen, &plan),
+        };
         // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is verified.
         let verified = if self.owns_newest() { self.verify(&mut chosen) } else { Ok(()) };
         taken.and(verified)
+    }
+
+    /// The base of an increment that replaces a lost piece. Any member that has the entries takes it at once.
+    fn base_for_repair(&mut self) -> Option<String> {
+        if !self.tailing.take_repair() || self.needs_new_chain() {
+            return None;
+        }
+        let base = self.base()?.id;
+        self.turn_delay_ms(&BackupAction::Increment(base.clone())).map(|_| base)
+    }
+
+    /// Whether the cached listing serves for this backup. If backups are lost meanwhile, the next regular listing tells.
+    fn may_skip_listing(&self, due: &BackupAction) -> bool {
+        *due != BackupAction::Full
+            && self.listing.is_too_long_for(self.clocks.ages(self.now_ms()).tip_ms)
+            && self.owns_newest()
+            && self.record.vouches_for_listing(&self.deps)
     }
 
     fn take_if_due(&mut self, chosen: &mut ChosenTarget, plan: &BackupPlan) -> Result<(), BackupError> {
@@ -84,7 +116,8 @@ impl BackupRunner {
             return Ok(());
         }
         // Another member may have taken the backup meanwhile.
-        if self.listing.listed_ms.is_none_or(|listed_ms| self.now_ms() > listed_ms + LIST_FRESH_MS) {
+        let is_fresh = self.listing.listed_ms.is_some_and(|listed_ms| self.now_ms() <= listed_ms + LIST_FRESH_MS);
+        if !is_fresh && !self.may_skip_listing(&plan.action) {
             self.list(chosen)?;
         }
         let (plan, target) = (self.plan(), &mut *chosen.target);
@@ -109,8 +142,10 @@ impl BackupRunner {
         let last =
             if *due == BackupAction::Full { newest_full(&self.listing.backups) } else { tip(&self.listing.backups) };
         let (due_after, now_ms) = (last.map(|last| last.id.clone()), self.now_ms());
-        if self.pace.due_after != due_after {
-            (self.pace.due_after, self.pace.due_since_ms) = (due_after, None);
+        let chain = self.record.newest_chain(&self.deps);
+        let cataloged = chain.map(|chain| if *due == BackupAction::Full { chain.full } else { chain.last });
+        if (&self.pace.due_after, &self.pace.cataloged) != (&due_after, &cataloged) {
+            (self.pace.due_after, self.pace.cataloged, self.pace.due_since_ms) = (due_after, cataloged, None);
         }
         let due_ms = *self.pace.due_since_ms.get_or_insert(now_ms);
         self.turn_delay_ms(due).is_some_and(|delay_ms| now_ms >= due_ms + delay_ms)
@@ -128,7 +163,12 @@ impl BackupRunner {
             ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.listing.backups)
         };
         let (plan, ages) = (self.planner.plan(input), input.ages);
-        let plan = BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan };
+        let mut plan = BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan };
+        if let Some(newest) = self.listing.newest.as_ref().filter(|_| plan.action == BackupAction::Nothing)
+            && self.is_tail_long()
+        {
+            plan.action = BackupAction::Increment(newest.id.clone());
+        }
         match &self.verifier.failure {
             Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }
@@ -139,9 +179,13 @@ impl BackupRunner {
 
     /// Whether restore points would be lost by waiting for the interval.
     fn is_urgent(&self) -> bool {
-        let Some(newest) = self.listing.newest.as_ref().filter(|_| self.owns_newest()) else { return false };
-        let is_large = self.collector.spool.lock().bytes_after(Index::new(newest.index)) > URGENT_BYTES;
-        is_large || (self.needs_new_chain() && self.now_ms() >= self.pace.new_chain_at_ms)
+        self.owns_newest()
+            && (self.has_large_backlog() || (self.needs_new_chain() && self.now_ms() >= self.pace.new_chain_at_ms))
+    }
+
+    fn has_large_backlog(&self) -> bool {
+        let newest = self.listing.newest.as_ref();
+        newest.is_some_and(|newest| self.collector.spool.lock().bytes_after(Index::new(newest.index)) > URGENT_BYTES)
     }
 
     /// Whether the newest backup is useless as a base: entries after it are missing, or it is dated in the future.
@@ -153,8 +197,7 @@ impl BackupRunner {
 
     pub(super) fn has_changes(&self) -> bool {
         let Some(newest) = self.listing.newest.as_ref().filter(|_| !self.state.needs_full()) else { return true };
-        let spool = self.collector.spool.lock();
-        let changed = if spool.ends_in_gap() { spool.seen_through() } else { spool.end().changed };
+        let changed = self.collector.spool.lock().last_change();
         newest.revision != self.revision().0 || changed.get() > newest.index
     }
 

@@ -15,7 +15,7 @@ use crate::backup::{BackupRequest, TakenBackup};
 /// A backup younger than this satisfies an operator's request, if nothing has changed since.
 const FRESH_MS: u64 = 10_000;
 /// How long a backup may be due before it is reported as overdue.
-const OVERDUE_MS: u64 = 1_800_000;
+pub(super) const OVERDUE_MS: u64 = 1_800_000;
 /// The attempts to record an operator's consent, while other members change the catalog.
 const CONSENT_ATTEMPTS_MAX: u32 = 5;
 
@@ -29,6 +29,8 @@ impl BackupRunner {
             };
             return (request.done)(Err(reason.to_owned()));
         };
+        // The target may be newer than the last step. The writes after this backup must reach the next one.
+        self.collector.tap.open();
         let outcome = self.list_with(&mut chosen, request.consent).and_then(|released| {
             let taken = self.take_now(&mut chosen, &request)?;
             Ok((self.check_listed(&mut chosen, taken)?, released))

@@ -65,6 +65,7 @@ impl BackupRunner {
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.deps.handle.health.lock().succeeded(unix_ms());
         self.update_catalog(Consent::default())?;
+        self.publish_tail();
         self.check_gaps(target)?;
         self.release_spool()?;
         Ok(taken)
@@ -101,8 +102,7 @@ impl BackupRunner {
         }
         let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
-        self.collector.collect();
-        let tail = self.collector.spool.lock().tail_at(index);
+        let tail = self.collector.checksum_at(index);
         let origin = BackupOrigin { descent: self.ancestry.descent, ..self.deps.origin(self.listing.history, tail) };
         self.begin(&tip)?;
         let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
@@ -221,8 +221,7 @@ impl BackupRunner {
             handle.set_progress(Some(bytes));
             !is_closed(stop)
         };
-        let mut writer =
-            BackupWriter { target, cluster, recipients, has_begun: false, key: None, written: None, on_progress };
+        let mut writer = BackupWriter::new(target, cluster, recipients, on_progress);
         let outcome = write(&mut writer);
         handle.set_progress(None);
         let BackupWriter { has_begun, key, written, .. } = writer;

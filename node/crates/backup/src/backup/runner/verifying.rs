@@ -25,26 +25,33 @@ use crate::encryption::{DecryptionKeys, FileKey};
 const VERIFY_TIME_DIVISOR: u64 = 10;
 /// How often a chain that hardly grows is downloaded again in the interval between two full backups.
 const DOWNLOADS_MAX: u64 = 4;
-/// A chain of this size may be downloaded after each backup.
+/// A chain of this size and length may be downloaded after each backup. Each of its backups costs requests.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
+const SMALL_LENGTH_MAX: usize = 16;
 
 /// The download of a chain from a plugin, for a verification.
 struct ChainDownload {
     full: Option<String>,
     bytes: u64,
+    length: usize,
     at_ms: u64,
 }
 
 impl ChainDownload {
     fn of(chain: &[ExistingBackup], at_ms: u64) -> Self {
-        Self { full: chain.first().map(|full| full.id.clone()), bytes: restore::total_bytes(chain), at_ms }
+        Self {
+            full: chain.first().map(|full| full.id.clone()),
+            length: chain.len(),
+            bytes: restore::total_bytes(chain),
+            at_ms,
+        }
     }
 
     /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
     /// interval.
     fn is_due_after(&self, last: &Self, full_interval_ms: u64) -> bool {
         self.full != last.full
-            || self.bytes <= SMALL_BYTES_MAX
+            || (self.bytes <= SMALL_BYTES_MAX && self.length <= SMALL_LENGTH_MAX)
             || self.bytes / 2 >= last.bytes
             || self.at_ms - last.at_ms >= full_interval_ms / DOWNLOADS_MAX
     }
@@ -240,7 +247,7 @@ mod tests {
             let mut made: Vec<ChainDownload> = Vec::new();
             for number in 0..144 {
                 let bytes = (100 << 20) + number * increment_bytes;
-                let next = ChainDownload { full: None, bytes, at_ms: number * DAY_MS / 144 };
+                let next = ChainDownload { full: None, bytes, length: 1, at_ms: number * DAY_MS / 144 };
                 if made.last().is_none_or(|last| next.is_due_after(last, DAY_MS)) {
                     made.push(next);
                 }
@@ -248,7 +255,9 @@ mod tests {
             made.len()
         };
         assert_eq!([1_000, 100 << 20].map(downloads), [4, 9]);
-        let of = |full: &str| ChainDownload { full: Some(full.to_owned()), bytes: 100 << 20, at_ms: 0 };
+        let of = |full: &str| ChainDownload { full: Some(full.to_owned()), bytes: 100 << 20, length: 1, at_ms: 0 };
         assert!(of("b").is_due_after(&of("a"), DAY_MS) && !of("a").is_due_after(&of("a"), DAY_MS));
+        let small = |length| ChainDownload { bytes: 1_000, length, ..of("a") };
+        assert_eq!([16, 17].map(|length| small(length).is_due_after(&small(15), DAY_MS)), [true, false]);
     }
 }

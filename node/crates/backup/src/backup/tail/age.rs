@@ -1,0 +1,42 @@
+//! Finds the oldest write that no backup has. It runs on the `collect` thread, which no target can hold up.
+
+use kuorum_base::clock::unix_ms;
+use kuorum_wal::Index;
+use parking_lot::Mutex;
+
+use super::handle::{OldestWrite, TailHandle, TargetState};
+use crate::backup::spool::{Bookmark, Spool};
+
+#[derive(Default)]
+pub(in crate::backup) struct AgeMeter {
+    bookmark: Bookmark,
+    /// The last change when this member got its target. Until the first listing, only later ones are known to lack a backup.
+    first_change: Option<Index>,
+    /// The index that the backups reached at the last search, and its result.
+    found: Option<(Index, OldestWrite)>,
+}
+
+impl AgeMeter {
+    pub(in crate::backup) fn update(&mut self, spool: &Mutex<Spool>, tail: &TailHandle) {
+        let target = tail.target();
+        let (changed, collected) = {
+            let spool = spool.lock();
+            (spool.last_change(), spool.seen_through())
+        };
+        let saved = match target {
+            TargetState::Absent => return *self = Self::default(),
+            TargetState::Unlisted => *self.first_change.get_or_insert(changed),
+            TargetState::Reaches(index) => Index::new(index),
+        };
+        if changed <= saved {
+            self.found = None;
+        } else if self.found.is_none_or(|(searched, _)| searched != saved) {
+            let view = spool.lock().view_all_after(saved);
+            // If the spool lacks the write or can't be read, its age counts from now. The next upload reports such an error.
+            let at_ms = view.first_change_ms(&mut self.bookmark).ok().flatten();
+            let age_ms = at_ms.map_or(0, |at_ms| unix_ms().saturating_sub(at_ms));
+            self.found = Some((saved, OldestWrite { age_ms, seen_ms: tail.now_ms() }));
+        }
+        tail.set_collected(collected.get(), self.found.map(|(_, oldest)| oldest));
+    }
+}

@@ -1,0 +1,218 @@
+//! The state of the tail that the `backup`, `collect` and `tail` threads and the API share, and its status for operators.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kuorum_base::clock::now_ms;
+use kuorum_base::metrics;
+use kuorum_proto::kuorum::v1::TailProgress;
+use kuorum_state::cluster::MemberId;
+use parking_lot::Mutex;
+
+use super::turn::{Anchor, PieceOrder, PieceOutcome, Turn};
+
+/// By this much the oldest write without a backup may be older than the interval. A takeover takes less.
+const BEHIND_MS: u64 = 15_000;
+/// How long a failed upload is reported. A member that is still needed tries again sooner.
+const FAILURE_MS: u64 = 90_000;
+/// How long a lost piece is reported, although a backup has replaced it.
+const LOSS_MS: u64 = 600_000;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct TailHandle {
+    // A lock, since four threads have a part in it. It is held for a few assignments, and never during I/O.
+    state: Arc<Mutex<TailState>>,
+    started: Instant,
+}
+
+#[derive(Default)]
+struct TailState {
+    /// `None` without `--backup-tail-interval`.
+    interval_ms: Option<u64>,
+    turn: Turn,
+    target: TargetState,
+    /// The age that a write may reach by the schedule alone. `None` if a plugin decides that.
+    schedule_limit_ms: Option<u64>,
+    /// The last Raft index in the spool.
+    collected_index: u64,
+    oldest: Option<OldestWrite>,
+    upload_began_ms: Option<u64>,
+    failure: Option<Incident>,
+    loss: Option<Incident>,
+    /// Why old pieces stay in the target.
+    clutter: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) enum TargetState {
+    #[default]
+    Absent,
+    Unlisted,
+    /// A restore would reach this Raft index.
+    Reaches(u64),
+}
+
+/// The oldest write that no backup has: its age at some monotonic time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OldestWrite {
+    pub(super) age_ms: u64,
+    pub(super) seen_ms: u64,
+}
+
+struct Incident {
+    text: String,
+    until_ms: u64,
+}
+
+/// How far the backups are behind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TailStatus {
+    /// The age of the oldest write that no backup has. 0 if there is none.
+    pub age_ms: u64,
+    /// The age above which the backups are behind. `None` if only a plugin knows the schedule.
+    pub age_limit_ms: Option<u64>,
+    pub trouble: Option<String>,
+}
+
+impl OldestWrite {
+    fn age_at(self, now_ms: u64) -> u64 {
+        self.age_ms + now_ms.saturating_sub(self.seen_ms)
+    }
+}
+
+impl TailState {
+    fn age_ms(&self, now_ms: u64) -> u64 {
+        self.oldest.map_or(0, |oldest| oldest.age_at(now_ms))
+    }
+
+    /// The tail begins with the first backup.
+    fn age_limit_ms(&self) -> Option<u64> {
+        let may_have_tail = self.turn.anchor().is_some() || self.target == TargetState::Unlisted;
+        let of_tail = self.interval_ms.filter(|_| may_have_tail).map(|interval_ms| interval_ms + BEHIND_MS);
+        of_tail.or(self.schedule_limit_ms)
+    }
+
+    fn trouble(&self, now_ms: u64) -> Option<String> {
+        let recent = |it: &Option<Incident>| it.as_ref().filter(|it| now_ms < it.until_ms).map(|it| it.text.clone());
+        let upload_ms = self.upload_began_ms.map(|began_ms| now_ms - began_ms).filter(|it| *it > BEHIND_MS);
+        let hang = upload_ms.map(|it| format!("the upload of a piece has been running for {} s", it / 1_000));
+        let all = [hang.or_else(|| recent(&self.failure)), recent(&self.loss), self.clutter.clone()];
+        all.into_iter().flatten().reduce(|all, text| format!("{all}; {text}"))
+    }
+}
+
+impl TailHandle {
+    pub(in crate::backup) fn new(started: Instant) -> Self {
+        Self { state: Arc::default(), started }
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        now_ms(self.started)
+    }
+
+    pub(in crate::backup) fn enable(&self, member: MemberId, interval_ms: u64) {
+        let mut state = self.state.lock();
+        (state.interval_ms, state.turn) = (Some(interval_ms), Turn::new(member.0, interval_ms));
+    }
+
+    /// Whether this member has `--backup-tail-interval`.
+    pub fn is_enabled(&self) -> bool {
+        self.state.lock().interval_ms.is_some()
+    }
+
+    /// This member's answer to the others. `None` unless it takes part in a tail.
+    pub fn progress(&self) -> Option<TailProgress> {
+        let state = self.state.lock();
+        state.interval_ms.and_then(|_| state.turn.report(state.collected_index))
+    }
+
+    /// Takes the answers of the members. Call it each second while [`Self::progress`] has a value.
+    pub fn hear(&self, answers: &[TailProgress], leader: Option<MemberId>) {
+        let state = &mut *self.state.lock();
+        state.turn.hear(answers, leader.map_or(0, |leader| leader.0), state.collected_index, self.now_ms());
+    }
+
+    pub fn status(&self) -> TailStatus {
+        let state = self.state.lock();
+        let now_ms = self.now_ms();
+        TailStatus { age_ms: state.age_ms(now_ms), age_limit_ms: state.age_limit_ms(), trouble: state.trouble(now_ms) }
+    }
+
+    /// Records that this member has a target, and the age that its schedule allows.
+    pub(in crate::backup) fn set_schedule(&self, limit_ms: Option<u64>) {
+        let mut state = self.state.lock();
+        state.schedule_limit_ms = limit_ms;
+        if state.target == TargetState::Absent {
+            state.target = TargetState::Unlisted;
+        }
+    }
+
+    /// Records that this member has no target.
+    pub(in crate::backup) fn clear_target(&self) {
+        let mut state = self.state.lock();
+        if std::mem::take(&mut state.target) != TargetState::Absent {
+            state.turn.set_anchor(None);
+            (state.oldest, state.failure, state.loss, state.clutter) = (None, None, None, None);
+            metrics::get().backups().set_unsaved_age(0, None);
+        }
+    }
+
+    pub(in crate::backup) fn set_anchor(&self, anchor: Option<Anchor>) {
+        let mut state = self.state.lock();
+        state.turn.set_anchor(anchor);
+        state.target = TargetState::Reaches(0);
+    }
+
+    /// The tail that this member takes part in, and the last Raft index that it has uploaded to it.
+    pub(in crate::backup) fn own_index(&self) -> Option<(Anchor, u64)> {
+        let state = self.state.lock();
+        Some((state.turn.anchor()?, state.turn.own_index()))
+    }
+
+    pub(in crate::backup) fn report_loss(&self, text: String) {
+        self.state.lock().loss = Some(Incident { text, until_ms: self.now_ms() + LOSS_MS });
+    }
+
+    /// Returns the previous value.
+    pub(in crate::backup) fn set_clutter(&self, text: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.state.lock().clutter, text)
+    }
+
+    pub(super) fn target(&self) -> TargetState {
+        let state = self.state.lock();
+        match state.target {
+            TargetState::Reaches(_) => TargetState::Reaches(state.turn.restorable_index()),
+            TargetState::Absent | TargetState::Unlisted => state.target,
+        }
+    }
+
+    pub(super) fn set_collected(&self, index: u64, oldest: Option<OldestWrite>) {
+        let mut state = self.state.lock();
+        if state.target != TargetState::Absent {
+            (state.collected_index, state.oldest) = (index, oldest);
+            metrics::get().backups().set_unsaved_age(state.age_ms(self.now_ms()), state.age_limit_ms());
+        }
+    }
+
+    /// The piece that this member is to upload now.
+    pub(super) fn order(&self) -> Option<PieceOrder> {
+        let mut state = self.state.lock();
+        let now_ms = self.now_ms();
+        let age_ms = state.oldest?.age_at(now_ms);
+        let order = state.turn.order(age_ms, now_ms)?;
+        state.upload_began_ms = Some(now_ms);
+        Some(order)
+    }
+
+    /// Ends an order. `failure` says why it has failed.
+    pub(super) fn record(&self, order: PieceOrder, outcome: PieceOutcome, failure: Option<String>) {
+        let mut state = self.state.lock();
+        let now_ms = self.now_ms();
+        state.turn.record(order, outcome, now_ms);
+        state.upload_began_ms = None;
+        if outcome != PieceOutcome::Empty {
+            state.failure = failure.map(|text| Incident { text, until_ms: now_ms + FAILURE_MS });
+        }
+    }
+}

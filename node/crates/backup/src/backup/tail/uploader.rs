@@ -1,0 +1,112 @@
+//! The `tail` thread: uploads pieces in this member's [turn](super::turn).
+//!
+//! It has normal priority and is not throttled, so that it keeps up on a saturated CPU and during a full backup.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{info, metrics, warn};
+use kuorum_config::age::Recipient;
+use kuorum_state::cluster::HeaderFields;
+use kuorum_wal::Index;
+use parking_lot::Mutex;
+
+use super::handle::TailHandle;
+use super::pieces::{LogPoint, Piece, PieceId};
+use super::turn::{PieceOrder, PieceOutcome};
+use crate::backup::selection::BackupTargets;
+use crate::backup::spool::{Bookmark, Spool, SpoolSlice};
+use crate::backup::target::{ObjectMeta, Target};
+use crate::backup::writer::{BackupError, BackupWriter};
+
+/// How often the thread checks whether a piece is due.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is uploaded.
+const PIECE_BYTES: u64 = 6 << 20;
+
+pub(in crate::backup) struct Uploader {
+    pub(in crate::backup) tail: TailHandle,
+    pub(in crate::backup) spool: Arc<Mutex<Spool>>,
+    pub(in crate::backup) targets: BackupTargets,
+    pub(in crate::backup) recipients: Vec<Recipient>,
+    pub(in crate::backup) header: Arc<HeaderFields>,
+}
+
+impl Uploader {
+    /// Starts the thread. It ends when the stop channel closes.
+    pub(in crate::backup) fn start(self, stop: Receiver<()>) -> io::Result<()> {
+        std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
+    }
+
+    fn run(&self, stop: &Receiver<()>) {
+        let (mut bookmark, mut pause, mut has_failed) = (Bookmark::default(), POLL_INTERVAL, false);
+        while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            pause = POLL_INTERVAL;
+            let Some(order) = self.tail.order() else { continue };
+            match self.upload(order, &mut bookmark) {
+                Ok(outcome) => {
+                    self.tail.record(order, outcome, None);
+                    let PieceOutcome::Uploaded { is_cut, .. } = outcome else { continue };
+                    metrics::get().backups().tail_pieces.increment(1);
+                    if std::mem::take(&mut has_failed) {
+                        info!("uploads of the backup tail have resumed");
+                    }
+                    pause = if is_cut { Duration::ZERO } else { POLL_INTERVAL };
+                }
+                Err(failure) => {
+                    metrics::get().backups().tail_failures.increment(1);
+                    if !std::mem::replace(&mut has_failed, true) {
+                        warn!("the backup tail can't be uploaded", reason = failure.to_string());
+                    }
+                    let text = format!("a piece can't be uploaded: {failure}");
+                    self.tail.record(order, PieceOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
+                }
+            }
+        }
+    }
+
+    fn upload(&self, order: PieceOrder, bookmark: &mut Bookmark) -> Result<PieceOutcome, BackupError> {
+        // The `backup` thread reports a plugin that can't be called. It also lists a new target before pieces go there.
+        let chosen = self.targets.choose().filter(|chosen| chosen.settings == order.anchor.settings);
+        let Some(mut chosen) = chosen else { return Ok(PieceOutcome::Unable) };
+        let after = Index::new(order.after.index);
+        let (view, is_behind_gap, own_checksum) = {
+            let spool = self.spool.lock();
+            let is_behind_gap = spool.seen_through() > after && !spool.has_all_after(after);
+            (spool.view_run_after(after), is_behind_gap, spool.checksum_at(after).filter(|_| !order.follows_own))
+        };
+        let Some(slice) = view.slice(bookmark, PIECE_BYTES).map_err(unreadable)? else {
+            // Another member takes over, or else a full backup follows.
+            return Ok(if is_behind_gap { PieceOutcome::Unable } else { PieceOutcome::Empty });
+        };
+        let own = LogPoint { checksum: own_checksum.and_then(|at| at.read()), ..order.after };
+        if own.contradicts(order.after) {
+            return Err(BackupError::new("the target has writes of another cluster with the same id"));
+        }
+        let after = LogPoint { checksum: order.after.checksum.or(own.checksum), ..order.after };
+        let end = LogPoint { index: slice.last.through.get(), checksum: Some(slice.checksum) };
+        self.write(&mut *chosen.target, Piece::format(order.anchor.history, after, end), &slice)?;
+        Ok(PieceOutcome::Uploaded { end, is_cut: slice.is_cut })
+    }
+
+    fn write(&self, target: &mut dyn Target, format: String, slice: &SpoolSlice) -> Result<(), BackupError> {
+        let (cluster, revision) = (self.header.cluster_id.0, slice.last.revision);
+        let meta = ObjectMeta {
+            id: PieceId { taken_ms: slice.last.at_ms.min(unix_ms()), revision, nonce: rand::random() }.to_string(),
+            base: None,
+            revision: revision.0,
+            raft_index: slice.last.through.get(),
+            cluster,
+            size_hint_bytes: slice.bytes(),
+            format,
+        };
+        BackupWriter::new(target, cluster, &self.recipients, &|_| true).piece(meta, slice).map(drop)
+    }
+}
+
+fn unreadable(error: io::Error) -> BackupError {
+    BackupError::new(format!("the changes that were collected for backups can't be read: {error}"))
+}

@@ -56,6 +56,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("certificates", expiry().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
+        ("backup-tail", backup_tail().boxed_local()),
     ];
     let wanted = std::env::var("KUORUM_DRILLS").unwrap_or_else(|_| QUICK.to_owned());
     let drills = drills.into_iter().filter(|(name, _)| wanted.split(',').any(|it| it == "all" || it == *name));
@@ -445,6 +446,21 @@ async fn backups() {
     fs::remove_dir_all(site.cluster.members[0].data_dir()).unwrap();
     let mut site = site.start().await;
     let problem = site.sees(&["earlier-history"]).await;
+    site.follows(&problem);
+    site.recovers().await;
+}
+
+async fn backup_tail() {
+    let target = tempfile::tempdir().unwrap();
+    let [dir, away] = ["backups", "away"].map(|name| target.path().join(name));
+    fs::create_dir(&dir).unwrap();
+    let mut site = Site::started(1, &[&format!("--backup-dir={}", dir.display()), "--backup-tail-interval=1s"]).await;
+    site.run("kuorum backup now");
+    fs::rename(&dir, &away).and_then(|()| fs::write(&dir, "")).unwrap();
+    site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
+    site.run("! kuorum backup now");
+    let problem = site.sees(&["backup-behind", "backup-failed", "backup-tail"]).await;
+    fs::remove_file(&dir).and_then(|()| fs::rename(&away, &dir)).unwrap();
     site.follows(&problem);
     site.recovers().await;
 }

@@ -178,6 +178,24 @@ tests:
       - alertname: KuorumBackupOld
         eval_time: 30m
         exp_alerts: []
+  - name: backups that are behind, and a schedule that only a plugin knows
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_unsaved_age_seconds{cluster="a", instance="m0"}', values: 0+60x10}
+      - {series: 'kuorum_backup_unsaved_age_limit_seconds{cluster="a", instance="m0"}', values: 17x10}
+      - {series: 'kuorum_problem{cluster="a", instance="m0", code="backup-behind"}', values: 2x10}
+      - {series: 'kuorum_backup_unsaved_age_seconds{cluster="b", instance="m0"}', values: 0+60x10}
+      - {series: 'kuorum_backup_unsaved_age_limit_seconds{cluster="b", instance="m0"}', values: 0x10}
+      - {series: 'kuorum_backup_unsaved_age_seconds{cluster="c", instance="m0"}', values: 2x10}
+      - {series: 'kuorum_backup_unsaved_age_limit_seconds{cluster="c", instance="m0"}', values: 17x10}
+    alert_rule_test:
+      - alertname: KuorumBackupsBehind
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {cluster: a, severity: warning}
+            exp_annotations:
+              summary: "The backups are behind: none has the writes of the last 3m 0s"
+              runbook_url: node/docs/troubleshooting.md#backup-behind
   - name: a member that lacks a key for backups
     interval: 1m
     input_series:

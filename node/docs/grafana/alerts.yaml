@@ -109,6 +109,23 @@ groups:
         annotations:
           summary: "Backups of {{ $labels.instance }} fail: kuorum backup list tells why"
           runbook_url: node/docs/backup-and-restore.md#troubleshoot-backups
+      - alert: KuorumBackupsBehind
+        # The value is the age. The second part adds the verdict of kuorum status, should the gauges be dropped.
+        expr: max without (instance, pod) (kuorum_backup_unsaved_age_seconds > (kuorum_backup_unsaved_age_limit_seconds > 0)) or 0 * (max without (instance, pod, code) (kuorum_problem{code="backup-behind"}) > 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backups are behind{{ if gt $value 0.0 }}: none has the writes of the last {{ $value | humanizeDuration }}{{ end }}"
+          runbook_url: node/docs/troubleshooting.md#backup-behind
+      - alert: KuorumBackupTail
+        expr: kuorum_problem{code="backup-tail"} > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The target fails or loses pieces of the backup tail of {{ $labels.instance }}: kuorum status tells why"
+          runbook_url: node/docs/troubleshooting.md#backup-tail
       - alert: KuorumBackupOld
         # A store without changes needs no new one.
         expr: time() - max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="whole"}) > 172800 and max without (instance, pod) (etcd_debugging_mvcc_current_revision) > max without (instance, pod, state) (kuorum_backup_revision{state="whole"}) or max without (instance, pod, code) (kuorum_problem{code="backup-old"}) > 1

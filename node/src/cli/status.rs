@@ -136,6 +136,7 @@ fn show(status: &ClusterStatusResponse) {
         ("policies:", list(status.policies.iter().map(policy).collect())),
         ("last backup:", backup(&status.last_backup)),
         ("last verified backup:", backup(&status.last_verified_backup)),
+        ("not backed up:", unsaved_text(status.unsaved_age_ms)),
         ("certificates:", list(Vec::from_iter(first_end))),
     ];
     output::table(facts.into_iter().map(|(name, text)| vec![name.to_owned(), text]).collect());
@@ -143,6 +144,14 @@ fn show(status: &ClusterStatusResponse) {
         output::line("");
         let row = |it: &ClusterEvent| vec![date::text(it.at_ms), it.kind.clone(), sentence_of(it)];
         output::headed_table(&["WHEN", "KIND", "EVENT"], status.events.iter().map(row));
+    }
+}
+
+fn unsaved_text(age_ms: Option<u64>) -> String {
+    match age_ms {
+        None => "unknown".to_owned(),
+        Some(0) => "no write".to_owned(),
+        Some(age_ms) => format!("the writes of the last {}", time_text(age_ms.div_ceil(1_000))),
     }
 }
 
@@ -247,6 +256,7 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
         "policies": Value::from_iter(status.policies.iter().map(policy)),
         "last_backup": status.last_backup.as_ref().map(backup),
         "last_verified_backup": status.last_verified_backup.as_ref().map(backup),
+        "unsaved_age_ms": status.unsaved_age_ms,
     })
 }
 

@@ -3,6 +3,7 @@
 //! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here needs a
 //! quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`] is told its state.
 
+mod backup_lag;
 mod certificate_problems;
 pub mod events;
 mod health;
@@ -137,6 +138,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
         events,
         ..ClusterStatusResponse::default()
     };
+    status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status);
     status.problems = problems::find(&status, &request.endpoint, &[]);
     set_health(&mut status);
     node.monitor.publish(&status);

@@ -50,6 +50,8 @@ pub(super) const CODES: &[(&str, Severity)] = &[
     ("certificate-ending", Warning),
     ("backup-failed", Warning),
     ("backup-lost", Warning),
+    ("backup-behind", Warning),
+    ("backup-tail", Warning),
     ("backup-old", Warning),
     ("no-backups", Note),
     ("no-backup-yet", Note),
@@ -104,6 +106,7 @@ pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     }
     all.extend(of_voters(remedies));
     all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
+    all.extend(super::backup_lag::problems(remedies));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
     all
@@ -505,7 +508,10 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     let (target, history) = (earlier.target.clone().unwrap_or_default(), earlier.history);
     let restore = match target.plugin.as_str() {
         "" => format!("start them with --restore-from={} --restore-cluster={history:x}", shell_word(&target.directory)),
-        plugin => format!("restore each from the plugin {plugin}, with kuorum snapshot restore --cluster={history:x}"),
+        plugin => format!(
+            "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in --restore-from, and with \
+            its policy file in --restore-settings"
+        ),
     };
     let advice = format!(
         "stop the clients; if the members' disks are only not mounted, mount them and restart the members; to restore the \
@@ -519,7 +525,7 @@ fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;
     let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
     if reports().all(|report| report.backups.is_none()) {
-        let advice = "start the members with --backup-dir, or activate a plugin such as backup-s3";
+        let advice = "start the members with --backup-dir, or activate a plugin such as backup-s3; a restore leaves it off";
         let is_known = reports().count() == status.members.len();
         return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
     }

@@ -1,0 +1,60 @@
+//! The age of the oldest write that no backup has, and the problems that follow from it.
+
+use kuorum_proto::kuorum::v1::Severity::Warning;
+use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, Problem};
+
+use super::problems::problem;
+use super::remedies::Remedies;
+
+/// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is cut off
+/// does not know the newest writes, so it counts only if all are.
+pub(super) fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
+    let is_current = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
+    let ages = reports(status).filter_map(|(member, report)| Some((!is_current(member), report.unsaved_age_ms?)));
+    ages.min().map(|(_, age_ms)| age_ms)
+}
+
+pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
+    let status = remedies.status;
+    let troubled = reports(status).filter(|(_, report)| !report.tail_trouble.is_empty());
+    let mut all = Vec::from_iter(troubled.map(|(member, report)| {
+        let text = format!("has trouble with the tail of the backups: {}", report.tail_trouble);
+        let list = remedies.at([member], "kuorum backup list");
+        let advice = format!("check the backup target; {list} shows how far the backups reach");
+        Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
+    }));
+    let limit_ms = reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min();
+    if let Some(age_ms) = status.unsaved_age_ms.filter(|age_ms| limit_ms.is_some_and(|limit_ms| *age_ms > limit_ms)) {
+        let text = format!("the backups are behind: none has the writes of the last {} s", age_ms / 1_000);
+        let now = remedies.at(reports(status).map(|(member, _)| member), "kuorum backup now");
+        all.push(problem(Warning, "backup-behind", text, format!("check the backup target, then run {now}")));
+    }
+    all
+}
+
+fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatus, &BackupReport)> {
+    status.members.iter().filter_map(|member| Some((member, member.report.as_ref()?.backups.as_ref()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_proto::kuorum::v1::MemberReport;
+
+    use super::*;
+
+    #[test]
+    fn neither_a_stale_listing_nor_a_member_that_is_cut_off_decides_the_age() {
+        let member = |serves_reads, unsaved_age_ms| {
+            let backups = Some(BackupReport { unsaved_age_ms, ..BackupReport::default() });
+            MemberStatus {
+                report: Some(MemberReport { serves_reads, backups, ..Default::default() }),
+                ..Default::default()
+            }
+        };
+        let age = |members: &[MemberStatus]| {
+            unsaved_age_ms(&ClusterStatusResponse { members: members.to_vec(), ..Default::default() })
+        };
+        let all = [member(true, None), member(false, Some(0)), member(true, Some(90)), member(true, Some(40))];
+        assert_eq!([1, 2, 3, 4].map(|count| age(&all[..count])), [None, Some(0), Some(90), Some(40)]);
+    }
+}

@@ -1,9 +1,11 @@
 //! Backups as a table or as JSON.
 
-use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem};
+use std::collections::BTreeMap;
+
+use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail};
 use kuorum_backup::snapshot::RestoreSummary;
 use kuorum_base::clock::date;
-use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
+use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTail, BackupTakeResponse};
 use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};
 
@@ -20,6 +22,41 @@ struct MemberReports {
     held: u32,
     /// Gaps in targets other than the listed one.
     gaps: Vec<BackupGap>,
+    /// The tail that reaches furthest.
+    tail: Option<BackupTail>,
+}
+
+/// The pieces after the newest backup of a history.
+struct ShownTail {
+    /// `None` in the list of a member, which has one history.
+    history: Option<u64>,
+    tail: BackupTail,
+}
+
+impl ShownTail {
+    fn of(tail: &RestorableTail) -> Option<Self> {
+        let (last, pieces) = (tail.pieces.last()?, u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX));
+        let bytes = tail.pieces.iter().map(|piece| piece.bytes).sum();
+        let tail = BackupTail { pieces, bytes, revision: last.revision, taken_ms: last.taken_ms };
+        Some(Self { history: Some(last.history), tail })
+    }
+
+    fn json(&self) -> Value {
+        let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
+        let (history, taken) = (self.history.map(hex), date::exact(taken_ms));
+        json!({ "history": history, "pieces": pieces, "bytes": bytes, "revision": revision, "taken": taken })
+    }
+
+    /// `names` has the value of `--cluster` for each history.
+    fn sentence(&self, names: &BTreeMap<u64, u64>) -> String {
+        let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
+        let name = self.history.and_then(|history| names.get(&history)).filter(|_| names.len() > 1);
+        let of = name.map(|name| format!(" of cluster {name:x}")).unwrap_or_default();
+        format!(
+            "The tail{of} reaches revision {revision} at {} (pieces: {pieces}, bytes: {bytes})",
+            date::exact(taken_ms)
+        )
+    }
 }
 
 impl MemberReports {
@@ -28,6 +65,7 @@ impl MemberReports {
         self.delays.extend(prefixed(&listed.trouble).filter(|_| listed.trouble != listed.loss));
         self.losses.extend(prefixed(&listed.loss));
         self.held = self.held.max(listed.held);
+        self.tail = self.tail.into_iter().chain(listed.tail).max_by_key(|tail| tail.revision);
     }
 }
 
@@ -41,9 +79,12 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
     let refusal = inventory.problem().map(|refusal| ("A restore of the newest backup is refused", refusal));
     let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
+    let of_member = reports.tail.map(|tail| ShownTail { history: None, tail });
+    let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
     if format == BackupFormat::Json {
         output::json(&json!({
             "backups": items.iter().map(item_json).collect::<Vec<_>>(),
+            "tails": tails.iter().map(ShownTail::json).collect::<Vec<_>>(),
             "trouble": problems.into_iter().map(|(_, text)| text).reduce(|all, text| format!("{all}; {text}")),
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
@@ -53,7 +94,10 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     }
     let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
     rows.extend(items.iter().map(|item| row(&item.backup)));
-    // Most lists need neither of these columns.
+    // Most lists need none of these columns.
+    if items.iter().any(|item| item.is_encrypted == Some(true)) {
+        add_column(&mut rows, "ENCRYPTED", items.iter().map(|item| item.is_encrypted.map(yes_or_no)));
+    }
     let names = inventory.cluster_names();
     if names.len() > 1 {
         let name = |item: &InventoryItem| {
@@ -65,6 +109,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
         add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items.iter().map(problem));
     }
     output::table(rows);
+    tails.iter().for_each(|tail| output::say(&tail.sentence(&names)));
     gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
     if reports.held > 0 {
@@ -104,6 +149,8 @@ pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupList
 }
 
 fn inventory(backups: Vec<Backup>) -> Inventory {
+    let encrypted: BTreeMap<String, bool> =
+        backups.iter().filter_map(|backup| Some((backup.id.clone(), backup.is_encrypted?))).collect();
     let existing = |backup: Backup| ExistingBackup {
         base: (!backup.base.is_empty()).then_some(backup.base),
         id: backup.id,
@@ -115,7 +162,9 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
         bytes: backup.bytes,
         is_verified: backup.verified,
     };
-    Inventory::of_member(backups.into_iter().map(existing).collect())
+    let mut inventory = Inventory::of_member(backups.into_iter().map(existing).collect());
+    inventory.items.iter_mut().for_each(|item| item.is_encrypted = encrypted.get(&item.backup.id).copied());
+    inventory
 }
 
 pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
@@ -169,9 +218,13 @@ fn row(backup: &ExistingBackup) -> Vec<String> {
         kind(backup).to_owned(),
         backup.revision.to_string(),
         backup.bytes.to_string(),
-        if backup.is_verified { "yes" } else { "no" }.to_owned(),
+        yes_or_no(backup.is_verified),
         backup.id.clone(),
     ]
+}
+
+fn yes_or_no(is_so: bool) -> String {
+    if is_so { "yes" } else { "no" }.to_owned()
 }
 
 fn item_json(item: &InventoryItem) -> Value {
@@ -184,6 +237,7 @@ fn item_json(item: &InventoryItem) -> Value {
         "revision": backup.revision,
         "bytes": backup.bytes,
         "verified": backup.is_verified,
+        "encrypted": item.is_encrypted,
         "cluster": item.cluster.map(hex),
         "history": item.cluster.and(item.history).map(hex),
         "problem": problem(item),

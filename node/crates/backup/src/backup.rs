@@ -26,6 +26,7 @@ mod blobs;
 mod block;
 mod catalog;
 mod collector;
+mod copy;
 mod directory;
 mod encrypted;
 mod fetch;
@@ -71,6 +72,7 @@ use self::spool::Spool;
 use self::state::BackupState;
 use self::tail::Uploader;
 
+pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
 pub use fetch::{CopyForm, fetch};
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};

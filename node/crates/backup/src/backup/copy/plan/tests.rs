@@ -1,0 +1,162 @@
+use kuorum_policy::backup_id::BackupKind;
+use kuorum_state::policy::backup::{chain, tip};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::backup::restore::tests::{name, object};
+use crate::backup::tail::pieces::tests::piece;
+
+const MINUTE_MS: u64 = 60_000;
+
+fn backup(history: u64, minute: u64, index: u64, base: Option<&str>) -> ListedObject {
+    let kind = if base.is_some() { BackupKind::Increment } else { BackupKind::Full };
+    let mut object = object(&name(minute, index.cast_signed(), kind), base);
+    (object.meta.raft_index, object.meta.format) = (index, format!("a+h{history:x}"));
+    object
+}
+
+/// Full backups of one history, taken at these minutes.
+fn fulls(minutes: &[u64]) -> Vec<ListedObject> {
+    sorted((1..).zip(minutes).map(|(index, minute)| backup(1, *minute, index, None)).collect())
+}
+
+fn sorted(mut objects: Vec<ListedObject>) -> Vec<ListedObject> {
+    objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+    objects
+}
+
+fn check(source: &[ListedObject], destination: &[ListedObject], keep_minutes: Option<u64>) -> CopyPlan {
+    let keep_ms = keep_minutes.map(|minutes| minutes * MINUTE_MS);
+    plan(&Situation { source, destination, keep_ms, clock_ms: u64::MAX })
+}
+
+fn ids(objects: &[ListedObject]) -> Vec<String> {
+    objects.iter().map(|object| object.meta.id.clone()).collect()
+}
+
+#[test]
+fn a_clock_that_jumps_costs_a_quarter_of_the_retention_at_most() {
+    let expired = |last: u64| {
+        let objects = fulls(&[100, 110, 120, 130, 140, 150, 160, 170, 180, last]);
+        check(&objects, &objects, Some(80)).expired.len()
+    };
+    assert_eq!([180, 190, 1_000_000, 5].map(expired), [0, 1, 2, 0]);
+    let objects = fulls(&[10, 20, 30, 40, 50, 60, 70]);
+    let situation = Situation { source: &objects, destination: &objects, keep_ms: Some(MINUTE_MS), clock_ms: 0 };
+    assert_eq!(plan(&situation), CopyPlan::default(), "the backups are dated in the future");
+}
+
+#[test]
+fn an_increment_waits_for_its_base_and_a_marker_follows_its_backup() {
+    let full = backup(1, 10, 10, None);
+    let second = backup(1, 20, 20, Some(&full.meta.id));
+    let third = backup(1, 30, 30, Some(&second.meta.id));
+    let marker = object(&name(1, 20, BackupKind::Marker), Some(&second.meta.id));
+    let all = sorted(vec![full.clone(), second.clone(), third.clone(), marker.clone()]);
+    assert_eq!(check(&all, &[], None).copy, [full.clone(), second.clone(), marker.clone(), third.clone()]);
+    let headless = sorted(vec![second.clone(), third.clone(), marker.clone()]);
+    assert_eq!(check(&headless, &[], None), CopyPlan { orphans: vec![second.clone()], ..CopyPlan::default() });
+    assert_eq!(check(&headless, &[full], None).copy, [second, marker, third]);
+}
+
+#[test]
+fn a_piece_goes_only_when_a_backup_at_the_destination_covers_it() {
+    let full = backup(1, 10, 10, None);
+    let increment = backup(1, 20, 20, Some(&full.meta.id));
+    let source = sorted(vec![full.clone(), increment.clone(), piece(10, 15), piece(15, 20), piece(20, 25)]);
+    let behind = check(&source, &sorted(vec![full.clone(), piece(10, 15)]), None);
+    assert_eq!((behind.pieces, behind.covered), (vec![piece(20, 25)], vec![]));
+    let broken = check(&[], &sorted(vec![increment.clone(), piece(10, 15)]), None);
+    assert_eq!(broken, CopyPlan::default(), "the increment can't be restored");
+    let ahead = check(&source, &sorted(vec![full, increment, piece(10, 15), piece(20, 25)]), None);
+    assert_eq!((ahead.pieces, ahead.covered), (vec![], ids(&[piece(10, 15)])));
+}
+
+#[test]
+fn only_old_remains_that_nothing_needs_are_removed() {
+    let unfinished = |object: &ListedObject| ListedObject { is_complete: false, ..object.clone() };
+    let objects = fulls(&[10, 20, 30, 9_000, 9_001]);
+    let increment = backup(1, 9_002, 9, Some(&objects[2].meta.id));
+    let destination = sorted(objects.iter().map(unfinished).chain([increment]).collect());
+    assert_eq!(check(&objects[1..2], &destination, Some(60)).expired, ids(&objects[..1]));
+    assert_eq!(check(&objects[1..2], &destination, None).expired, ids(&[]));
+}
+
+/// A cluster that backs up, and has bad days.
+struct Source {
+    objects: Vec<ListedObject>,
+    history: u64,
+    minute: u64,
+    index: u64,
+    tip: Option<ListedObject>,
+}
+
+impl Source {
+    fn step(&mut self, random: &mut StdRng) {
+        (self.minute, self.index) = (self.minute + random.random_range(1..30), self.index + 1);
+        match random.random_range(0..40) {
+            0 => self.objects.clear(),
+            1 => (self.history, self.tip) = (self.history + 1, None),
+            2 => (self.minute, self.tip) = (self.minute + 10_000, None),
+            3 => (self.minute, self.tip) = (self.minute.saturating_sub(5_000), None),
+            4 | 5 => self.objects.retain(|_| random.random_range(0..8) > 0),
+            6..16 => self.tip = None,
+            _ => {}
+        }
+        let base = self.tip.take();
+        let new = backup(self.history, self.minute, self.index, base.as_ref().map(|base| base.meta.id.as_str()));
+        if random.random_range(0..4) == 0 {
+            let id = name(self.minute, self.index.cast_signed(), BackupKind::Marker);
+            self.objects.push(object(&id, Some(&new.meta.id)));
+        }
+        self.objects = sorted([std::mem::take(&mut self.objects), vec![new.clone()]].concat());
+        self.tip = Some(new);
+    }
+}
+
+/// The newest backup and the newest verified one of each history.
+fn precious(objects: &[ListedObject]) -> Vec<String> {
+    let of = |history: Vec<ExistingBackup>| {
+        let verified = history.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
+        Vec::from_iter(tip(&history).into_iter().chain(verified).map(|backup| backup.id.clone()))
+    };
+    by_history(&complete_backups(objects, None)).flat_map(of).collect()
+}
+
+fn is_whole(objects: &[ListedObject]) -> bool {
+    let backups = complete_backups(objects, None);
+    backups.iter().all(|backup| chain(&backups, &backup.id).is_some())
+        && markers(objects).all(|(_, base)| has(objects, base))
+}
+
+#[test]
+fn no_run_of_bad_days_breaks_a_chain_or_makes_a_copy_go_in_circles() {
+    let mut deleted = 0;
+    for seed in kuorum_base::seed::range(0..40) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let keep = (seed % 4 > 0).then(|| random.random_range(1..200));
+        let mut source = Source { objects: Vec::new(), history: 1, minute: 100_000, index: 0, tip: None };
+        let mut destination = Vec::new();
+        for _ in 0..60 {
+            source.step(&mut random);
+            let copy = check(&source.objects, &destination, keep).copy;
+            // A copy may be killed, or find the destination full.
+            let count = if random.random_range(0..4) == 0 { random.random_range(0..=copy.len()) } else { copy.len() };
+            for object in &copy[..count] {
+                assert!(!has(&destination, &object.meta.id), "seed {seed}: {object:?} is overwritten");
+                assert!(object.meta.base.as_ref().is_none_or(|base| has(&destination, base)), "seed {seed}");
+                destination = sorted([destination, vec![object.clone()]].concat());
+            }
+            let (before, precious) = (check(&source.objects, &destination, keep), precious(&destination));
+            assert!(keep.is_some() || before.expired.is_empty(), "seed {seed}");
+            assert!(precious.iter().all(|id| !before.expired.contains(id)), "seed {seed}: {before:?}");
+            destination.retain(|object| !before.expired.contains(&object.meta.id));
+            assert!(is_whole(&destination), "seed {seed}: {before:?}");
+            let again = ids(&check(&source.objects, &destination, keep).copy);
+            assert!(again.iter().all(|id| !before.expired.contains(id)), "seed {seed}: {again:?} come back");
+            deleted += before.expired.len();
+        }
+    }
+    assert!(deleted > 0, "{deleted}");
+}

@@ -1,0 +1,220 @@
+use std::collections::BTreeMap;
+
+use kuorum_policy::backup_id::BackupKind;
+use sha2::{Digest as _, Sha256};
+
+use super::*;
+use crate::backup::restore::tests::{name, object};
+use crate::backup::tail::pieces::tests::piece;
+use crate::backup::target::{Download, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Quirk {
+    #[default]
+    None,
+    /// It deletes each object that is opened.
+    Vanishing,
+    Corrupting,
+    Full,
+    Locked,
+    /// Another copy stores each object first.
+    Outrun,
+}
+
+#[derive(Clone, Default)]
+struct Memory {
+    objects: BTreeMap<String, (ObjectMeta, Vec<u8>)>,
+    quirk: Quirk,
+}
+
+struct MemoryUpload<'a>(&'a mut Memory, ObjectMeta, Vec<u8>);
+
+struct MemoryDownload(Vec<u8>);
+
+fn refusal(text: &str) -> TargetError {
+    TargetError::Permanent(text.to_owned())
+}
+
+impl Target for Memory {
+    fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
+        assert!(!self.objects.contains_key(&meta.id), "{} is overwritten", meta.id);
+        if self.quirk == Quirk::Full {
+            return Err(refusal("full"));
+        }
+        Ok(Box::new(MemoryUpload(self, meta.clone(), Vec::new())))
+    }
+
+    fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
+        let listed = |(meta, bytes): &(ObjectMeta, Vec<u8>)| ListedObject {
+            meta: meta.clone(),
+            bytes: bytes.len() as u64,
+            is_complete: true,
+        };
+        Ok(self.objects.values().map(listed).collect())
+    }
+
+    fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+        if self.quirk == Quirk::Vanishing {
+            self.objects.remove(id);
+        }
+        Ok(Box::new(MemoryDownload(self.objects.get(id).ok_or_else(|| refusal("no such backup"))?.1.clone())))
+    }
+
+    fn remove(&mut self, id: &str) -> Result<(), TargetError> {
+        if self.quirk == Quirk::Locked {
+            return Err(refusal("locked"));
+        }
+        self.objects.remove(id);
+        Ok(())
+    }
+}
+
+impl Upload for MemoryUpload<'_> {
+    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        self.2.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        let Self(target, meta, mut bytes) = *self;
+        bytes[0] ^= u8::from(target.quirk == Quirk::Corrupting);
+        let receipt = UploadReceipt { bytes: bytes.len() as u64, location: String::new() };
+        target.objects.insert(meta.id.clone(), (meta, bytes));
+        if target.quirk == Quirk::Outrun { Err(refusal("it exists")) } else { Ok(receipt) }
+    }
+
+    fn abort(self: Box<Self>) {}
+}
+
+impl Download for MemoryDownload {
+    fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
+        Ok(self.0.drain(..max.min(self.0.len())).collect())
+    }
+}
+
+impl Memory {
+    /// Backups of one history, ten minutes apart. Each letter is a full one or an increment.
+    fn with(kinds: &str) -> Self {
+        let (mut memory, mut last) = (Self::default(), None::<String>);
+        for (number, letter) in (1_u64..).zip(kinds.chars()) {
+            let kind = if letter == 'f' { BackupKind::Full } else { BackupKind::Increment };
+            let id = name(number * 10, number.cast_signed(), kind);
+            let mut meta = object(&id, last.as_deref().filter(|_| letter == 'i')).meta;
+            (meta.raft_index, meta.format) = (number * 10, "a+h1".to_owned());
+            memory.add(meta);
+            last = Some(id);
+        }
+        memory
+    }
+
+    fn add(&mut self, meta: ObjectMeta) {
+        let bytes = [meta.id.as_bytes(), &Sha256::digest(&meta.id)].concat();
+        self.objects.insert(meta.id.clone(), (meta, bytes));
+    }
+
+    fn with_quirk(self, quirk: Quirk) -> Self {
+        Self { quirk, ..self }
+    }
+
+    fn bytes_of(&mut self, position: usize) -> &mut Vec<u8> {
+        &mut self.objects.values_mut().nth(position).unwrap().1
+    }
+
+    fn revisions(&self) -> Vec<i64> {
+        self.objects.keys().filter_map(|id| Some(BackupId::parse(id)?.revision.0)).collect()
+    }
+
+    fn contents(&self) -> Vec<&Vec<u8>> {
+        self.objects.values().map(|(_, bytes)| bytes).collect()
+    }
+}
+
+fn check_with(source: &mut Memory, destination: &mut Memory, keep_minutes: Option<u64>, on: OnCall<'_>) -> CopyReport {
+    let settings = CopySettings { keep_ms: keep_minutes.map(|minutes| minutes * 60_000), copies_tail: true };
+    Copier::new(Place::Plugin(source), Place::Plugin(destination), settings).run(on)
+}
+
+fn check(source: &mut Memory, destination: &mut Memory, keep_minutes: Option<u64>) -> CopyReport {
+    check_with(source, destination, keep_minutes, &|_| true)
+}
+
+#[test]
+fn a_corrupt_or_missing_backup_is_named_and_stops_only_its_chain() {
+    let (mut source, mut destination) = (Memory::with("fiifiifi"), Memory::default());
+    source.bytes_of(1)[0] ^= 1;
+    source.objects.retain(|id, _| !id.contains("-r4-"));
+    let CopyReport { faults, failures, .. } = check(&mut source, &mut destination, None);
+    assert_eq!((destination.revisions(), faults.len(), failures.len()), (vec![1, 7, 8], 2, 0), "{faults:?}");
+    assert!(faults[0].contains("r2-increment is corrupt") && faults[1].contains("r4-full is missing"), "{faults:?}");
+}
+
+#[test]
+fn a_backup_that_the_source_deletes_meanwhile_is_no_failure() {
+    let report = check(&mut Memory::with("fifi").with_quirk(Quirk::Vanishing), &mut Memory::with("f"), None);
+    assert!(report.failures.is_empty() && report.copied.is_empty(), "{report:?}");
+}
+
+#[test]
+fn a_bad_copy_is_removed_and_that_of_another_process_is_accepted() {
+    let (mut source, mut destination) = (Memory::with("fifi"), Memory::default().with_quirk(Quirk::Corrupting));
+    let failures = check(&mut source, &mut destination, None).failures;
+    assert!(failures.len() == 2 && failures[0].ends_with("that copy is removed"), "{failures:?}");
+    assert!(destination.objects.is_empty());
+    destination.quirk = Quirk::Outrun;
+    assert_eq!(check(&mut source, &mut destination, None).failures, [""; 0]);
+    assert_eq!(destination.contents(), source.contents());
+}
+
+#[test]
+fn a_run_that_is_stopped_at_any_call_is_completed_by_the_next() {
+    let mut source = Memory::with("fif");
+    for calls in 0..40 {
+        let (mut destination, left) = (Memory::default().with_quirk(Quirk::Corrupting), std::cell::Cell::new(calls));
+        check_with(&mut source, &mut destination, None, &|_| left.replace(left.get() - 1) > 0);
+        destination.quirk = Quirk::None;
+        assert_eq!(check(&mut source, &mut destination, None).failures, [""; 0]);
+        assert_eq!(destination.contents(), source.contents(), "{calls} calls");
+    }
+}
+
+#[test]
+fn a_damaged_copy_makes_way_only_for_a_sound_one() {
+    let (mut source, mut destination) = (Memory::with("fi"), Memory::with("fi"));
+    destination.bytes_of(0).pop();
+    let damaged = destination.clone();
+    source.bytes_of(0)[0] ^= 1;
+    assert_eq!(check(&mut source, &mut destination, None).faults.len(), 1);
+    assert_eq!(destination.contents(), damaged.contents());
+    source.bytes_of(0)[0] ^= 1;
+    assert_eq!(check(&mut source, &mut destination, None).copied.len(), 1);
+    assert_eq!(destination.contents(), source.contents());
+}
+
+#[test]
+fn nothing_is_deleted_unless_the_source_has_something_new() {
+    let mut destination = Memory::with("fifififi");
+    assert!(
+        check(&mut Memory::default(), &mut destination, Some(1)).failures[0].starts_with("the source has no backup")
+    );
+    assert_eq!(check(&mut destination.clone(), &mut destination, Some(1)).held, 2);
+    assert_eq!(destination.revisions().len(), 8);
+    let mut source = Memory::with("fififififi");
+    destination.quirk = Quirk::Locked;
+    assert!(check(&mut Memory::with("fifififif"), &mut destination, Some(1)).warnings[1].ends_with("locked"));
+    assert_eq!(destination.revisions().len(), 9);
+    destination.quirk = Quirk::Full;
+    assert_eq!(check(&mut source, &mut destination, Some(1)).failures.len(), 1);
+    assert_eq!(destination.revisions(), [5, 6, 7, 8, 9], "a full destination gets room");
+    destination.quirk = Quirk::None;
+    check(&mut source, &mut destination, Some(1));
+    assert_eq!(destination.revisions(), [5, 6, 7, 8, 9, 10]);
+}
+
+#[test]
+fn pieces_are_copied_until_a_backup_covers_them() {
+    let (mut source, mut destination) = (Memory::with("f"), Memory::default());
+    [piece(5, 10), piece(10, 15), piece(15, 25)].into_iter().for_each(|piece| source.add(piece.meta));
+    assert_eq!(check(&mut source, &mut destination, None).copied_pieces, 2);
+    let report = check(&mut Memory::with("fi"), &mut destination, None);
+    assert_eq!((report.removed_pieces, destination.objects.len()), (1, 3));
+}

@@ -4,6 +4,7 @@
 //!
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
+//! - `restore_target` runs the plugin that `--restore-from` names.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -22,6 +23,7 @@ mod logins;
 mod monitoring;
 mod plugins;
 mod raft;
+mod restore_target;
 mod signals;
 mod store;
 mod trusted_keys;
@@ -56,6 +58,7 @@ use tokio::sync::Notify;
 use backup_survey::FoundingSurvey;
 use handles::SharedHandles;
 pub(crate) use kuorum_lifecycle::recovery;
+use restore_target::RestoreTarget;
 
 /// Like [`run_with_options`], with the default options.
 pub fn run(config: Config) -> Result<()> {
@@ -99,7 +102,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let (mvcc_limits, watch_limits) = store::limits(options);
     let open = |listeners: &rpc::BoundListeners| {
         let survey = FoundingSurvey::new(config, &plugins.external, policies.as_ref());
-        open(config, options, mvcc_limits, listeners, &member_state, &survey)
+        open(config, options, mvcc_limits, listeners, &member_state, &survey, &plugins)
     };
     let (listeners, Opened { location, data }) = match listeners {
         Some(listeners) => {
@@ -149,6 +152,7 @@ fn open(
     listeners: &rpc::BoundListeners,
     state: &SharedMemberState,
     survey: &FoundingSurvey<'_>,
+    plugins: &plugins::PluginSettings,
 ) -> Result<Opened> {
     start::run(&StartParts {
         config,
@@ -156,6 +160,7 @@ fn open(
         limits,
         state,
         survey_backups: &|| survey.run(),
+        download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
         while_unavailable: &|signpost, work| {
             listeners.while_unavailable(state, (&|| signpost.answer(), &|from| signpost.record_call(from.ip())), work)
         },

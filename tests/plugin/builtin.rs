@@ -75,7 +75,7 @@ fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
 
     shell.choose_ports();
     let refused = shell.run("! kuorum --restore-from builtin:backup-s3 --data-dir refused.etcd");
-    assert!(refused.contains("kuorum snapshot restore --from builtin:backup-s3"), "{refused}");
+    assert!(refused.contains("by --restore-settings or --initial-policies"), "{refused}");
     shell.run(&format!(
         "kuorum snapshot restore --from builtin:backup-s3 {bucket} --credentials-file {credentials} --data-dir new.etcd \
          --initial-cluster $ETCD_INITIAL_CLUSTER --initial-advertise-peer-urls $ETCD_LISTEN_PEER_URLS"

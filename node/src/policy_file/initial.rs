@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use kuorum_base::{files, warn};
 use kuorum_plugin_host::{ExternalConfig, PolicyKind};
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, QuotaSize};
@@ -29,9 +29,7 @@ impl InitialPolicies {
         let policies = block_on(Policies::read(path, &text))?;
         plan::check(&policies, &ClusterState::default(), Unnamed::Remove)?;
         for wanted in &policies.plugins {
-            let component = wanted.component.as_deref().unwrap_or_default();
-            let signed = trusted_keys.check(component, &wanted.content.signature);
-            signed.map_err(|problem| anyhow!("{}: {problem}", wanted.place))?;
+            wanted.check_signature(trusted_keys)?;
         }
         policies::try_out(policies.plugins.iter(), Some(external))?;
         for warning in policies.plugins.iter().flat_map(|wanted| &wanted.warnings) {

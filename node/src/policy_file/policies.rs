@@ -3,17 +3,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Error, Result, bail};
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use bytes::Bytes;
+use kuorum_base::files;
 use kuorum_plugin_host::{
     Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, PreparedPlugin,
     RequestedLimits,
 };
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize};
-use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, check_load};
+use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, TrustedKeys, check_load};
 use sha2::{Digest as _, Sha256};
 
-use super::content::{self, ConfigFlags};
+use super::content::{self, ComponentLocation, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
 use super::{unmatched, wildcard};
 use crate::client::output;
@@ -64,6 +65,39 @@ impl Policies {
 }
 
 impl WantedPlugin {
+    /// Reads the backup target in a policy file that has this component. Of several, it takes the enforced one.
+    pub(crate) async fn of_component(path: &Path, component: &Path) -> Result<Self> {
+        let (text, wanted) = (files::named::read_text(path), content::read(component)?);
+        let mut entries = file::parse(path, &text.with_context(|| path.display().to_string())?)?.plugins;
+        entries.retain(|entry| match &entry.component {
+            ComponentLocation::File(file) => content::read(file).is_ok_and(|found| found == wanted),
+            ComponentLocation::Registry(_) => false,
+        });
+        if entries.iter().any(|entry| entry.mode == PluginMode::Enforce) {
+            entries.retain(|entry| entry.mode == PluginMode::Enforce);
+        }
+        let entry = match <[PluginEntry; 1]>::try_from(entries) {
+            Ok([entry]) => entry,
+            Err(entries) => bail!(
+                "{} has {} plugins with this component: name a policy file that has one, by --restore-settings",
+                path.display(),
+                entries.len()
+            ),
+        };
+        let place = entry.place.clone();
+        let plugin = Self::read(entry).await.context(place)?;
+        if !plugin.kinds.contains(&PolicyKind::BackupTarget) {
+            bail!("{}: it is no backup target", plugin.place);
+        }
+        Ok(plugin)
+    }
+
+    /// Checks the signature, as a member with these keys does.
+    pub(crate) fn check_signature(&self, trusted_keys: &TrustedKeys) -> Result<()> {
+        let signed = trusted_keys.check(self.component.as_deref().unwrap_or_default(), &self.content.signature);
+        signed.map_err(|problem| anyhow!("{}: {problem}", self.place))
+    }
+
     async fn read(entry: PluginEntry) -> Result<Self> {
         let PluginEntry { name, place, component: location, mode, config, kv_read, outside, limits, signature } = entry;
         let (component, source) = content::fetch(&location).await?;
@@ -142,7 +176,15 @@ impl TrialHost {
     /// Grants of servers and directories are resolved only with a member's `external`.
     pub(crate) fn start(external: Option<&ExternalConfig>) -> Result<Self> {
         // A container may have no writable directory for temporary files.
-        let scratch = ScratchDir::new().ok();
+        Self::with_cache(ScratchDir::new().ok(), external)
+    }
+
+    /// A member's host that keeps its compiled code in `dir`.
+    pub(crate) fn within(dir: &Path, external: &ExternalConfig) -> Result<Self> {
+        Self::with_cache(Some(ScratchDir::within(dir)?), Some(external))
+    }
+
+    fn with_cache(scratch: Option<ScratchDir>, external: Option<&ExternalConfig>) -> Result<Self> {
         let cache_dir = scratch.as_ref().map_or(Path::new(NO_CACHE), |scratch| &scratch.0);
         let host = PluginHost::start(cache_dir, Compiler::own_binary(), Arc::new(MemoryKv::default()));
         let mut host = host.map_err(Error::msg)?;

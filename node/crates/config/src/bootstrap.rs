@@ -59,6 +59,7 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         desired_members,
         force_bump_revision,
         backup_tail_interval: tail_interval(settings)?,
+        restore_settings: settings.path("restore-settings"),
         test_small_limits: settings.bool("test-small-limits"),
     })
 }

@@ -308,10 +308,11 @@ const BACKUP: &[Flag] = &[
 /// Restore at the first start, which etcd leaves to etcdutl.
 #[rustfmt::skip]
 const RESTORE: &[Flag] = &[
-    works("restore-from", Text, "", "Snapshot file, backup directory, or data directory of a stopped etcd to bootstrap a new cluster from. Ignored if this member already has data. Give each member the same source and --initial-cluster."),
-    works("restore-revision", Unsigned, "0", "Revision to restore from a backup directory; 0 means the newest."),
-    works("restore-time", Text, "", "Point in time to restore from a backup directory, such as 2026-12-19T18:20:00Z or '10m ago'."),
-    works("restore-cluster", Text, "", "Id of the cluster to restore, in hexadecimal, if several clusters share the backup directory."),
+    works("restore-from", Text, "", "Snapshot file, backup directory, backup-target plugin (such as builtin:backup-s3), or data directory of a stopped etcd to bootstrap a new cluster from. Ignored if this member already has data. Give each member the same source and --initial-cluster."),
+    works("restore-settings", Text, "", "Policy file with the configuration and grants of the plugin that --restore-from names. The default is the file of --initial-policies."),
+    works("restore-revision", Unsigned, "0", "Revision to restore from backups; 0 means the newest."),
+    works("restore-time", Text, "", "Point in time to restore from backups, such as 2026-12-19T18:20:00Z or '10m ago'."),
+    works("restore-cluster", Text, "", "Id of the cluster to restore, in hexadecimal, if several clusters share the backup target."),
     works("restore-identity", Text, "", "Identity file with the secret age key, for encrypted backups."),
     works("restore-without-policy", Bool, "false", "Restore the data alone, without the plugins and the quota."),
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database file."),

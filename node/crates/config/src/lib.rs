@@ -124,6 +124,8 @@ pub struct Options {
     pub force_bump_revision: u64,
     /// How often the newest writes are uploaded between backups. `None` leaves them to the next backup.
     pub backup_tail_interval: Option<Duration>,
+    /// The policy file with the entry of the plugin that `--restore-from` names. `None` stands for `--initial-policies`.
+    pub restore_settings: Option<PathBuf>,
     /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_small_limits: bool,

@@ -457,7 +457,8 @@ fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
 }
 
 /// The flags that need `--restore-from`.
-const RESTORE_OPTIONS: [&str; 6] = [
+const RESTORE_OPTIONS: [&str; 7] = [
+    "restore-settings",
     "restore-without-policy",
     "restore-revision",
     "restore-time",

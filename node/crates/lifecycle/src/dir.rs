@@ -55,6 +55,8 @@ pub const STORE_TEMPORARY: &str = "store.new";
 /// The directories of compiled plugins, and of backups in progress.
 pub const PLUGINS: &str = "plugins";
 pub const BACKUP: &str = "backup";
+/// The backups that a restore has downloaded from a plugin. A leftover one is discarded.
+pub(crate) const DOWNLOAD: &str = "download";
 /// The list of events that `kuorum status` shows.
 pub const EVENTS: &str = "events";
 /// The prefix of the directories with etcd's former files.

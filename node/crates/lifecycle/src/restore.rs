@@ -1,6 +1,7 @@
 //! Creates a data directory from a snapshot.
 //!
 //! ```text
+//! member/download      the backups of a plugin, while a member restores them at its first start
 //! member/restoring     a marker that exists during the whole restore, and holds the new WAL's data directory id
 //! member/store.new     the store, which is renamed to member/store when it is complete
 //! member/wal           a WAL that begins after the store's applied index
@@ -11,13 +12,14 @@
 //! on the snapshot, so the others refuse a member that was restored from another one. A takeover creates its member in the same
 //! way (see `takeover`).
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_backup::backup::{self, RestorePoint, RestoreRequest};
+use kuorum_backup::backup::{self, CopyForm, RestorePoint, RestoreRequest, Target};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_base::clock::date;
@@ -28,7 +30,7 @@ use kuorum_store::mvcc::{LastApplied, MvccOptions};
 use kuorum_store::storage;
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
-use crate::dir::{self, Marker, MemberDir, STORE_TEMPORARY, current};
+use crate::dir::{self, DOWNLOAD, Marker, MemberDir, STORE_TEMPORARY, current};
 use crate::flags::{check_can_bootstrap, identity_from_flags, members_from_flags, ttl_seconds_min};
 use crate::open::record_founder;
 use crate::plan::Blocker;
@@ -36,6 +38,11 @@ use crate::takeover_layout;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
+/// The first bytes of a component.
+const COMPONENT_MAGIC: &[u8; 4] = b"\0asm";
+
+/// Starts the plugin that a restore names, and calls [`download`] with it.
+pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreConfig> + 'a;
 
 /// The source of a new store's content.
 pub struct RestoreInput<'a> {
@@ -89,8 +96,9 @@ pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSumm
     let first_start = dir.make_for_first_start()?;
     let lock = dir.lock(Duration::ZERO)?;
     dir.discard_unfinished_restore()?;
+    dir.discard_download()?;
     // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
-    if !has_only(dir.path(), dir::LOCK) || dir.has_wal()? {
+    if !has_only(dir.path(), &[dir::LOCK]) || dir.has_wal()? {
         bail!(
             "data-dir {:?} or wal-dir {:?} has other data: name ones that are new or empty",
             dir.data_dir(),
@@ -140,12 +148,13 @@ fn is_interrupted(data_dir: &Path) -> bool {
         // etcd ignores the marker, and may have been started there since.
         return !dir.path().join(dir::SNAP).exists() && !data_dir.join(takeover_layout::LEGACY_DIR).exists();
     }
-    has_only(data_dir, "member") && has_only(dir.path(), dir::LOCK)
+    has_only(data_dir, &["member"]) && has_only(dir.path(), &[dir::LOCK, DOWNLOAD])
 }
 
 /// Whether a directory is readable and has no entry with another name.
-fn has_only(dir: &Path, name: &str) -> bool {
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == name)))
+fn has_only(dir: &Path, names: &[&str]) -> bool {
+    let is_named = |entry: fs::DirEntry| names.iter().any(|name| entry.file_name() == *name);
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_named)))
 }
 
 /// Restores a store without a WAL into `dir`, to verify its source.
@@ -167,11 +176,23 @@ pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
 }
 
 /// Restores the initial data of a new cluster's member into its locked, empty directory.
-pub(crate) fn at_first_start(config: &Config, from: &RestoreConfig, running_cluster: Option<ClusterId>) -> Result<()> {
+pub(crate) fn at_first_start(
+    config: &Config,
+    from: &RestoreConfig,
+    running_cluster: Option<ClusterId>,
+    download: &Download<'_>,
+) -> Result<()> {
+    let dir = MemberDir::of(config);
     let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
-    let restored = make(config, open_snapshot(from)?, initial);
-    // Best effort: the next start finds the marker.
-    let restored = restored.inspect_err(|_| drop(MemberDir::of(config).discard_unfinished_restore()))?;
+    let local = match is_plugin(&from.file) {
+        true => download(from, &dir.path().join(DOWNLOAD)).with_context(|| from.file.display().to_string()),
+        false => Ok(from.clone()),
+    };
+    let restored =
+        local.and_then(|local| make(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, initial));
+    // Best effort: the next start finds the download and the marker.
+    dir.discard_download().ok();
+    let restored = restored.inspect_err(|_| drop(dir.discard_unfinished_restore()))?;
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
         "restored snapshot",
@@ -200,6 +221,24 @@ pub fn warn_of_plugins(policy: &PolicyReport) {
     }
 }
 
+/// Whether the source of a restore is a backup-target plugin: `builtin:NAME`, or a file with a component.
+pub fn is_plugin(source: &Path) -> bool {
+    let mut magic = [0; COMPONENT_MAGIC.len()];
+    source.as_os_str().as_encoded_bytes().starts_with(b"builtin:")
+        || source.is_file()
+            && File::open(source).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+            && magic == *COMPONENT_MAGIC
+}
+
+/// Downloads the backups that a restore needs into `dir`. Returns the settings that restore them from there.
+pub fn download(target: &mut dyn Target, from: &RestoreConfig, dir: &Path) -> Result<RestoreConfig> {
+    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
+    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    dir::make_dir(dir)?;
+    backup::fetch(target, wanted, (dir, CopyForm::Compressed(&keys))).map_err(anyhow::Error::msg)?;
+    Ok(RestoreConfig { file: dir.to_owned(), cluster: None, ..from.clone() })
+}
+
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
 pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     let source = |incoming: RestoreSource| RestoreInput {
@@ -208,12 +247,8 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
         bump_revision: from.bump_revision,
     };
     let context = || from.file.display().to_string();
-    if from.file.to_string_lossy().starts_with("builtin:") {
-        bail!(
-            "{0} is a plugin, which needs its configuration and grants: run `kuorum snapshot restore --from {0}` with them \
-             and this member's flags, and then start the member. `kuorum backup verify {0}` checks its backups",
-            context()
-        );
+    if is_plugin(&from.file) {
+        bail!("{0} is a plugin, and no snapshot: `kuorum backup verify {0}` checks its backups", context());
     }
     takeover_layout::check_source(&from.file)?;
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
@@ -359,7 +394,7 @@ mod tests {
         };
         assert!(
             is_taken(&["member"])
-                && is_taken(&["member/lock"])
+                && is_taken(&["member/lock", "member/download/a.part"])
                 && is_taken(&["member/restoring", "member/store", "wal"])
         );
         assert!(

@@ -41,6 +41,7 @@ pub struct StartParts<'a> {
     pub state: &'a SharedMemberState,
     /// Looks at the backup target.
     pub survey_backups: &'a dyn Fn() -> Backups,
+    pub download: &'a restore::Download<'a>,
     /// Runs the work, and meanwhile answers on this member's URLs as the signpost says.
     pub while_unavailable: &'a WhileUnavailable<'a>,
 }
@@ -290,7 +291,12 @@ impl Start<'_> {
         self.first_start.iter_mut().for_each(|first| first.has_made_data = true);
         self.parts.state.update(|state| (state.phase, state.obstacle) = (Phase::Starting, None));
         let identity = match (plan, &config.restore) {
-            (Plan::Restore { running }, Some(from)) => return restore::at_first_start(config, from, *running),
+            (Plan::Restore { running }, Some(from)) => {
+                if self.parts.options.restore_settings.is_some() && !restore::is_plugin(&from.file) {
+                    bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
+                }
+                return restore::at_first_start(config, from, *running, self.parts.download);
+            }
             (Plan::JoinRestored(cluster_id), Some(from)) => {
                 warn!(
                     "the other members have restored the cluster already; this one gets their data, and reads no backup",
@@ -345,7 +351,10 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
         force_new: config.cluster.force_new,
         joins_existing: config.cluster.joins_existing,
         restores: config.restore.is_some(),
-        restores_backups: config.restore.as_ref().is_some_and(|from| restore::is_backups(&from.file)),
+        restores_backups: config
+            .restore
+            .as_ref()
+            .is_some_and(|from| restore::is_backups(&from.file) || restore::is_plugin(&from.file)),
         founder: flags::identity_from_flags(config),
         founder_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),

@@ -10,7 +10,9 @@ use kuorum_store::external_sort;
 use kuorum_wal::{FileDisk, Index};
 
 use super::set_aside::{CopyRecord, DELETED, SetAside};
-use super::{BACKUP, LOCK, Marker, MemberDir, PLUGINS, SNAP, STORE_TEMPORARY, current, is_missing, names, sync_dir};
+use super::{
+    BACKUP, DOWNLOAD, LOCK, Marker, MemberDir, PLUGINS, SNAP, STORE_TEMPORARY, current, is_missing, names, sync_dir,
+};
 use crate::disposal::Covered;
 use crate::error::{FileError, at};
 
@@ -85,6 +87,11 @@ impl MemberDir {
             fs::remove_dir(&self.wal_dir).ok();
         }
         self.remove(Marker::Restoring)
+    }
+
+    /// Proof: these are copies of backups that the target still has, and the caller holds the lock.
+    pub(crate) fn discard_download(&self) -> Result<(), FileError> {
+        remove_entry(&self.path.join(DOWNLOAD))
     }
 
     /// Removes the store that a process has copied from a running etcd. Proof: `staged` has its marker, and etcd's files are in

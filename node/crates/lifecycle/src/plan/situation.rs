@@ -68,7 +68,7 @@ pub struct Flags {
     pub force_new: bool,
     /// `--initial-cluster-state=existing`.
     pub joins_existing: bool,
-    /// Whether `--restore-from` is set, and whether it names a directory of backups.
+    /// Whether `--restore-from` is set, and whether it names backups: a directory of them, or a plugin.
     pub restores: bool,
     pub restores_backups: bool,
     /// The ids that this member would have as a founder.

@@ -103,6 +103,7 @@ impl Inspection {
         let lock = dir.lock(LOCK_TIMEOUT)?;
         let fence = fence::open(&self.config)?;
         dir.check_wal_is_not_elsewhere()?;
+        dir.discard_download()?;
         // With --force-new-cluster no other member has the data.
         if let Some(directory) = marked_state(&dir)? {
             match directory {

@@ -69,7 +69,7 @@ enum Cli {
     /// Save, inspect, verify and restore snapshots in etcd's format.
     #[command(subcommand)]
     Snapshot(Box<snapshot::SnapshotCommand>),
-    /// Take, list, verify and restore backups.
+    /// Take, list, verify, copy and restore backups.
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
     /// Replace a member, or repair one that is stopped.

@@ -1,5 +1,6 @@
-//! `kuorum backup`: takes, lists, verifies and restores backups.
+//! `kuorum backup`: takes, lists, verifies, copies and restores backups.
 
+mod copy;
 mod member;
 mod show;
 
@@ -12,7 +13,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm, Inventory, RestoreRequest};
 use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_lifecycle::restore::RestoreInput;
+use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 use kuorum_state::policy::backup::ExistingBackup;
 
@@ -86,6 +87,11 @@ pub(super) enum BackupCommand {
         #[command(flatten, next_help_heading = local_target::HEADING)]
         plugin: PluginSetup,
     },
+    /// Copy backups to a second place, once or continuously.
+    ///
+    /// Each copy is checked and read back. No secret key and no member is needed. A backup that the source deletes stays at the
+    /// destination.
+    Copy(Box<copy::CopyArgs>),
     /// Create the data directory of a new cluster's member. The same as `kuorum snapshot restore`.
     Restore(Box<RestoreArgs>),
 }
@@ -126,7 +132,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
         BackupCommand::List { dir: None, output, member, .. } => {
             show::list_of_member(member::list(&member.resolve()?)?, output.format);
         }
-        BackupCommand::List { dir: Some(component), output, plugin, .. } if local_target::is_component(&component) => {
+        BackupCommand::List { dir: Some(component), output, plugin, .. } if is_plugin(&component) => {
             show::list(&LocalTarget::open(&component, &plugin)?.list()?, output.format);
         }
         BackupCommand::List { dir: Some(dir), output, plugin, .. } => {
@@ -143,7 +149,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             // The member has already had the earlier backups of the chain verified.
             verify_one(&dir, &id, keys, &verify.work_dir(), output.format)?;
         }
-        BackupCommand::Verify { dir, verify, output, plugin, .. } if local_target::is_component(&dir) => {
+        BackupCommand::Verify { dir, verify, output, plugin, .. } if is_plugin(&dir) => {
             let copies = ScratchDir::within(&verify.work_dir())?;
             let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
             let mut target = LocalTarget::open(&dir, &plugin)?;
@@ -156,6 +162,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             local_target::refuse_flags(&dir, &plugin)?;
             verify_all(&dir, &verify, output.format)?;
         }
+        BackupCommand::Copy(arguments) => copy::execute(*arguments)?,
         BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
     }
     Ok(())

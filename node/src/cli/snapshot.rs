@@ -12,8 +12,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::{CopyForm, RestoreRequest};
-use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore::{self, RestoreInput};
@@ -235,7 +233,7 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
     let config = parse_server_flags(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
-    let restored = if local_target::is_component(&from.file) {
+    let restored = if restore::is_plugin(&from.file) {
         restore_from_plugin(&config, from, plugin, work_dir.as_deref())?
     } else if work_dir.is_some() {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
@@ -261,10 +259,8 @@ fn restore_from_plugin(
         bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
     }
     let copies = ScratchDir::within(&work_dir)?;
-    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
-    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
-    LocalTarget::open(&from.file, setup)?.fetch(wanted, &copies.0, CopyForm::Compressed(&keys))?;
-    restore::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
+    let local = restore::download(LocalTarget::open(&from.file, setup)?.target(), from, &copies.0)?;
+    restore::into_new_dir(config, &local)
 }
 
 fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {

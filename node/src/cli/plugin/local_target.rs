@@ -1,40 +1,28 @@
 //! Runs a backup-target plugin locally, without a member.
 
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target as _};
+use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target};
 use kuorum_base::logging::Level;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
 use super::local_host::init_logging;
 use crate::client::scratch_dir::ScratchDir;
-use crate::policy_file::builtin;
 use crate::policy_file::content::{read, source};
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
 pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";
 
 pub(in crate::cli) const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
-/// The first bytes of a component.
-const MAGIC: &[u8; 4] = b"\0asm";
 
 pub(in crate::cli) struct LocalTarget {
     target: PluginTarget,
     _host: PluginHost,
     _scratch: ScratchDir,
-}
-
-pub(in crate::cli) fn is_component(path: &Path) -> bool {
-    let mut magic = [0; MAGIC.len()];
-    builtin::is_named(path)
-        || path.is_file()
-            && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
-            && magic == *MAGIC
 }
 
 /// Fails if flags for a plugin were given for `dir`, which is not a component.
@@ -59,6 +47,10 @@ impl LocalTarget {
         let source = source(&manifest, component, setup.config.text()?, grants.granted, setup.limits.into());
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
+    }
+
+    pub(in crate::cli) fn target(&mut self) -> &mut dyn Target {
+        &mut self.target
     }
 
     pub(in crate::cli) fn list(&mut self) -> Result<Inventory> {

@@ -1,0 +1,302 @@
+//! `kuorum backup copy`: copies backups to a second place, once or continuously.
+//!
+//! A worker thread does the copy, since a call to a directory on a dead server may never return. The main thread watches it, and
+//! handles the signals.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use clap::{Args, FromArgMatches as _};
+use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
+use kuorum_backup::backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
+use kuorum_base::clock::{Stopwatch, date};
+use kuorum_lifecycle::restore::is_plugin;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::{BackupFormat, FAULTS_SHOWN, OutputFlag};
+use crate::cli::UsageError;
+use crate::cli::plugin::arguments::PluginSetup;
+use crate::cli::plugin::local_target::{self, LocalTarget};
+use crate::client::{block_on, output, units};
+
+/// The longest pause after failures, unless the interval is longer.
+const BACKOFF_MAX: Duration = Duration::from_mins(5);
+/// How long the worker has to abort its upload after a signal.
+const STOP_TIME_MAX: Duration = Duration::from_secs(5);
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args, Debug)]
+pub(in crate::cli) struct CopyArgs {
+    /// A directory of backups, or a backup-target plugin such as builtin:backup-s3. It is only read.
+    source: PathBuf,
+    /// An existing directory, or a backup-target plugin.
+    destination: PathBuf,
+    /// Keep copying until SIGTERM or SIGINT, also after failures.
+    #[arg(long)]
+    follow: bool,
+    /// The pause between two runs, for each 1,000 objects in a listing.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration, requires = "follow")]
+    interval: Duration,
+    /// Delete the destination's backups when they are this old (default: delete none).
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    keep: Option<Duration>,
+    /// Leave out the pieces of --backup-tail-interval, as for a destination with Object Lock.
+    #[arg(long)]
+    without_tail: bool,
+    /// Fail if one call to a target takes this long. With --follow, report that and wait.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    output: OutputFlag,
+    #[command(flatten, next_help_heading = "Backup-target plugin (SOURCE if that is one, else DESTINATION)")]
+    plugin: PluginSetup,
+    #[command(flatten, next_help_heading = "Backup-target plugin (DESTINATION)")]
+    to: DestinationFlags,
+}
+
+/// The flags of [`PluginSetup`] once more. That type checks their values.
+#[derive(Args, Debug)]
+struct DestinationFlags {
+    /// Like --config.
+    #[arg(long, value_name = "FILE")]
+    to_config: Option<OsString>,
+    /// Like --config-json.
+    #[arg(long, value_name = "TEXT")]
+    to_config_json: Option<OsString>,
+    /// Like --http.
+    #[arg(long, value_name = "NAME=URL")]
+    to_http: Vec<OsString>,
+    /// Like --credentials.
+    #[arg(long, value_name = "NAME=ENTRY")]
+    to_credentials: Vec<OsString>,
+    /// Like --files.
+    #[arg(long, value_name = "NAME=DIR")]
+    to_files: Vec<OsString>,
+    /// Like --credentials-file. The destination never gets the source's.
+    #[arg(long, value_name = "FILE")]
+    to_credentials_file: Option<OsString>,
+    /// Like --fuel.
+    #[arg(long, value_name = "N")]
+    to_fuel: Option<OsString>,
+    /// Like --memory-bytes.
+    #[arg(long, value_name = "N")]
+    to_memory_bytes: Option<OsString>,
+    /// Like --deadline-ms.
+    #[arg(long, value_name = "N")]
+    to_deadline_ms: Option<OsString>,
+}
+
+impl DestinationFlags {
+    fn setup(&self) -> Result<PluginSetup, UsageError> {
+        let values = [
+            ("config", self.to_config.as_slice()),
+            ("config-json", self.to_config_json.as_slice()),
+            ("http", &self.to_http),
+            ("credentials", &self.to_credentials),
+            ("files", &self.to_files),
+            ("credentials-file", self.to_credentials_file.as_slice()),
+            ("fuel", self.to_fuel.as_slice()),
+            ("memory-bytes", self.to_memory_bytes.as_slice()),
+            ("deadline-ms", self.to_deadline_ms.as_slice()),
+        ];
+        let flags = values.into_iter().flat_map(|(name, values)| {
+            values.iter().map(move |value| OsString::from_iter([format!("--{name}=").into(), value.clone()]))
+        });
+        let matches =
+            PluginSetup::augment_args(clap::Command::new("copy").no_binary_name(true)).try_get_matches_from(flags);
+        let setup = matches.and_then(|matches| PluginSetup::from_arg_matches(&matches));
+        setup.map_err(|error| UsageError(UsageError::from(error).0.replace("'--", "'--to-")))
+    }
+}
+
+/// The call that the worker waits for.
+#[derive(Clone, Copy)]
+struct Call {
+    name: &'static str,
+    since: Stopwatch,
+}
+
+struct Worker {
+    arguments: CopyArgs,
+    /// A lock, since a worker that hangs can't answer.
+    call: Arc<Mutex<Option<Call>>>,
+    /// Closes when the worker is to stop.
+    stop: Receiver<()>,
+}
+
+pub(super) fn execute(arguments: CopyArgs) -> Result<()> {
+    let (follows, timeout, call) = (arguments.follow, arguments.timeout, Arc::new(Mutex::new(None::<Call>)));
+    let (stop, stopped) = crossbeam_channel::bounded(0);
+    let worker = Worker { arguments, call: Arc::clone(&call), stop: stopped };
+    block_on(async {
+        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let (done, mut outcome) = oneshot::channel();
+        // Nobody waits for the outcome of a worker that has hung.
+        std::thread::Builder::new().name("copy".into()).spawn(move || drop(done.send(worker.run())))?;
+        let mut ticks = tokio::time::interval(WATCH_INTERVAL);
+        loop {
+            tokio::select! {
+                outcome = &mut outcome => return outcome.context("the copy has panicked")?,
+                _ = interrupt.recv() => break,
+                _ = terminate.recv() => break,
+                _ = ticks.tick() => {}
+            }
+            let mut call = call.lock();
+            let Some(hung) = call.as_mut().filter(|call| call.since.elapsed() >= timeout) else { continue };
+            let text = format!("{} has hung for {}: check that side", hung.name, time_text(hung.since.lap()));
+            if !follows {
+                bail!(text);
+            }
+            output::say(&format!("{text}; still waiting"));
+        }
+        drop(stop);
+        // The next run removes what a worker that hangs leaves behind.
+        tokio::time::timeout(STOP_TIME_MAX, outcome).await.ok();
+        if follows { Ok(()) } else { Err(anyhow!("interrupted: run it again to copy the rest")) }
+    })
+}
+
+impl Worker {
+    fn run(self) -> Result<()> {
+        let CopyArgs { source, destination, plugin, to, keep, without_tail, .. } = &self.arguments;
+        let (to, none) = (to.setup()?, PluginSetup::default());
+        let (source_setup, destination_setup) = match (is_plugin(source), *plugin == none, to == none) {
+            (false, false, true) => (&none, plugin),
+            _ => (plugin, &to),
+        };
+        let same = || anyhow!("{} is both the source and the destination: name two places", source.display());
+        if source == destination && source_setup == destination_setup {
+            return Err(same());
+        }
+        let mut source_plugin = open(source, source_setup).context("the source")?;
+        let mut destination_plugin = open(destination, destination_setup).context("the destination")?;
+        let (from, to) = (place(source, &mut source_plugin), place(destination, &mut destination_plugin));
+        self.announce("looking at the directories");
+        if from.is_same_directory(&to) {
+            return Err(same());
+        }
+        let keep_ms = keep.map(|keep| u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+        let mut copier = Copier::new(from, to, CopySettings { keep_ms, copies_tail: !without_tail });
+        if self.arguments.follow {
+            self.follow(&mut copier);
+            return Ok(());
+        }
+        let report = copier.run(&|call| self.announce(call));
+        show(&report, self.arguments.output.format);
+        problems(&report).map_or(Ok(()), |problems| Err(anyhow!(problems)))
+    }
+
+    fn follow(&self, copier: &mut Copier<'_>) {
+        let (mut failures, mut is_first) = (0, true);
+        loop {
+            let report = copier.run(&|call| self.announce(call));
+            *self.call.lock() = None;
+            if std::mem::take(&mut is_first) || failures > 0 || has_news(&report) {
+                show(&report, self.arguments.output.format);
+            }
+            failures = if report.failures.is_empty() { 0 } else { failures + 1 };
+            let pause = pause(self.arguments.interval, report.pages, failures);
+            if let Some(problems) = problems(&report) {
+                output::say(&format!("{problems}; the next run is in {}", time_text(pause)));
+            }
+            if self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    }
+
+    /// Returns false if the worker is to stop.
+    fn announce(&self, name: &'static str) -> bool {
+        *self.call.lock() = Some(Call { name, since: Stopwatch::start() });
+        self.stop.try_recv() == Err(TryRecvError::Empty)
+    }
+}
+
+/// Starts a plugin. `None` for a directory.
+fn open(path: &Path, setup: &PluginSetup) -> Result<Option<LocalTarget>> {
+    if is_plugin(path) {
+        return LocalTarget::open(path, setup).map(Some);
+    }
+    local_target::refuse_flags(path, setup).map(|()| None)
+}
+
+fn place<'a>(path: &'a Path, plugin: &'a mut Option<LocalTarget>) -> Place<'a> {
+    plugin.as_mut().map_or(Place::Directory(path), |plugin| Place::Plugin(plugin.target()))
+}
+
+/// The pause before the next run. It grows with the listing, so that the requests of an hour do not.
+fn pause(interval: Duration, pages: u32, failures: u32) -> Duration {
+    let regular = interval.saturating_mul(pages.max(1));
+    regular.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX).max(regular)
+}
+
+fn time_text(time: Duration) -> String {
+    if time < Duration::from_secs(1) { format!("{} ms", time.as_millis()) } else { units::time_text(time.as_secs()) }
+}
+
+fn has_news(report: &CopyReport) -> bool {
+    let CopyReport { copied, deleted, copied_pieces, removed_pieces, warnings, .. } = report;
+    copied.len() + deleted.len() + copied_pieces + removed_pieces + warnings.len() > 0 || problems(report).is_some()
+}
+
+/// All that fails the command, on one line.
+fn problems(report: &CopyReport) -> Option<String> {
+    let mut all: Vec<String> = report.failures.iter().chain(&report.faults).cloned().collect();
+    let more = all.len().saturating_sub(FAULTS_SHOWN);
+    all.truncate(FAULTS_SHOWN);
+    all.extend((more > 0).then(|| format!("and {more} more")));
+    (!all.is_empty()).then(|| all.join("; "))
+}
+
+fn show(report: &CopyReport, format: BackupFormat) {
+    output::warn(&report.warnings);
+    if format == BackupFormat::Json {
+        return output::json(&to_json(report));
+    }
+    let CopyReport { copied, deleted, copied_pieces, removed_pieces, held, newest, .. } = report;
+    copied
+        .iter()
+        .for_each(|backup| output::line(&format!("Copied {} ({}).", backup.id, units::size_text(backup.bytes))));
+    deleted.iter().for_each(|id| output::line(&format!("Deleted {id}.")));
+    if copied_pieces + removed_pieces > 0 {
+        output::line(&format!("Pieces of the tail: {copied_pieces} copied, {removed_pieces} removed."));
+    }
+    if *held > 0 {
+        output::line(&format!("Expired backups that stay until the source has a new one: {held}."));
+    }
+    if let Some(NewestCopy { revision, taken_ms }) = newest {
+        output::line(&format!("The newest copy has revision {revision}, from {}.", date::text(*taken_ms)));
+    }
+}
+
+fn to_json(report: &CopyReport) -> Value {
+    let copied: Vec<Value> = report.copied.iter().map(|it| json!({ "id": it.id, "bytes": it.bytes })).collect();
+    json!({
+        "copied": copied,
+        "deleted": report.deleted,
+        "copiedPieces": report.copied_pieces,
+        "removedPieces": report.removed_pieces,
+        "held": report.held,
+        "newest": report.newest.map(|newest| json!({ "revision": newest.revision, "time": date::exact(newest.taken_ms) })),
+        "faults": report.faults,
+        "failures": report.failures,
+        "warnings": report.warnings,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_grows_with_the_listing_and_with_failures_up_to_a_bound() {
+        let seconds = |(pages, failures)| pause(Duration::from_secs(30), pages, failures).as_secs();
+        assert_eq!([(1, 0), (4, 0), (1, 1), (1, 4), (1, 900), (20, 3)].map(seconds), [30, 120, 60, 300, 300, 600]);
+    }
+}

@@ -17,7 +17,7 @@ from packages import WORKSPACE
 
 CHART = WORKSPACE / "node/packaging/chart"
 KINDS = {
-    "v1": ["ConfigMap", "PersistentVolumeClaim", "Pod", "Service"],
+    "v1": ["ConfigMap", "PersistentVolumeClaim", "Pod", "Service", "ServiceAccount"],
     "apps/v1": ["StatefulSet"],
     "batch/v1": ["Job"],
     "policy/v1": ["PodDisruptionBudget"],
@@ -147,6 +147,7 @@ class ChartTest(unittest.TestCase):
 
     def test_values_that_are_reused_from_an_older_chart_get_the_defaults(self) -> None:
         added = ["enabled", "nameOverride", "terminationGracePeriodSeconds", "podLabels", "extraEnv", "extraEnvFrom"]
+        added += ["policiesConfigMap", "serviceAccountAnnotations"]
         self.assertEqual(self.pod(dict.fromkeys(added)), self.pod({}))
 
     def test_a_parent_enables_it_under_its_name_or_an_alias(self) -> None:
@@ -205,6 +206,42 @@ class ChartTest(unittest.TestCase):
         self.upgrade(one, restart | {"replicas": 1})
         self.upgrade(one, {"global": {"region": "eu"}})
         self.upgrade(three, restart | {"replicas": 5})
+
+    def test_a_restore_from_a_plugin_has_its_settings_and_says_whether_backups_go_on(self) -> None:
+        source = {"from": "builtin:backup-azure", "settings": "/etc/kuorum/policies/second.toml"}
+
+        def hooks(restore: Object) -> list[list[str]]:
+            objects = self.render({"restore": restore, "policiesConfigMap": "policies", "backup": {"credentialsSecret": "key"}})
+            (variables,) = [found["data"] for found in objects if found["metadata"]["name"] == "shop-kuorum-restore"]
+            self.assertEqual({key: variables[f"ETCD_RESTORE_{key.upper()}"] for key in source}, source)
+            self.assertNotIn("ETCD_RESTORE_ACTIVATE", variables)
+            jobs = [found for found in objects if "post-install" in found["metadata"].get("annotations", {}).get("helm.sh/hook", "")]
+            jobs.sort(key=lambda job: job["metadata"]["annotations"]["helm.sh/hook-weight"])
+            return [job["spec"]["template"]["spec"]["containers"][0]["args"] for job in jobs]
+
+        self.assertEqual(hooks(source | {"activate": ["backup-s3"]}), [["plugin", "activate", "backup-s3"], ["backup", "now"]])
+        self.assertEqual([hooks(source | {"activate": none}) for none in [[], [""]]], [[], []])
+        self.assertRaisesRegex(Refused, "restore.activate={backup-azure}", hooks, source)
+        self.assertRaisesRegex(Refused, "set policiesConfigMap", self.pod, {"restore": {"from": "builtin:backup-s3", "activate": []}})
+        self.assertRaisesRegex(Refused, "from", self.pod, {"restore": {"from": "builtin:backup-retention"}})
+
+    def test_members_get_their_policies_and_a_tail_interval(self) -> None:
+        values = {"policiesConfigMap": "policies", "backup": {"tailInterval": "2s"}}
+        pod = self.pod(values)["spec"]
+        flags = ["--backup-tail-interval=2s", "--initial-policies=/etc/kuorum/policies/policies.toml"]
+        self.assertEqual(pod["containers"][0]["args"][-2:], flags)
+        self.assertIn({"name": "kuorum-policies", "configMap": {"name": "policies"}}, pod["volumes"])
+        self.assertRaisesRegex(Refused, "backups are off", self.pod, {"backup": values["backup"]})
+        self.assertRaisesRegex(Refused, "override policiesConfigMap", self.pod, values | {"extraArgs": ["--initial-policies=/a"]})
+
+    def test_workload_identity_needs_only_the_annotation(self) -> None:
+        values = {"serviceAccountAnnotations": {"azure.workload.identity/client-id": "1234"}}
+        objects = self.render(values)
+        (account,) = [found["metadata"] for found in objects if found["kind"] == "ServiceAccount"]
+        pod = stateful_sets(objects)[0]["spec"]["template"]
+        self.assertEqual((account["annotations"], account["name"]), (values["serviceAccountAnnotations"], pod["spec"]["serviceAccountName"]))
+        self.assertEqual(pod["metadata"]["labels"]["azure.workload.identity/use"], "true")
+        self.assertRaisesRegex(Refused, "annotate the one", self.pod, values | {"serviceAccountName": "own"})
 
     def test_openshift_chooses_the_ids_of_members_and_jobs(self) -> None:
         ids = dict.fromkeys(["runAsUser", "runAsGroup", "fsGroup"])

@@ -34,11 +34,18 @@ tls:
 backup:
   # An existing PersistentVolumeClaim for backups. Several members need ReadWriteMany.
   claim: ""
-  # A Secret with credentials.toml, for the plugin backup-s3.
+  # A Secret with credentials.toml, for a plugin such as backup-s3 or backup-azure.
   credentialsSecret: ""
+  # How often the newest writes are uploaded between backups, such as 2s. Empty leaves them to the next backup.
+  tailInterval: ""
 
-# Founds the cluster from backups, such as {from: /backups}. The keys are the --restore-... flags: from, revision, time, cluster
-# and identity. Without it, pods that have lost all volumes wait beside the backups in backup.claim.
+# A ConfigMap with policies.toml, which a new cluster begins with. It is mounted at /etc/kuorum/policies. Pods that have lost all
+# volumes find their backups through the backup target in it, and a restore takes that plugin's settings.
+policiesConfigMap: ""
+
+# Founds the cluster from backups, such as {from: /backups} or {from: "builtin:backup-s3", activate: [backup-s3]}. The keys are the
+# --restore-... flags: from, settings, revision, time, cluster and identity. Backup plugins come back off, and a job turns on those
+# in the list `activate`. Without this value, pods that have lost all volumes wait beside their backups.
 restore: {}
 
 auth:
@@ -54,7 +61,11 @@ extraVolumes: []
 extraVolumeMounts: []
 
 clusterDomain: cluster.local
+# An existing ServiceAccount.
 serviceAccountName: ""
+# Or the annotations of one that the chart creates for the members, such as azure.workload.identity/client-id or
+# eks.amazonaws.com/role-arn. The first of these also gives the pods the label azure.workload.identity/use.
+serviceAccountAnnotations: {}
 priorityClassName: ""
 # For the members' pods, and not for those of jobs.
 podLabels: {}

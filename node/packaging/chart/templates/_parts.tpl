@@ -127,6 +127,12 @@ securityContext:
 {{- if .Values.backup.credentialsSecret }}
 - --plugin-credentials=/etc/kuorum/credentials/credentials.toml
 {{- end }}
+{{- with .Values.backup.tailInterval }}
+- --backup-tail-interval={{ . }}
+{{- end }}
+{{- if .Values.policiesConfigMap }}
+- --initial-policies=/etc/kuorum/policies/policies.toml
+{{- end }}
 {{- range .Values.extraArgs }}
 - {{ quote . }}
 {{- end }}

@@ -21,14 +21,23 @@ metadata:
     helm.sh/hook-weight: "1"
 data:
   ETCD_INITIAL_CLUSTER_STATE: existing
-  {{- range list "RESTORE_FROM" "RESTORE_REVISION" "RESTORE_TIME" "RESTORE_CLUSTER" "RESTORE_IDENTITY" "BUMP_REVISION" "MARK_COMPACTED" }}
+  {{- range list "RESTORE_FROM" "RESTORE_SETTINGS" "RESTORE_REVISION" "RESTORE_TIME" "RESTORE_CLUSTER" "RESTORE_IDENTITY" "BUMP_REVISION" "MARK_COMPACTED" }}
   ETCD_{{ . }}: ""
   {{- end }}
 {{- end }}
 
-{{- /* Backups that do not work fail the release. A plugin is loaded after the install, so only `helm test` can check it. */}}
-{{- if or .Values.backup.claim .Values.backup.credentialsSecret }}
-{{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty .Values.backup.claim) }}
+{{- /* A restore leaves backup plugins off. Once the cluster has formed, their modes are the operator's. */}}
+{{- $plugins := dig "activate" list (default dict .Values.restore) | compact }}
+{{- if not (lookup "v1" "ConfigMap" .Release.Namespace $formed) }}
+{{- range $index, $plugin := $plugins }}
+---
+{{ include "kuorum.job" (dict "root" $ "name" (printf "resume%d" $index) "hooks" "post-install,post-upgrade" "weight" 0 "args" (list "plugin" "activate" $plugin)) }}
+{{- end }}
+{{- end }}
+
+{{- /* Backups that do not work fail the release. A plugin may be loaded after the install, and then only `helm test` can check it. */}}
+{{- if or .Values.backup.claim .Values.backup.credentialsSecret $plugins }}
+{{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty (or .Values.backup.claim $plugins)) }}
 ---
 {{ include "kuorum.job" (dict "root" . "name" "backup" "hooks" $hooks "weight" 2 "args" (list "backup" "now")) }}
 {{- end }}

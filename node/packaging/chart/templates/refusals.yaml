@@ -41,6 +41,8 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- $hasPolicies := .Values.policiesConfigMap }}
+{{- $hasBackups := or .Values.backup.claim .Values.backup.credentialsSecret .Values.policiesConfigMap }}
 {{- range $settings }}
 {{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" .flag }}
 {{- fail (printf "%s: %s would override the chart's own settings: remove it" .value .text) }}
@@ -51,8 +53,31 @@
 {{- if and (hasPrefix "--force-new-cluster" .flag) (gt (int $.Values.replicas) 1) }}
 {{- fail (printf "%s: %s would make each member a cluster of its own: restore a backup into a new release" .value .text) }}
 {{- end }}
-{{- if and (hasPrefix "--backup-" .flag) (not (or $.Values.backup.claim $.Values.backup.credentialsSecret)) }}
+{{- if and (hasPrefix "--backup-" .flag) (not $hasBackups) }}
 {{- fail (printf "%s: %s has no effect, because backups are off: set backup.claim or backup.credentialsSecret" .value .text) }}
+{{- end }}
+{{- if hasPrefix "--initial-policies" .flag }}
+{{- if $.Values.policiesConfigMap }}
+{{- fail (printf "%s: %s would override policiesConfigMap: remove one of them" .value .text) }}
+{{- end }}
+{{- $hasPolicies = true }}
+{{- end }}
+{{- end }}
+
+{{- if and .Values.backup.tailInterval (not $hasBackups) }}
+{{- fail "backup.tailInterval has no effect, because backups are off: set backup.claim or backup.credentialsSecret" }}
+{{- end }}
+{{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations }}
+{{- fail "serviceAccountAnnotations are for a ServiceAccount of the chart's own: annotate the one of serviceAccountName yourself, or remove that value" }}
+{{- end }}
+
+{{- $restore := default dict .Values.restore }}
+{{- if hasPrefix "builtin:" (get $restore "from") }}
+{{- if not (or $hasPolicies $restore.settings) }}
+{{- fail (printf "restore.from: %s needs its configuration and grants: set policiesConfigMap or restore.settings" $restore.from) }}
+{{- end }}
+{{- if not (hasKey $restore "activate") }}
+{{- fail (printf "restore.activate: a restored cluster takes no backups until its backup plugins are turned on: name them, as in restore.activate={%s}. For a test restore, which must not write to the backups, set restore.activate={}" (trimPrefix "builtin:" $restore.from)) }}
 {{- end }}
 {{- end }}
 

@@ -7,7 +7,7 @@ metadata:
   namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "kuorum.labels" $ | nindent 4 }}
 data:
-  {{- range $key, $value := . }}
+  {{- range $key, $value := omit . "activate" }}
   ETCD_RESTORE_{{ upper $key }}: {{ eq $key "revision" | ternary (int64 $value) $value | quote }}
   {{- end }}
   # Clients must notice that the data went back.

@@ -22,12 +22,19 @@ spec:
     metadata:
       labels:
         {{- include "kuorum.memberLabels" . | nindent 8 }}
-        {{- range $key, $value := .Values.podLabels }}
+        {{- $labels := deepCopy (default dict .Values.podLabels) }}
+        {{- if hasKey (default dict .Values.serviceAccountAnnotations) "azure.workload.identity/client-id" }}
+        {{- $labels = merge $labels (dict "azure.workload.identity/use" "true") }}
+        {{- end }}
+        {{- range $key, $value := $labels }}
         {{ quote $key }}: {{ quote $value }}
         {{- end }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "kuorum.pod" . | nindent 6 }}
+      {{- if .Values.serviceAccountAnnotations }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
       # A member puts off its stop while the quorum needs it. Otherwise it takes seconds.
       {{- /* An upgrade with --reuse-values gets no new defaults from values.yaml. */}}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 600 | int64 }}
@@ -103,6 +110,9 @@ spec:
             {{- if .Values.backup.credentialsSecret }}
             - {name: credentials, mountPath: /etc/kuorum/credentials, readOnly: true}
             {{- end }}
+            {{- if .Values.policiesConfigMap }}
+            - {name: kuorum-policies, mountPath: /etc/kuorum/policies, readOnly: true}
+            {{- end }}
             {{- range .Values.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
@@ -121,6 +131,9 @@ spec:
             secretName: {{ quote . }}
             defaultMode: 288 # 0440
             items: [{key: credentials.toml, path: credentials.toml}]
+        {{- end }}
+        {{- with .Values.policiesConfigMap }}
+        - {name: kuorum-policies, configMap: {name: {{ quote . }}}}
         {{- end }}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}

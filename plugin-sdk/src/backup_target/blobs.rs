@@ -7,8 +7,19 @@
 //! Names are percent-encoded: every byte other than an ASCII letter, a digit, `-`, `_` or `.` becomes `%` and two hexadecimal
 //! digits. A name is therefore valid as a file name, in a URL and as an object key.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use super::{BackupTarget, Meta, Object, Stored};
 use crate::{Failure, Plugin};
+
+/// A part of the id of each piece of a tail. Such an id is random, so it names one blob.
+const PIECE_MARK: &str = "-tail-";
+
+thread_local! {
+    /// The key of each piece in the last listing, by its id. The host lists once before it removes hundreds of pieces.
+    static LISTED_PIECES: RefCell<BTreeMap<String, String>> = RefCell::default();
+}
 
 /// A plugin that stores blobs by name, in a directory or in an object store. Every such plugin is a [`BackupTarget`], because
 /// a blob's name holds all metadata of its backup except the size estimate.
@@ -97,6 +108,10 @@ impl<T: Blobs> BackupTarget for T {
         let mut blobs = self.list_with_remains("")?;
         // The remains of another attempt must not hide a complete backup.
         let remains: Vec<_> = blobs.extract_if(.., |blob| !blob.is_committed).collect();
+        let is_whole_piece =
+            |blob: &&ListedBlob| blob.name.contains(PIECE_MARK) && remains.iter().all(|it| it.name != blob.name);
+        let keyed = |blob: &ListedBlob| Some((meta_of(&blob.name, 0)?.id, blob.key.clone()));
+        LISTED_PIECES.set(blobs.iter().filter(is_whole_piece).filter_map(keyed).collect());
         let remains: Vec<_> = remains.into_iter().filter(|it| blobs.iter().all(|blob| blob.name != it.name)).collect();
         // A blob with another name does not belong to the plugin.
         let object = |ListedBlob { name, bytes, is_committed, .. }: ListedBlob| {
@@ -115,6 +130,11 @@ impl<T: Blobs> BackupTarget for T {
     }
 
     fn remove(&mut self, id: &str) -> Result<(), Failure> {
+        match LISTED_PIECES.with_borrow_mut(|pieces| pieces.remove(id)).map(|key| self.delete(&key)) {
+            Some(outcome @ (Ok(()) | Err(Failure::Transient(_)))) => return outcome,
+            // A piece that is gone since the listing is no error.
+            Some(Err(Failure::Permanent(_) | Failure::Internal(_))) | None => {}
+        }
         self.list_with_remains(&beginning_of(id))?.iter().try_for_each(|blob| self.delete(&blob.key))
     }
 }

@@ -150,6 +150,14 @@ fn requests_are_the_same_after_ten_and_after_ten_thousand_backups() {
 }
 
 #[test]
+fn a_listed_piece_is_removed_without_another_listing() {
+    let mut chain = Chain::new(Bucket::default(), None);
+    chain.piece(1);
+    assert_eq!(chain.s3.list_objects().map(|objects| objects.len()), Ok(1));
+    assert_eq!((chain.remove(PIECE), chain.remove(PIECE)), (Ok(vec!["DELETE"]), Ok(vec!["LIST"])));
+}
+
+#[test]
 fn a_piece_that_is_larger_than_a_part_is_one_request() {
     assert_eq!(Chain::new(Bucket::default(), None).piece(63), ["PUT"]);
 }

@@ -405,6 +405,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
         backups: backups?,
+        has_backup_tail: node.backups.tail.is_enabled(),
         wal_wait_ms: millis(files::WAL_WRITES.oldest()),
         flush_wait_ms: millis(files::FLUSHES.oldest()),
         is_wal_blocked: node.admitter.free_space().is_wal_blocked(),

@@ -23,6 +23,14 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
         let advice = format!("check the backup target; {list} shows how far the backups reach");
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
+    let lacks_target =
+        |member: &&MemberStatus| member.report.as_ref().is_some_and(|it| it.has_backup_tail && it.backups.is_none());
+    all.extend(status.members.iter().filter(lacks_target).map(|member| {
+        let text = "has --backup-tail-interval, but no backup target";
+        let advice =
+            "activate a backup-target plugin, which a restore leaves off, or start the member with --backup-dir";
+        Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
+    }));
     let limit_ms = reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min();
     if let Some(age_ms) = status.unsaved_age_ms.filter(|age_ms| limit_ms.is_some_and(|limit_ms| *age_ms > limit_ms)) {
         let text = format!("the backups are behind: none has the writes of the last {} s", age_ms / 1_000);

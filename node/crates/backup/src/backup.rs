@@ -116,7 +116,8 @@ pub fn start(
     if let Some(interval_ms) = deps.tail_interval_ms {
         tail.enable(deps.header.member_id, interval_ms);
         let (targets, recipients, header) = (deps.targets.clone(), deps.recipients.clone(), Arc::clone(&deps.header));
-        Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }.start(deps.stop.clone())?;
+        Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }
+            .start(deps.stop.clone())?;
     }
     let collector = Collector { tap, wal, admitter, spool, tail };
     let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());

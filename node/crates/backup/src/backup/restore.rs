@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use kuorum_base::parallel::{Next, Threads, Weighed};
 use bytes::Bytes;
+use kuorum_base::parallel::{Next, Threads, Weighed};
 use kuorum_base::progress::Progress;
 use kuorum_base::{files, warn};
 use kuorum_config::RestoreMoment;
@@ -239,7 +239,9 @@ pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<String
     let mut faults: Vec<String> = inventory.items.iter().filter_map(fault).collect();
     for tail in &inventory.tails {
         let corrupt = |piece| Some((piece, check_one(&directory, piece, keys).err()?));
-        faults.extend(tail.pieces.iter().filter_map(corrupt).map(|(piece, error)| format!("piece {}: {error}", piece.id)));
+        faults.extend(
+            tail.pieces.iter().filter_map(corrupt).map(|(piece, error)| format!("piece {}: {error}", piece.id)),
+        );
         faults.extend(tail.hole.map(|_| format!("the piece after {} is lost", tail.end().id)));
     }
     Ok((inventory, faults))

@@ -57,7 +57,7 @@ ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test azure-test console-test kubernetes-rules languages-test
-.PHONY: help test-all long-test sim-test script-test suite-binary advisories
+.PHONY: help tail-test test-all long-test sim-test script-test suite-binary advisories
 .PHONY: check compat release release-test run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
 
@@ -255,6 +255,13 @@ script-test: ## the unit tests in Go and Python
 # componentize-py in the PATH.
 languages-test: compile ## the same plugins in Rust, JavaScript, Go and Python
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(CARGO_TEST) --test plugin -- --include-ignored languages::
+
+# The lost seconds have a bound here, so this needs an idle machine. A round is some 20 seconds.
+TAIL_ROUNDS ?= 20
+
+tail-test: compile oracle ## lose a cluster 20 times under load, and restore its backup tail from S3
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAIL_ROUNDS=$(TAIL_ROUNDS) \
+		$(CARGO_TEST) --test plugin -- --include-ignored --nocapture tail::a_lost_cluster
 
 # More simulation seeds than the unit tests run. Stops at the first seed that violates an invariant and says
 # how to replay it. With SEEDS=1000000..1010000, volumes are lost, unmounted, rolled back and damaged, and the members recover.

@@ -29,6 +29,10 @@ pub(crate) const DONE_WITHIN: Duration = Duration::from_secs(120);
 const MOMENTS_VARIABLE: &str = "KUORUM_BACKUP_MOMENTS";
 const MOMENTS: usize = 5;
 
+/// An age key pair.
+pub(crate) const PUBLIC_KEY: &str = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
+pub(crate) const SECRET_KEY: &str = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW";
+
 /// The store at one revision, as a client saw it.
 struct Seen {
     hash: HashKvResponse,
@@ -369,8 +373,6 @@ async fn old_backups_are_deleted_for_new_ones() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
-    const PUBLIC_KEY: &str = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
-    const SECRET_KEY: &str = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW";
     let home = tempfile::tempdir().unwrap();
     let (dir, identity) = (home.path().join("backups"), home.path().join("key.txt"));
     std::fs::create_dir(&dir).unwrap();

@@ -1,6 +1,6 @@
 //! Crashes. Acknowledged writes must survive, corruption must be detected, and a hanging restart must be reported as such.
 //!
-//! `backup` has automatic backups, and `restore_points` what they must never lose.
+//! `backup` has automatic backups, `tail` their pieces, and `restore_points` what they must never lose.
 //! `kill` kills members under load. `corruption` has torn and corrupt WALs. `restart` compares a member before and after,
 //! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
 //! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
@@ -22,5 +22,6 @@ mod restart;
 mod restore_points;
 mod ring;
 mod snapshot;
+mod tail;
 
 use kuorum_tests::block_on;

@@ -14,6 +14,7 @@
 //! | `rules` | the included plugin `admission-rules` |
 //! | `backups` | the decisions of plugins about backups |
 //! | `restored` | plugins and the quota after a restore |
+//! | `second_place` | copies of backups, and a restore from a plugin at the first start |
 //! | `simulated` | plugins on a virtual clock, compared with a real member |
 //! | `recorded` | requests that are recorded and replayed |
 //! | `registry` | plugins from a registry of images |
@@ -22,8 +23,8 @@
 //! | `outside` | servers and directories that plugins are granted |
 //! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
-//! | `locks` | S3 Object Lock |
 //! | `azure` | backups to Azurite, SAS tokens and workload identity |
+//! | `locks` | S3 Object Lock |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
@@ -71,10 +72,12 @@ mod restored;
 mod retention;
 mod rules;
 mod scripts;
+mod second_place;
 mod signed;
 mod simulated;
 mod slips;
 mod streams;
+mod tail;
 mod targets;
 mod users;
 

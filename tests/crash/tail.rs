@@ -115,6 +115,38 @@ async fn a_lost_piece_is_named_by_a_restore_and_replaced_by_a_member() {
 }
 
 #[tokio::test]
+async fn a_member_that_stops_uploads_its_last_writes() {
+    let target = Target::new();
+    let mut member = Member::started(&Subject::kuorum(), &[&target.flag, "--backup-tail-interval=1h"]).await;
+    now(&member, &[]);
+    put(&member, "first").await;
+    eventually!(!pieces(&target).is_empty(), "{}", member.log_tail());
+    put(&member, "last").await;
+    member.stop();
+    // A slow disk may take longer than the member waits.
+    assert!(target.value(&[]).await == "last" || member.log().contains(r#"may be in no backup","reason":"timeout"#));
+}
+
+#[tokio::test]
+async fn a_missing_disk_gets_no_piece_and_is_no_backup_after_a_restart() {
+    let target = Target::new();
+    let mut member = member_of(&target, &[]).await;
+    put_in_tail(&member, &target, "saved").await;
+    eventually!(every = POLL, status(&member)["unsaved_age_ms"] == 0, "{}", member.log_tail());
+    fs::rename(&target.dir, target.home.path().join("away")).and_then(|()| fs::create_dir(&target.dir)).unwrap();
+    put(&member, "unsaved").await;
+    // A listing may come first, and find the loss.
+    let is_noticed = |log: String| log.contains("lacks backup") || log.contains("has lost backups");
+    eventually!(is_noticed(member.log()), "{}", member.log_tail());
+    member.kill();
+    assert_eq!(pieces(&target).is_empty(), target.list()["tails"] == json!([]), "a piece continues no backup");
+
+    fs::remove_dir_all(&target.dir).and_then(|()| fs::write(&target.dir, "")).unwrap();
+    member.start_ready().await;
+    eventually!(every = POLL, status(&member)["unsaved_age_ms"].as_u64() > Some(1_000), "{}", member.log_tail());
+}
+
+#[tokio::test]
 async fn a_tail_without_a_target_is_a_problem() {
     let member = Member::started(&Subject::kuorum(), &[TAIL]).await;
     assert!(status(&member)["problems"].to_string().contains("has --backup-tail-interval, but no backup target"));
@@ -123,7 +155,14 @@ async fn a_tail_without_a_target_is_a_problem() {
 #[tokio::test]
 async fn pieces_go_once_an_increment_has_their_writes() {
     let target = Target::new();
-    let member = member_of(&target, &["--backup-interval=2s"]).await;
+    let mut member = member_of(&target, &["--backup-interval=2s"]).await;
+    // After a long outage, the retention clock is far behind.
+    member.stop();
+    let notes = files::below(member.data_dir()).into_iter().find(|path| path.ends_with("notes.json")).unwrap();
+    let mut state: Value = serde_json::from_slice(&fs::read(&notes).unwrap()).unwrap();
+    state["ageing_ms"] = json!(1);
+    fs::write(notes, state.to_string()).unwrap();
+    member.start_ready().await;
     eventually!(every = POLL, put(&member, "value").await > 0 && !pieces(&target).is_empty(), "{}", member.log_tail());
     eventually!(every = POLL, pieces(&target).is_empty(), "{}", member.log_tail());
     assert_eq!(target.list()["tails"], json!([]));

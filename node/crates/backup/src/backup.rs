@@ -91,7 +91,10 @@ pub use verification::{CHILD_FLAG, prepare_child};
 const SPOOL_DIR: &str = "spool";
 
 /// The running `backup`, `collect` and `tail` threads.
-pub struct BackupThreads(Collector);
+pub struct BackupThreads {
+    collector: Collector,
+    uploader: Option<Uploader>,
+}
 
 /// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL retains
 /// all entries, until the threads know whether this member takes backups.
@@ -113,14 +116,14 @@ pub fn start(
 ) -> io::Result<BackupThreads> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));
     let tail = deps.handle.tail.clone();
-    if let Some(interval_ms) = deps.tail_interval_ms {
+    let uploader = deps.tail_interval_ms.map(|interval_ms| {
         tail.enable(deps.header.member_id, interval_ms);
         let (targets, recipients, header) = (deps.targets.clone(), deps.recipients.clone(), Arc::clone(&deps.header));
         Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }
-            .start(deps.stop.clone())?;
-    }
+    });
+    uploader.clone().map(|uploader| uploader.start(deps.stop.clone())).transpose()?;
     let collector = Collector { tap, wal, admitter, spool, tail };
-    let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());
+    let (threads, stop) = (BackupThreads { collector: collector.clone(), uploader }, deps.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let state = recover(&deps, &dir, &collector);
         if let Err(error) = collector.start(stop) {
@@ -151,11 +154,12 @@ fn recover(deps: &BackupParts, dir: &Path, collector: &Collector) -> BackupState
 }
 
 impl BackupThreads {
-    /// Spools the last applied entries for the next start. Call it after apply has stopped.
+    /// Spools the last applied entries for the next start, and adds them to the tail. Call it after apply has stopped.
     pub fn finish(self) {
-        self.0.collect();
+        self.collector.collect();
         // If the sync fails, the next start reads the entries from the WAL.
-        self.0.sync().ok();
+        self.collector.sync().ok();
+        self.uploader.into_iter().for_each(Uploader::finish);
     }
 }
 

@@ -161,10 +161,10 @@ impl BackupRunner {
 
     fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
         self.record.begin_listing(&self.deps);
-        let uploaded = self.deps.handle.tail.own_index();
+        let claims = self.deps.handle.tail.claims();
         let listed = self.listing.read(&mut *chosen.target, &mut self.state, self.deps.started);
         let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
-        self.tailing.follow_listing(chosen.settings, uploaded);
+        self.tailing.follow_listing(chosen.settings, claims);
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         let Self { deps, collector, state, listing, .. } = self;

@@ -23,5 +23,5 @@ pub(super) use age::AgeMeter;
 pub use handle::{TailHandle, TailStatus};
 pub use restorable::RestorableTail;
 pub(super) use restorable::tails;
-pub(super) use turn::Anchor;
+pub(super) use turn::{Anchor, Claims};
 pub(super) use uploader::Uploader;

@@ -1,13 +1,15 @@
 //! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, replaces lost pieces, and removes
 //! old ones.
 
+use kuorum_base::clock::unix_ms;
 use kuorum_base::{error, metrics, warn};
+use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
 
 use super::BackupRunner;
-use crate::backup::tail::Anchor;
 use crate::backup::tail::pieces::{LogPoint, Tail};
-use crate::backup::tail::upkeep::{self, PIECES_MAX, TAIL_PIECES_MAX};
+use crate::backup::tail::upkeep::{self, MissingEnd, PIECES_MAX, TAIL_PIECES_MAX};
+use crate::backup::tail::{Anchor, Claims};
 use crate::backup::target::Target;
 
 /// The longest time that a piece stays after a backup has replaced it.
@@ -19,8 +21,9 @@ const REMOVE_RETRY_MS: u64 = 300_000;
 
 #[derive(Default)]
 pub(super) struct Tailing {
-    /// The last Raft index that this member had uploaded when the cached listing began, and the tail that it belongs to.
-    uploaded: Option<(Anchor, u64)>,
+    /// As of the beginning of the cached listing.
+    claims: Option<Claims>,
+    missing_end: MissingEnd,
     /// The digest of the listed target's settings.
     settings: u64,
     /// The index after which a piece is lost.
@@ -36,8 +39,15 @@ pub(super) struct Tailing {
 }
 
 impl Tailing {
-    pub(super) fn follow_listing(&mut self, settings: u64, uploaded: Option<(Anchor, u64)>) {
-        (self.settings, self.uploaded, self.may_have_old, self.may_repair) = (settings, uploaded, true, true);
+    pub(super) fn follow_listing(&mut self, settings: u64, claims: Option<Claims>) {
+        (self.settings, self.claims, self.may_have_old, self.may_repair) = (settings, claims, true, true);
+    }
+
+    /// Whether a piece is missing: in the middle of the listed tail, or at its end.
+    fn is_broken(&mut self, tail: &Tail<'_>, history: u64, listed_ms: u64) -> bool {
+        let claims = self.claims.filter(|it| (it.anchor.history, it.anchor.settings) == (history, self.settings));
+        let (own, reported) = claims.map_or((0, 0), |claims| (claims.own, claims.reported));
+        self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
     }
 
     /// Whether to replace a lost piece now. True once for each listing that shows a hole.
@@ -52,10 +62,8 @@ impl BackupRunner {
         let Self { deps, listing, tailing, state, record, .. } = self;
         let start = listing.newest.as_ref().and_then(|newest| listing.object(&newest.id)).map(LogPoint::at_end_of);
         let tail = start.map(|start| listing.pieces.after(listing.history, start));
-        let is_same =
-            |(anchor, _): &(Anchor, u64)| (anchor.history, anchor.settings) == (listing.history, tailing.settings);
-        let uploaded = tailing.uploaded.filter(is_same).map_or(0, |(_, index)| index);
-        let broken = tail.as_ref().filter(|tail| tail.stranded.is_some() || tail.end.index < uploaded);
+        let listed_ms = listing.listed_ms.unwrap_or(0);
+        let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.history, listed_ms));
         let hole = broken.map(|tail| tail.end.index);
         // A lost backup takes the base of the tail with it, and is reported by itself.
         if let Some(tail) = broken.filter(|_| hole != tailing.hole && state.loss().is_none()) {
@@ -68,7 +76,9 @@ impl BackupRunner {
         (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.pieces.len()));
         // A member that misses other backups than its peers may write to another disk, such as the one below a mount point.
         let loss = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
-        deps.handle.tail.set_anchor(tail.as_ref().map(|tail| Anchor {
+        let newest = listing.newest.as_ref().and_then(|newest| BackupId::parse(&newest.id));
+        deps.handle.tail.set_anchor(tail.as_ref().zip(newest).map(|(tail, newest)| Anchor {
+            newest,
             history: listing.history,
             settings: tailing.settings,
             catalog: record.target.id ^ u64::from(loss),
@@ -111,9 +121,11 @@ impl BackupRunner {
             return;
         }
         let grace_ms = self.deps.schedule.increment_interval_ms.min(GRACE_MS_MAX) * self.patience();
-        let time_ms = self.clocks.retention.time_ms;
-        let mut ids = upkeep::removable(&self.listing.pieces, &self.listing.backups, time_ms.saturating_sub(grace_ms));
+        // The retention clock lags after an outage. A wrong wall clock only shortens the grace.
+        let mut ids =
+            upkeep::removable(&self.listing.pieces, &self.listing.backups, unix_ms().saturating_sub(grace_ms));
         if self.owns_newest() {
+            let time_ms = self.clocks.retention.time_ms;
             ids.extend(upkeep::abandoned(&self.listing.objects, self.ancestry.own_since_ms, time_ms));
         }
         if ids.len() as u64 > self.listing.pages() {

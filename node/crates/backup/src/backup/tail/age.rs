@@ -10,8 +10,8 @@ use crate::backup::spool::{Bookmark, Spool};
 #[derive(Default)]
 pub(in crate::backup) struct AgeMeter {
     bookmark: Bookmark,
-    /// The last change when this member got its target. Until the first listing, only later ones are known to lack a backup.
-    first_change: Option<Index>,
+    /// When this member got its target.
+    began_ms: Option<u64>,
     /// The index that the backups reached at the last search, and its result.
     found: Option<(Index, OldestWrite)>,
 }
@@ -25,7 +25,11 @@ impl AgeMeter {
         };
         let saved = match target {
             TargetState::Absent => return *self = Self::default(),
-            TargetState::Unlisted => *self.first_change.get_or_insert(changed),
+            // Nothing is known to have a backup. The spool also has writes that do, so their times say nothing.
+            TargetState::Unlisted => {
+                let seen_ms = *self.began_ms.get_or_insert_with(|| tail.now_ms());
+                return tail.set_collected(collected.get(), Some(OldestWrite { age_ms: 0, seen_ms }));
+            }
             TargetState::Reaches(index) => Index::new(index),
         };
         if changed <= saved {

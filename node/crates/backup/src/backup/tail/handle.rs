@@ -9,12 +9,12 @@ use kuorum_proto::kuorum::v1::TailProgress;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::turn::{Anchor, PieceOrder, PieceOutcome, Turn};
+use super::turn::{Anchor, Claims, PieceOrder, PieceOutcome, Turn};
 
 /// By this much the oldest write without a backup may be older than the interval. A takeover takes less.
 const BEHIND_MS: u64 = 15_000;
-/// How long a failed upload is reported. A member that is still needed tries again sooner.
-const FAILURE_MS: u64 = 90_000;
+/// How long a failed upload is reported, unless the next attempt runs or the backups are still behind.
+const FAILURE_MS: u64 = 10_000;
 /// How long a lost piece is reported, although a backup has replaced it.
 const LOSS_MS: u64 = 600_000;
 
@@ -94,10 +94,13 @@ impl TailState {
     }
 
     fn trouble(&self, now_ms: u64) -> Option<String> {
-        let recent = |it: &Option<Incident>| it.as_ref().filter(|it| now_ms < it.until_ms).map(|it| it.text.clone());
-        let upload_ms = self.upload_began_ms.map(|began_ms| now_ms - began_ms).filter(|it| *it > BEHIND_MS);
-        let hang = upload_ms.map(|it| format!("the upload of a piece has been running for {} s", it / 1_000));
-        let all = [hang.or_else(|| recent(&self.failure)), recent(&self.loss), self.clutter.clone()];
+        let upload_ms = self.upload_began_ms.map(|began_ms| now_ms - began_ms);
+        let hang = upload_ms.filter(|it| *it > BEHIND_MS);
+        let hang = hang.map(|it| format!("the upload of a piece has been running for {} s", it / 1_000));
+        let is_needed = upload_ms.is_some() || self.age_ms(now_ms) > self.interval_ms.unwrap_or(0) + FAILURE_MS;
+        let failure = self.failure.as_ref().filter(|it| is_needed || now_ms < it.until_ms);
+        let loss = self.loss.as_ref().filter(|it| now_ms < it.until_ms);
+        let all = [hang.or(failure.map(|it| it.text.clone())), loss.map(|it| it.text.clone()), self.clutter.clone()];
         all.into_iter().flatten().reduce(|all, text| format!("{all}; {text}"))
     }
 }
@@ -164,10 +167,8 @@ impl TailHandle {
         state.target = TargetState::Reaches(0);
     }
 
-    /// The tail that this member takes part in, and the last Raft index that it has uploaded to it.
-    pub(in crate::backup) fn own_index(&self) -> Option<(Anchor, u64)> {
-        let state = self.state.lock();
-        Some((state.turn.anchor()?, state.turn.own_index()))
+    pub(in crate::backup) fn claims(&self) -> Option<Claims> {
+        self.state.lock().turn.claims()
     }
 
     pub(in crate::backup) fn report_loss(&self, text: String) {
@@ -203,6 +204,10 @@ impl TailHandle {
         let order = state.turn.order(age_ms, now_ms)?;
         state.upload_began_ms = Some(now_ms);
         Some(order)
+    }
+
+    pub(super) fn last_order(&self) -> Option<PieceOrder> {
+        self.state.lock().turn.last_order()
     }
 
     /// Ends an order. `failure` says why it has failed.

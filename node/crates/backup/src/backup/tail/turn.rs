@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
+use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::TailProgress;
 
 use super::pieces::LogPoint;
@@ -28,12 +29,23 @@ pub(in crate::backup) struct Anchor {
     pub(in crate::backup) settings: u64,
     /// The same number on all members that share the target.
     pub(in crate::backup) catalog: u64,
+    pub(in crate::backup) newest: BackupId,
     /// The end of the newest backup, or of the pieces that continue it.
     pub(in crate::backup) end: LogPoint,
     /// True if a piece after `end` is lost.
     pub(in crate::backup) has_hole: bool,
     /// True if the target has too many pieces to take another.
     pub(in crate::backup) is_crowded: bool,
+}
+
+/// The last Raft indexes that should be in a tail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::backup) struct Claims {
+    pub(in crate::backup) anchor: Anchor,
+    /// By this member's uploads.
+    pub(in crate::backup) own: u64,
+    /// By the report of any member.
+    pub(in crate::backup) reported: u64,
 }
 
 /// The permission to upload one piece.
@@ -113,9 +125,8 @@ impl Turn {
         self.anchor
     }
 
-    /// The last Raft index that this member has uploaded.
-    pub(super) fn own_index(&self) -> u64 {
-        self.own.index
+    pub(super) fn claims(&self) -> Option<Claims> {
+        Some(Claims { anchor: self.anchor?, own: self.own.index, reported: self.reported.index })
     }
 
     /// The last Raft index that a restore would reach.
@@ -189,6 +200,13 @@ impl Turn {
         self.next_ms = now_ms.saturating_add(self.interval_ms);
         let after = self.end(anchor);
         Some(PieceOrder { anchor, after, follows_own: after == self.own, term })
+    }
+
+    /// The piece that a member uploads when it stops, whoever's turn it is.
+    pub(super) fn last_order(&self) -> Option<PieceOrder> {
+        let anchor = self.anchor.filter(|anchor| !anchor.is_crowded)?;
+        let after = self.end(anchor);
+        Some(PieceOrder { anchor, after, follows_own: after == self.own, term: self.term })
     }
 
     pub(super) fn record(&mut self, order: PieceOrder, outcome: PieceOutcome, now_ms: u64) {

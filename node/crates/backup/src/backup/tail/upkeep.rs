@@ -13,6 +13,28 @@ pub(in crate::backup) const PIECES_MAX: usize = 10_000;
 /// The age at which an interrupted upload is removed, whichever member began it.
 const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
+/// How long another member's piece may be absent from a listing. NFS caches a directory for up to a minute.
+const LISTING_LAG_MS_MAX: u64 = 60_000;
+
+/// Tells a lost end of a tail from one that a listing does not show yet.
+#[derive(Default)]
+pub(in crate::backup) struct MissingEnd {
+    /// A reported Raft index that no listing has reached.
+    index: u64,
+    since_ms: u64,
+}
+
+impl MissingEnd {
+    /// Takes the end of the listed tail, and the index that members had reported before the listing began.
+    pub(in crate::backup) fn is_lost(&mut self, listed: u64, reported: u64, listed_ms: u64) -> bool {
+        // Reports only fall when the tail is another one.
+        if listed >= self.index || reported < self.index {
+            *self = Self { index: reported, since_ms: listed_ms };
+        }
+        listed < self.index && listed_ms >= self.since_ms + LISTING_LAG_MS_MAX
+    }
+}
+
 /// The ids of the pieces that no restore needs. `backups` are those of one history.
 ///
 /// A piece goes once an increment or a verified full backup has its entries, and was taken before `before_ms`. The delay is for
@@ -63,6 +85,15 @@ mod tests {
         assert_eq!(count(&[first.clone(), full.clone()], 9), 0);
         assert_eq!(count(&[first, ExistingBackup { is_verified: true, ..full }], 9), 3);
         assert_eq!(count(&chain.map(|backup| ExistingBackup { history: 2, ..backup }), 9), 0);
+    }
+
+    #[test]
+    fn a_reported_piece_is_lost_once_no_cache_explains_its_absence() {
+        let mut missing = MissingEnd::default();
+        // The listings of a busy cluster always lag.
+        assert!((1..9).all(|minute| !missing.is_lost(minute * 10, minute * 10 + 5, minute * 60_000)));
+        let listings = [(90, 600_000), (90, 659_999), (90, 660_000), (95, 661_000)];
+        assert_eq!(listings.map(|(listed, at_ms)| missing.is_lost(listed, 95, at_ms)), [false, false, true, false]);
     }
 
     /// Pieces, increments and full backups come in any order, and the target loses backups.

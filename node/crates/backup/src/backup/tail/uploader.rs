@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::handle::TailHandle;
 use super::pieces::{LogPoint, Piece, PieceId};
 use super::turn::{PieceOrder, PieceOutcome};
+use crate::backup::directory::DirectoryTarget;
 use crate::backup::selection::BackupTargets;
 use crate::backup::spool::{Bookmark, Spool, SpoolSlice};
 use crate::backup::target::{ObjectMeta, Target};
@@ -26,7 +27,10 @@ use crate::backup::writer::{BackupError, BackupWriter};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is uploaded.
 const PIECE_BYTES: u64 = 6 << 20;
+/// How long a member that stops waits for its last pieces.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
+#[derive(Clone)]
 pub(in crate::backup) struct Uploader {
     pub(in crate::backup) tail: TailHandle,
     pub(in crate::backup) spool: Arc<Mutex<Spool>>,
@@ -39,6 +43,33 @@ impl Uploader {
     /// Starts the thread. It ends when the stop channel closes.
     pub(in crate::backup) fn start(self, stop: Receiver<()>) -> io::Result<()> {
         std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
+    }
+
+    /// Uploads the writes that no piece has, when the member stops. The target may hang, so that runs on a thread of its own.
+    pub(in crate::backup) fn finish(self) {
+        let (done, outcome) = crossbeam_channel::bounded(1);
+        // The member may have given up waiting.
+        let upload = move || drop(done.send(self.upload_rest()));
+        let outcome = match std::thread::Builder::new().name("tail".into()).spawn(upload) {
+            Ok(_) => outcome.recv_timeout(LAST_UPLOAD_TIMEOUT).unwrap_or_else(|_| Err(BackupError::new("timeout"))),
+            Err(error) => Err(error.into()),
+        };
+        if let Err(failure) = outcome {
+            warn!("the last writes of this member may be in no backup", reason = failure.to_string());
+        }
+    }
+
+    fn upload_rest(&self) -> Result<(), BackupError> {
+        let mut bookmark = Bookmark::default();
+        let is_due = |order: &PieceOrder| self.spool.lock().last_change().get() > order.after.index;
+        while let Some(order) = self.tail.last_order().filter(is_due) {
+            let outcome = self.upload(order, &mut bookmark)?;
+            if !matches!(outcome, PieceOutcome::Uploaded { .. }) {
+                return Err(BackupError::new("it lacks earlier writes, or its target is not ready"));
+            }
+            self.tail.record(order, outcome, None);
+        }
+        Ok(())
     }
 
     fn run(&self, stop: &Receiver<()>) {
@@ -72,6 +103,11 @@ impl Uploader {
         // The `backup` thread reports a plugin that can't be called. It also lists a new target before pieces go there.
         let chosen = self.targets.choose().filter(|chosen| chosen.settings == order.anchor.settings);
         let Some(mut chosen) = chosen else { return Ok(PieceOutcome::Unable) };
+        // Pieces below the mount point of a missing disk would keep the other members from taking over.
+        let newest = order.anchor.newest.to_string();
+        if let Some(dir) = chosen.dir.as_ref().filter(|dir| !DirectoryTarget::new(dir).was_completed(&newest)) {
+            return Err(BackupError::new(format!("{} lacks backup {newest}: mount its disk", dir.display())));
+        }
         let after = Index::new(order.after.index);
         let (view, is_behind_gap, own_checksum) = {
             let spool = self.spool.lock();

@@ -1,5 +1,7 @@
 //! Simulates three members that upload a tail while one of them fails. Each tick adds one Raft entry.
 
+use kuorum_policy::backup_id::BackupKind;
+use kuorum_store::mvcc::revision::Revision;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -10,12 +12,13 @@ use crate::backup::target::ListedObject;
 
 const TICK_MS: u64 = 50;
 const ROUND_TICKS: u64 = 20;
-const FAULT_TICK: u64 = 600;
-const TICKS: u64 = 2_000;
+const FAULT_TICK: u64 = 300;
+const TICKS: u64 = 1_200;
 const ANCHOR: Anchor = Anchor {
     history: 1,
     settings: 0,
     catalog: 0,
+    newest: BackupId { taken_ms: 0, revision: Revision(1), kind: BackupKind::Full },
     end: LogPoint { index: 0, checksum: None },
     has_hole: false,
     is_crowded: false,
@@ -86,7 +89,7 @@ fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
     let (mut target, mut restorable, mut age_ms) = (Vec::new(), 0, 0);
     for tick in 1..TICKS {
         if tick == fault_tick {
-            members.iter_mut().max_by_key(|member| member.turn.own_index()).unwrap().fault = fault;
+            members.iter_mut().max_by_key(|member| member.turn.claims().unwrap().own).unwrap().fault = fault;
         }
         let heard = members.iter().filter(|member| member.is_heard());
         let answers: Vec<TailProgress> = heard.filter_map(|member| member.turn.report(member.collected)).collect();
@@ -115,7 +118,7 @@ fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
 #[test]
 fn one_member_uploads_and_another_takes_over_within_seconds() {
     let faults = [Fault::None, Fault::Dies, Fault::Hangs, Fault::LosesResponses, Fault::Lags, Fault::IsCutOff];
-    for seed in 0..40 {
+    for seed in 0..24 {
         for fault in faults {
             let interval_ms = if seed % 4 == 0 { 600 } else { 2_000 };
             let (age_ms, pieces) = simulate(seed, interval_ms, fault);

@@ -125,13 +125,14 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
         member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
     }
     let warning = node.plugins.quota().decision().filter(|decision| decision.alarm() == QuotaAlarm::Warn);
+    let (off, policies): (Vec<_>, Vec<_>) = policies(node).into_iter().partition(|it| it.mode() == PluginMode::Off);
     let mut status = ClusterStatusResponse {
         cluster_id: node.header().cluster_id,
         member_id: node.header_fields.member_id.0,
         members,
         alarms: node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm).collect(),
         quota_warning: warning.map(|decision| decision.reason),
-        policies: policies(node),
+        policies,
         last_backup,
         last_verified_backup,
         now_ms: unix_ms(),
@@ -140,6 +141,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     };
     status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status);
     status.problems = problems::find(&status, &request.endpoint, &[]);
+    backup_lag::name_idle_target(&mut status.problems, &off);
     set_health(&mut status);
     node.monitor.publish(&status);
     metrics::get().set_failing_plugins(plugin_problems::failing(&status, node.users.auth.is_enabled()));
@@ -220,7 +222,7 @@ fn policies(node: &Node) -> Vec<PolicyStatus> {
         let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
         PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds, has_previous }
     };
-    plugins.iter().flat_map(revisions_of).map(policy).filter(|policy| policy.mode() != PluginMode::Off).collect()
+    plugins.iter().flat_map(revisions_of).map(policy).collect()
 }
 
 pub(crate) async fn top(node: Arc<Node>, caller: Arc<Caller>, request: TopRequest) -> Result<TopResponse> {

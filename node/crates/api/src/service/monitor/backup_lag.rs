@@ -1,7 +1,8 @@
 //! The age of the oldest write that no backup has, and the problems that follow from it.
 
-use kuorum_proto::kuorum::v1::Severity::Warning;
-use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, Problem};
+use kuorum_plugin_host::PolicyKind;
+use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
+use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
 use super::problems::problem;
 use super::remedies::Remedies;
@@ -31,6 +32,13 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
             "activate a backup-target plugin, which a restore leaves off, or start the member with --backup-dir";
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
+    let has_tail = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.has_backup_tail);
+    if status.members.iter().any(has_tail) {
+        all.extend(reports(status).filter(|(member, _)| !has_tail(member)).map(|(member, _)| {
+            let text = "lacks --backup-tail-interval, so it can't take over the tail of the backups";
+            Problem { member: member.name.clone(), ..problem(Note, "backup-tail", text, "give every member the flag") }
+        }));
+    }
     let limit_ms = reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min();
     if let Some(age_ms) = status.unsaved_age_ms.filter(|age_ms| limit_ms.is_some_and(|limit_ms| *age_ms > limit_ms)) {
         let text = format!("the backups are behind: none has the writes of the last {} s", age_ms / 1_000);
@@ -38,6 +46,15 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
         all.push(problem(Warning, "backup-behind", text, format!("check the backup target, then run {now}")));
     }
     all
+}
+
+/// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a target.
+pub(super) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
+    let target = off.iter().find(|it| it.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
+    if let Some((note, target)) = problems.iter_mut().find(|it| it.code == "no-backups").zip(target) {
+        note.text = format!("{}, since its backup target {} is off", note.text, target.name);
+        note.advice = "activate that plugin, unless this cluster is a test restore".to_owned();
+    }
 }
 
 fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatus, &BackupReport)> {
@@ -49,6 +66,15 @@ mod tests {
     use kuorum_proto::kuorum::v1::MemberReport;
 
     use super::*;
+
+    #[test]
+    fn a_target_that_is_off_is_named() {
+        let off =
+            |name: &str, kind: &str| PolicyStatus { name: name.into(), kinds: vec![kind.into()], ..Default::default() };
+        let mut problems = [Problem { code: "no-backups".into(), text: "none".into(), ..Problem::default() }];
+        name_idle_target(&mut problems, &[off("guard", "admission"), off("s3", "backup-target")]);
+        assert_eq!(problems[0].text, "none, since its backup target s3 is off");
+    }
 
     #[test]
     fn neither_a_stale_listing_nor_a_member_that_is_cut_off_decides_the_age() {

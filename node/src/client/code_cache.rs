@@ -34,7 +34,8 @@ impl CodeCacheDir {
 
     pub(crate) fn path(&self) -> &Path {
         match self {
-            Self::OfUser(path) | Self::Temporary(ScratchDir(path)) => path,
+            Self::OfUser(path) => path,
+            Self::Temporary(scratch) => &scratch.0,
         }
     }
 }

@@ -83,6 +83,51 @@ async fn a_copy_names_what_is_wrong_and_passes_on_no_deletion() {
     kuorum(&["backup", "verify", &second]);
 }
 
+/// Corrupts the copy of a base, and replaces it as `backup verify` says. `flags` are those of a plugin.
+async fn check_remedy(places: &mut Places, second: &str, flags: &[&str]) {
+    let (full, _) = places.back_up("a", &["--full"]).await;
+    places.back_up("b", &[]).await;
+    places.back_up("c", &[]).await;
+    places.cluster.kill();
+    let first = places.path("first");
+    let (copy, verify) = ([&["copy", &first, second], flags].concat(), [&["verify", second], flags].concat());
+    assert_eq!(backup(&copy).code, 0);
+    let mut entries = fs::read_dir(places.path("second")).unwrap().map(|entry| entry.unwrap());
+    let entry = entries.find(|entry| entry.file_name().to_str().unwrap().starts_with(&full)).unwrap().path();
+    let file = if entry.is_dir() { entry.join("backup") } else { entry.clone() };
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[5_000] ^= 1;
+    fs::write(&file, bytes).unwrap();
+    let said = backup(&verify).err;
+    assert!(
+        said.contains(&format!("{second}: backup {full}")) && said.contains("`kuorum backup copy` again"),
+        "{said}"
+    );
+
+    if entry.is_dir() { fs::remove_dir_all(&entry) } else { fs::remove_file(&entry) }.unwrap();
+    let said = backup(&verify).err;
+    assert_eq!(said.lines().last().unwrap().matches("is missing").count(), 1, "{said}");
+    for words in [copy, verify] {
+        let printed = backup(&words);
+        assert_eq!(printed.code, 0, "{printed:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_corrupt_copy_in_a_directory_is_replaced_as_verify_says() {
+    let mut places = Places::started().await;
+    let second = places.path("second");
+    check_remedy(&mut places, &second, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_corrupt_copy_in_a_plugin_is_replaced_as_verify_says() {
+    let mut places = Places::started().await;
+    let files = format!("--files=backups={}", places.path("second"));
+    check_remedy(&mut places, PLUGIN, &[&files]).await;
+}
+
 #[tokio::test]
 async fn a_copy_that_follows_outlasts_a_missing_destination_and_ends_at_sigterm() {
     let places = Places::started().await;
@@ -118,10 +163,16 @@ async fn a_member_restores_from_the_plugin_that_its_backups_were_copied_to() {
 
     let entry = format!("[plugins.second]\ncomponent = \"{PLUGIN}\"\nmode = \"off\"\nfiles.backups = \"archive\"\n");
     fs::write(&settings, entry).unwrap();
-    member.flags.push(format!("--restore-settings={settings}"));
     // A killed download leaves this behind.
     let download = member.data_dir().join("member/download");
     fs::create_dir_all(download.join("backup.part")).unwrap();
+    fs::write(download.with_file_name("restoring"), "7").unwrap();
+    let restoring = std::mem::take(&mut member.flags);
+    member.start();
+    member.wait_for_log("a restore into this directory was cut short");
+    member.kill();
+
+    member.flags = [restoring, vec![format!("--restore-settings={settings}")]].concat();
     let mut client = member.start_ready().await;
     assert_eq!(client.kv.range(kv::get("key")).await.unwrap().into_inner().kvs[0].value, "a");
     assert!(!download.exists());

@@ -149,7 +149,7 @@ pub(super) struct RestoreArgs {
     /// Restore the data alone, without the plugins and the quota.
     #[arg(long, aliases = ["no-policy", "skip-policy"])]
     without_policy: bool,
-    /// The directory that a plugin's backups are copied to first (default: next to the new data directory).
+    /// The directory that a plugin's backups are copied to first (default: in the new data directory).
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -245,22 +245,23 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     Ok(restored)
 }
 
-/// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or next to the new data directory.
+/// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or into the new data directory.
 fn restore_from_plugin(
     config: &Config,
     from: &RestoreConfig,
     setup: &PluginSetup,
     work_dir: Option<&Path>,
 ) -> Result<RestoreSummary> {
-    restore::check_is_new(config)?;
     let data_dir = std::path::absolute(&config.member.data_dir)?;
-    let work_dir = std::path::absolute(work_dir.or(data_dir.parent()).unwrap_or(&data_dir))?;
-    if work_dir.starts_with(&data_dir) {
-        bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
+    let work_dir = work_dir.map(std::path::absolute).transpose()?;
+    if let Some(inside) = work_dir.as_ref().filter(|dir| dir.starts_with(&data_dir)) {
+        bail!("--work-dir {} is in the new data directory: name another directory", inside.display());
     }
-    let copies = ScratchDir::within(&work_dir)?;
-    let local = restore::download(LocalTarget::open(&from.file, setup)?.target(), from, &copies.0)?;
-    restore::into_new_dir(config, &local)
+    let copies = work_dir.as_deref().map(ScratchDir::within).transpose()?;
+    restore::download_into_new_dir(config, from, &|from, in_data_dir| {
+        let dir = copies.as_ref().map_or(in_data_dir, |copies| &copies.0);
+        restore::download(LocalTarget::open(&from.file, setup)?.target(), from, dir)
+    })
 }
 
 fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {

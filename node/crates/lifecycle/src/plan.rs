@@ -4,6 +4,7 @@
 //! |---|---|
 //! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
 //! | empty | found, restore or join |
+//! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
 //! | corrupt, or removed from its cluster | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
 //! | unreadable | wait, and read again |
@@ -118,7 +119,8 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
         Directory::InConflict(..) => true,
         Directory::ForceCutShort(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
-        Directory::Replaced(_) | Directory::RestoreCutShort | Directory::SecondCluster { .. } => false,
+        Directory::RestoreCutShort => flags.joins_by_itself(),
+        Directory::Replaced(_) | Directory::SecondCluster { .. } => false,
     }
 }
 
@@ -142,7 +144,7 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
         Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
         Directory::Empty { .. } => as_the_flags_say(situation),
         Directory::Replaced(identity) => Plan::FinishRebuild(*identity),
-        Directory::RestoreCutShort => Plan::Refuse(Blocker::RestoreCutShort),
+        Directory::RestoreCutShort => after_cut_short_restore(situation),
         Directory::SecondCluster { finding } => Plan::Refuse(Blocker::SecondCluster { finding: finding.clone() }),
         Directory::Removed(own) if flags.joins_by_itself() => {
             rebuild(situation, Some(&own.history), removal(own.member))
@@ -249,6 +251,16 @@ fn ask_for_place(peers: &[Peer], running: &[Running<'_>], reason: Option<String>
     }
     let urls = running.iter().map(|(url, _)| (*url).to_owned()).collect();
     Plan::Rebuild(Rebuild { reason, request: RebuildRequest::AsLearner { cluster: first.history.cluster, urls } })
+}
+
+/// The member founds nothing, since it was meant to have data. But the others may have completed their restores.
+fn after_cut_short_restore(situation: &Situation<'_>) -> Plan {
+    let Situation { flags, peers, .. } = *situation;
+    let running = members(peers);
+    if flags.joins_by_itself() && flags.has_others && (flags.joins_existing || !running.is_empty()) {
+        return ask_for_place(peers, &running, None);
+    }
+    Plan::Refuse(Blocker::RestoreCutShort)
 }
 
 /// An empty directory with `--auto-join`.

@@ -1,8 +1,8 @@
 //! Creates a data directory from a snapshot.
 //!
 //! ```text
-//! member/download      the backups of a plugin, while a member restores them at its first start
-//! member/restoring     a marker that exists during the whole restore, and holds the new WAL's data directory id
+//! member/download      the backups of a plugin, while they are restored
+//! member/restoring     a marker that exists from before the download, and holds the new WAL's data directory id
 //! member/store.new     the store, which is renamed to member/store when it is complete
 //! member/wal           a WAL that begins after the store's applied index
 //! ```
@@ -40,6 +40,8 @@ use crate::wait_log::log_cluster_mismatch;
 const ENTRIES_PER_APPEND: usize = 64;
 /// The first bytes of a component.
 const COMPONENT_MAGIC: &[u8; 4] = b"\0asm";
+/// The name of the restore's marker while it is written.
+const MARKER_TEMPORARY: &str = "restoring.tmp";
 
 /// Starts the plugin that a restore names, and calls [`download`] with it.
 pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreConfig> + 'a;
@@ -89,16 +91,31 @@ impl InitialRaftState {
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
 pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
-    let dir = MemberDir::of(config);
     check_is_new(config)?;
-    check_marker_is_current(&dir)?;
     let source = open_snapshot(from)?;
+    in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
+}
+
+/// Like [`into_new_dir`], from a plugin. `download` gets a place in the new directory, and calls [`download`].
+pub fn download_into_new_dir(config: &Config, from: &RestoreConfig, download: &Download<'_>) -> Result<RestoreSummary> {
+    check_is_new(config)?;
+    in_new_dir(config, |data_dir_id| {
+        let local = download(from, &MemberDir::of(config).path().join(DOWNLOAD))?;
+        let source = RestoreInput { name: &from.file, ..open_snapshot(&local)? };
+        make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
+    })
+}
+
+/// Makes and locks the data directory for an [`attempt`].
+fn in_new_dir(config: &Config, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
+    check_marker_is_current(&dir)?;
     let first_start = dir.make_for_first_start()?;
     let lock = dir.lock(Duration::ZERO)?;
-    dir.discard_unfinished_restore()?;
+    dir.discard_restored_files()?;
     dir.discard_download()?;
     // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
-    if !has_only(dir.path(), &[dir::LOCK]) || dir.has_wal()? {
+    if !has_only(dir.path(), &[dir::LOCK, Marker::Restoring.name(), MARKER_TEMPORARY]) || dir.has_wal()? {
         bail!(
             "data-dir {:?} or wal-dir {:?} has other data: name ones that are new or empty",
             dir.data_dir(),
@@ -106,26 +123,35 @@ pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSumm
         );
     }
     let first_start = first_start.or(dir.make_for_first_start()?);
-    let restored = make(config, source, InitialRaftState::of_new_cluster(config));
+    let restored = attempt(&dir, restore);
     match (&restored, first_start) {
         // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
         (Ok(_), _) => {
             dir.guard_against_etcd();
             dir.write(Marker::NeverStarted, "").and_then(|()| dir.remove_lock_file()).ok();
         }
-        // Best effort: leftovers are marked, and refused at startup.
-        (Err(_), first_start) => {
-            dir.discard_unfinished_restore().ok();
-            first_start.iter().for_each(|first| dir.discard_first_start(first));
-        }
+        (Err(_), first_start) => first_start.iter().for_each(|first| dir.discard_first_start(first)),
     }
     // The lock is held until the cleanup is complete.
     drop(lock);
     restored
 }
 
+/// Marks the locked directory, and runs `restore` with the id from [`mark`]. A failure leaves nothing behind, except the marker
+/// of an earlier restore that was cut short.
+fn attempt(dir: &MemberDir, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
+    let was_cut_short = dir.has(Marker::Restoring);
+    let restored = mark(dir).and_then(restore);
+    // Best effort: the next start finds the download and the marker.
+    dir.discard_download().ok();
+    if restored.is_err() {
+        if was_cut_short { dir.discard_restored_files() } else { dir.discard_unfinished_restore() }.ok();
+    }
+    restored
+}
+
 /// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
-pub fn check_is_new(config: &Config) -> Result<()> {
+fn check_is_new(config: &Config) -> Result<()> {
     check_can_bootstrap(config)?;
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
@@ -148,7 +174,7 @@ fn is_interrupted(data_dir: &Path) -> bool {
         // etcd ignores the marker, and may have been started there since.
         return !dir.path().join(dir::SNAP).exists() && !data_dir.join(takeover_layout::LEGACY_DIR).exists();
     }
-    has_only(data_dir, &["member"]) && has_only(dir.path(), &[dir::LOCK, DOWNLOAD])
+    has_only(data_dir, &["member"]) && has_only(dir.path(), &[dir::LOCK, DOWNLOAD, MARKER_TEMPORARY])
 }
 
 /// Whether a directory is readable and has no entry with another name.
@@ -184,15 +210,13 @@ pub(crate) fn at_first_start(
 ) -> Result<()> {
     let dir = MemberDir::of(config);
     let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
-    let local = match is_plugin(&from.file) {
-        true => download(from, &dir.path().join(DOWNLOAD)).with_context(|| from.file.display().to_string()),
-        false => Ok(from.clone()),
-    };
-    let restored =
-        local.and_then(|local| make(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, initial));
-    // Best effort: the next start finds the download and the marker.
-    dir.discard_download().ok();
-    let restored = restored.inspect_err(|_| drop(dir.discard_unfinished_restore()))?;
+    let restored = attempt(&dir, |data_dir_id| {
+        let local = match is_plugin(&from.file) {
+            true => download(from, &dir.path().join(DOWNLOAD)).with_context(|| from.file.display().to_string())?,
+            false => from.clone(),
+        };
+        make_marked(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, initial, data_dir_id)
+    })?;
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
         "restored snapshot",
@@ -268,13 +292,31 @@ pub(crate) fn is_backups(source: &Path) -> bool {
 
 /// Creates the store and the WAL of a member that has neither.
 pub(crate) fn make(config: &Config, source: RestoreInput<'_>, initial: InitialRaftState) -> Result<RestoreSummary> {
-    let dir = MemberDir::of(config);
+    make_marked(config, source, initial, mark(&MemberDir::of(config))?)
+}
+
+/// Records that a restore has begun. Returns the data directory id for the new WAL.
+fn mark(dir: &MemberDir) -> Result<u64> {
     assert!(!dir.has_wal()?, "a restore into {} would replace its WAL", dir.path().display());
-    // Leftovers of a store that was removed by hand would be attributed to the new one.
-    dir.clear_stores()?;
+    // An earlier attempt has cleared the directory, and its marker must stay until the new one replaces it.
+    if !dir.has(Marker::Restoring) {
+        // Leftovers of a store that was removed by hand would be attributed to the new one.
+        dir.clear_stores()?;
+    }
     dir.remove(Marker::ForcedOut)?;
     let data_dir_id = rand::random::<u64>().max(1);
     dir.write(Marker::Restoring, data_dir_id.to_string())?;
+    Ok(data_dir_id)
+}
+
+/// Like [`make`], after [`mark`]. Removes the marker at the end.
+fn make_marked(
+    config: &Config,
+    source: RestoreInput<'_>,
+    initial: InitialRaftState,
+    data_dir_id: u64,
+) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
     if initial.is_new_cluster {
         record_founder(config, &dir)?;
     }
@@ -366,6 +408,31 @@ mod tests {
         fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();
         clear_after(7);
         assert!(!wal_dir.exists());
+    }
+
+    #[test]
+    fn a_download_is_marked_and_a_failed_one_keeps_only_an_earlier_marker() {
+        for (is_first_start, was_cut_short) in [(false, false), (false, true), (true, false), (true, true)] {
+            let home = tempfile::tempdir().unwrap();
+            let flags = ["--data-dir", home.path().to_str().unwrap(), "--restore-from", "builtin:backup-dir"];
+            let config = crate::flags::tests::config(&flags);
+            let (dir, from) = (MemberDir::of(&config), config.restore.as_ref().unwrap());
+            dir.make().unwrap();
+            if was_cut_short {
+                dir.write(Marker::Restoring, "7").unwrap();
+            }
+            let download = |_: &RestoreConfig, to: &Path| {
+                assert!(dir.has(Marker::Restoring) && to.starts_with(dir.path()));
+                fs::create_dir(to).unwrap();
+                bail!("unreachable")
+            };
+            let failure = match is_first_start {
+                true => at_first_start(&config, from, None, &download).err(),
+                false => download_into_new_dir(&config, from, &download).err(),
+            };
+            assert_eq!(failure.unwrap().root_cause().to_string(), "unreachable");
+            assert_eq!((dir.has(Marker::Restoring), dir.path().join(DOWNLOAD).exists()), (was_cut_short, false));
+        }
     }
 
     #[test]

@@ -63,9 +63,15 @@ impl MemberDir {
         self.remove_stores()
     }
 
+    /// Like [`Self::discard_restored_files`], and removes the marker too.
+    pub(crate) fn discard_unfinished_restore(&self) -> Result<(), FileError> {
+        self.discard_restored_files()?;
+        self.remove(Marker::Restoring)
+    }
+
     /// Proof: the marker of the restore exists, and nothing is served while it does. Keeps the WAL of another member, which may
     /// have started there meanwhile.
-    pub(crate) fn discard_unfinished_restore(&self) -> Result<(), FileError> {
+    pub(crate) fn discard_restored_files(&self) -> Result<(), FileError> {
         let Some(marked) = self.read(Marker::Restoring)? else { return Ok(()) };
         if self.wal_dir.exists() {
             // The lock of a member that runs there.
@@ -86,7 +92,7 @@ impl MemberDir {
             // The directory may have existed before, and hold foreign files.
             fs::remove_dir(&self.wal_dir).ok();
         }
-        self.remove(Marker::Restoring)
+        Ok(())
     }
 
     /// Proof: these are copies of backups that the target still has, and the caller holds the lock.

@@ -211,7 +211,7 @@ impl Blocker {
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise start with \
                  --force-new-cluster again"
             ),
-            Self::RestoreCutShort => "restore again".into(),
+            Self::RestoreCutShort => "restore again, with --restore-from or `kuorum snapshot restore`".into(),
             Self::AlreadyBootstrapped(member) => format!(
                 "put the directory back, or run {REBUILD}. By hand: remove the member from the cluster and add it anew (member \
                  remove {member}, member add), then start it with --initial-cluster-state=existing"

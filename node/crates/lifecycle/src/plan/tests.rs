@@ -203,6 +203,17 @@ fn an_interrupted_force_is_finished_or_refused() {
 }
 
 #[test]
+fn after_a_restore_that_was_cut_short_a_member_only_joins_a_cluster() {
+    let (directory, refusal) = (Directory::RestoreCutShort, Plan::Refuse(Blocker::RestoreCutShort));
+    assert_eq!(check(&directory, &PLAIN, &[member(history(1))]), refusal);
+    assert_eq!(check(&directory, &AUTO, &[waiting(true), silent()]), refusal);
+    let joined = check(&directory, &AUTO, &[member(history(1))]);
+    assert!(matches!(joined, Plan::Rebuild(Rebuild { reason: None, request: RebuildRequest::AsLearner { .. } })));
+    let waited = check(&directory, &Flags { joins_existing: true, ..AUTO }, &[silent()]);
+    assert!(matches!(waited, Plan::Wait(Blocker::NoLeader { .. })), "{waited:?}");
+}
+
+#[test]
 fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_that_was_not_asked_for() {
     let directories = [
         EMPTY,
@@ -241,6 +252,9 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                     Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
                     Plan::JoinAsAdded | Plan::JoinRestored(_) => assert!(is_empty, "{case}"),
                     Plan::Serve | Plan::Force => assert!(matches!(directory, Directory::Intact(_)), "{case}"),
+                    Plan::Rebuild(_) if *directory == Directory::RestoreCutShort => {
+                        assert!(auto_join && !force_new && has_member, "{case}");
+                    }
                     Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
                     Plan::FinishRebuild(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
                 }

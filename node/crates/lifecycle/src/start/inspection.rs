@@ -117,11 +117,13 @@ impl Inspection {
         if dir.has(Marker::Restoring) && self.config.restore.is_none() {
             return Ok(Directory::RestoreCutShort);
         }
-        dir.discard_unfinished_restore()?;
+        dir.discard_restored_files()?;
         let has_store = dir.has_store(&current::read(&dir)?.store)?;
         if !has_store && !dir.has_wal()? {
+            // The marker of a restore stays until the member has data, since this start may be cut short too.
             return Ok(Directory::Empty { has_agreed: dir.has(Marker::Agreement) });
         }
+        dir.remove(Marker::Restoring)?;
         if !has_store && self.config.restore.is_some() && dir.has_used_wal()? {
             // This member has voted, and has acknowledged the entries in its WAL.
             let (wal, data) = (dir.wal_dir().display(), dir.data_dir().display());

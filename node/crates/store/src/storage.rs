@@ -60,6 +60,7 @@ pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// The longest record key. fjall panics on a longer one, even in a lookup.
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is another store's.
+/// After a restore it holds the seal of `first-index`.
 const NO_CHECKPOINT: &str = "no-checkpoint";
 /// The key index that a restore leaves for the first start. It lies in the store, so it moves with it. Earlier releases ignore it.
 const FIRST_INDEX: &str = "first-index";
@@ -366,6 +367,11 @@ impl Storage {
     /// The file of [`crate::mvcc::Store::leave_index`]. `None` for a store in memory.
     pub(crate) fn first_index_path(&self) -> Option<std::path::PathBuf> {
         Some(self.fjall()?.path.join(FIRST_INDEX))
+    }
+
+    /// The file with the seal of that index. Writing it marks the store as one without a checkpoint.
+    pub(crate) fn first_index_seal_path(&self) -> Option<std::path::PathBuf> {
+        Some(self.fjall()?.path.join(NO_CHECKPOINT))
     }
 
     /// Whether an index checkpoint can be this store's.

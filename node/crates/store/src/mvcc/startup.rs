@@ -5,7 +5,7 @@
 //! the same. If the checkpoint is missing, corrupt, or older than the retained changes, a full scan builds the index.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter};
+use std::io::{self, BufRead as _, BufReader, BufWriter};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{disk_reserve, removal};
 use kuorum_base::warn;
 use parking_lot::RwLock;
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::filter::CompactionFloor;
@@ -37,6 +38,9 @@ const CHECKPOINT_RESERVE_BYTES: u64 = 64 << 20;
 
 /// The records that one batch removes at startup.
 const REMOVED_RECORDS_MAX: usize = 1_024;
+
+/// The bytes of one read for a seal.
+const SEAL_READ_BYTES: usize = 256 << 10;
 
 /// The checkpoint's file and the revision that it covers.
 pub(super) struct IndexCheckpoint {
@@ -65,15 +69,19 @@ impl LoadedCheckpoint {
         match KeyIndex::load(&mut BufReader::new(File::open(path).ok()?)) {
             Ok((CheckpointHeader { revision, .. }, index)) => Some(Self { revision, index }),
             Err(error) => {
-                warn!(
-                    "the key index is rebuilt from the store; nothing is lost, but this start takes longer",
-                    path = path.to_owned(),
-                    error = error.to_string()
-                );
+                warn_of_scan(path, error.to_string());
                 None
             }
         }
     }
+}
+
+fn warn_of_scan(path: &Path, error: String) {
+    warn!(
+        "the key index is rebuilt from the store; nothing is lost, but this start takes longer",
+        path = path.to_owned(),
+        error = error
+    );
 }
 
 /// Opens the MVCC store on `storage`. `floor` must be the one that made the storage's filters.
@@ -136,12 +144,10 @@ fn load(
         });
     }
     let (index, checkpointed) = match source {
-        IndexSource::Checkpoint(loaded) => {
-            match take_first_index(&storage, state.revision).filter(|_| loaded.is_none()) {
-                Some(index) => (index, Revision(0)),
-                None => load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?,
-            }
-        }
+        IndexSource::Checkpoint(loaded) => match take_first_index(&storage).filter(|_| loaded.is_none()) {
+            Some(index) => (index, Revision(0)),
+            None => load_index(&view, loaded, &options.checkpoint_path, state.revision, retained_from)?,
+        },
         IndexSource::Import(indexer) => {
             assert_eq!(indexer.revision, state.revision, "an import was indexed at another revision");
             (indexer.finish(), Revision(0))
@@ -260,13 +266,31 @@ fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<
     Ok(Some(Revision(i64::from_be_bytes(bytes))))
 }
 
-/// Reads and removes the index that a restore has left. `None` if there is none, or if the store has changed since.
-fn take_first_index(storage: &Storage, revision: Revision) -> Option<KeyIndex> {
-    let path = storage.first_index_path()?;
-    let loaded = LoadedCheckpoint::read(&path);
-    // A file that stays is harmless, since its revision is checked.
+/// Reads and removes the index that a restore has left. `None` if there is none, if it is another store's, or if the store has
+/// changed since.
+fn take_first_index(storage: &Storage) -> Option<KeyIndex> {
+    let (path, seal_path) = (storage.first_index_path()?, storage.first_index_seal_path()?);
+    let is_sealed = || seal(storage, &path).is_some_and(|seal| fs::read(seal_path).is_ok_and(|found| found == seal));
+    let mut loaded = LoadedCheckpoint::read(&path);
+    if loaded.take_if(|_| !is_sealed()).is_some() {
+        warn_of_scan(&path, "the index is of another store, or of an earlier state of this one".to_owned());
+    }
+    // A file that stays is harmless, since its seal is checked.
     fs::remove_file(path).ok();
-    Some(loaded.filter(|loaded| loaded.revision == revision)?.index)
+    Some(loaded?.index)
+}
+
+/// Hashes an index file with the store's state record, which has the revision and the applied entry. The store keeps the result
+/// outside `sys`, whose records are compared between members.
+fn seal(storage: &Storage, index_path: &Path) -> Option<[u8; 16]> {
+    let mut hasher = Xxh3::new();
+    hasher.update(&storage.get(Keyspace::Sys, STATE_RECORD).ok()??);
+    let mut file = BufReader::with_capacity(SEAL_READ_BYTES, File::open(index_path).ok()?);
+    while !file.fill_buf().ok()?.is_empty() {
+        hasher.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Some(hasher.digest128().to_be_bytes())
 }
 
 /// Returns the key index and the revision of its checkpoint, which is 0 when no checkpoint is usable.
@@ -338,9 +362,11 @@ impl Store {
     /// Saves the next start its scan, without a checkpoint beside the store. Call it after the last write is durable. If the
     /// disk has no room for the file, that start only takes longer.
     pub fn leave_index(&self) {
-        let Some(path) = self.0.storage.first_index_path() else { return };
+        let storage = &self.0.storage;
+        let Some((path, seal_path)) = storage.first_index_path().zip(storage.first_index_seal_path()) else { return };
+        let write_seal = || seal(storage, &path).is_some_and(|seal| fs::write(seal_path, seal).is_ok());
         let has_room = || self.check_free_space(CHECKPOINT_RESERVE_BYTES.max(disk_reserve::reserved_bytes())).is_ok();
-        if !(has_room() && self.write_checkpoint(&path, self.revision()).is_ok() && has_room()) {
+        if !(has_room() && self.write_checkpoint(&path, self.revision()).is_ok() && has_room() && write_seal()) {
             fs::remove_file(path).ok();
         }
     }
@@ -414,7 +440,7 @@ mod tests {
         let (dir, store, mut writer) = crate::mvcc::store::tests::filled(3);
         let (storage, path) = (store.0.storage.clone(), dir.path().join("store/first-index"));
         store.leave_index();
-        let index = take_first_index(&storage, store.revision()).unwrap();
+        let index = take_first_index(&storage).unwrap();
         assert!(index.get(b"00002").is_some() && index.get(b"00002") == store.0.published.read().index.get(b"00002"));
         assert!(!path.exists());
         // An earlier release ignores the file, and writes.
@@ -426,6 +452,31 @@ mod tests {
         let options = MvccOptions::small(dir.path().join("index"), 100);
         let (again, ..) = open(storage, CompactionFloor::new(), options).unwrap();
         assert_eq!((again.key_count(), again.checkpointed(), path.exists()), (4, Revision(0), false));
+    }
+
+    #[test]
+    fn the_left_index_of_another_store_is_ignored() {
+        // The stores have the same revision and size.
+        let restored = |lease, applied| {
+            let (dir, store, mut writer) = crate::mvcc::store::tests::filled(0);
+            let mut txn = writer.txn();
+            txn.put("k".into(), Bytes::new(), lease);
+            txn.finish();
+            let index = kuorum_base::position::Index::new(applied);
+            writer.commit(LastApplied { index, ..LastApplied::default() }).unwrap();
+            store.leave_index();
+            (dir, store)
+        };
+        // A file that is copied by hand, and those that stay when the archive of a started member is unpacked over them.
+        for (names, applied) in [(&["first-index"][..], 1), (&["first-index", "no-checkpoint"], 2)] {
+            let ((other, _other_store), (dir, store)) = (restored(7, 1), restored(8, applied));
+            for name in names {
+                fs::copy(other.path().join("store").join(name), dir.path().join("store").join(name)).unwrap();
+            }
+            let options = MvccOptions::small(dir.path().join("index"), 100);
+            let (again, ..) = open(store.0.storage.clone(), CompactionFloor::new(), options).unwrap();
+            assert_eq!(again.0.published.read().index.get(b"k").unwrap().lease, 8, "{names:?}");
+        }
     }
 
     #[test]

@@ -221,7 +221,9 @@ class ChartTest(unittest.TestCase):
 
         self.assertEqual(hooks(source | {"activate": ["backup-s3"]}), [["plugin", "activate", "backup-s3"], ["backup", "now"]])
         self.assertEqual([hooks(source | {"activate": none}) for none in [[], [""]]], [[], []])
-        self.assertRaisesRegex(Refused, "restore.activate={backup-azure}", hooks, source)
+        self.assertRaisesRegex(Refused, "had when it was backed up, as in restore.activate={NAME}.*is lost.*plugin apply", hooks, source)
+        first_place = {"restore": {"from": "builtin:backup-azure"}, "policiesConfigMap": "policies"}
+        self.assertRaisesRegex(Refused, "restore.activate={backup-azure}", self.pod, first_place)
         self.assertRaisesRegex(Refused, "set policiesConfigMap", self.pod, {"restore": {"from": "builtin:backup-s3", "activate": []}})
         self.assertRaisesRegex(Refused, "from", self.pod, {"restore": {"from": "builtin:backup-retention"}})
 

@@ -45,7 +45,8 @@ policiesConfigMap: ""
 
 # Founds the cluster from backups, such as {from: /backups} or {from: "builtin:backup-s3", activate: [backup-s3]}. The keys are the
 # --restore-... flags: from, settings, revision, time, cluster and identity. Backup plugins come back off, and a job turns on those
-# in the list `activate`. Without this value, pods that have lost all volumes wait beside their backups.
+# in the list `activate`, which must be plugins that the backed-up cluster had.
+# Without this value, pods that have lost all volumes wait beside their backups.
 restore: {}
 
 auth:

@@ -77,7 +77,9 @@
 {{- fail (printf "restore.from: %s needs its configuration and grants: set policiesConfigMap or restore.settings" $restore.from) }}
 {{- end }}
 {{- if not (hasKey $restore "activate") }}
-{{- fail (printf "restore.activate: a restored cluster takes no backups until its backup plugins are turned on: name them, as in restore.activate={%s}. For a test restore, which must not write to the backups, set restore.activate={}" (trimPrefix "builtin:" $restore.from)) }}
+{{- /* Only the plugins in the backup come back, and restore.settings may name a place that the cluster never knew. */}}
+{{- $example := ternary (trimPrefix "builtin:" $restore.from) "NAME" (empty $restore.settings) }}
+{{- fail (printf "restore.activate: a restored cluster takes no backups until its backup plugins are turned on. Name those that it had when it was backed up, as in restore.activate={%s}: the plugin of a second place is not among them. If their place is lost, set restore.activate={}, and after the install enforce a new target with `kuorum plugin apply`. A test restore, which must not write to the backups, needs restore.activate={} too" $example) }}
 {{- end }}
 {{- end }}
 

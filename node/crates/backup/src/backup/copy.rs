@@ -1,7 +1,8 @@
 //! Copies backups from one target to another, byte for byte. It needs no secret key and no member.
 //!
 //! ```text
-//!   list both --> plan --> for each object: read, check, write, read back --> plan again --> delete
+//!   list both --> plan --> for each object: read, check, write, read back --> plan again
+//!             --> read back the chain that stays --> delete --> report what a restore reaches
 //! ```
 //!
 //! The two listings are all the state that a copy needs, so a run may be killed at any time. The source is only read. A backup
@@ -10,6 +11,7 @@
 mod check;
 mod place;
 mod plan;
+mod reach;
 mod run;
 #[cfg(test)]
 mod tests;
@@ -51,9 +53,9 @@ pub struct CopyReport {
     pub removed_pieces: usize,
     /// Expired backups that stay until the source has a new one.
     pub held: usize,
-    /// The backup or piece at the destination that was taken last.
+    /// The last point that a restore of the destination reaches, in the histories of the source.
     pub newest: Option<NewestCopy>,
-    /// The source's backups that are corrupt or missing. Another attempt would not help.
+    /// The backups and pieces that are corrupt or missing, and that neither side can replace. Another attempt would not help.
     pub faults: Vec<String>,
     /// All else that has kept a backup from the destination.
     pub failures: Vec<String>,
@@ -83,9 +85,23 @@ struct Findings {
     unreadable: BTreeSet<String>,
     /// The destination's objects that were found corrupt, and are not replaced yet.
     bad_copies: BTreeSet<String>,
+    /// All else that was reported.
+    told: BTreeSet<Notice>,
+    /// The copies that were read back for a deletion that the destination then refused.
+    sound: BTreeSet<String>,
     /// A copy that may not have been read back.
     unverified: Option<String>,
     has_warned_of_age: bool,
+}
+
+/// A finding that later runs would repeat. A lead is named by its history, the others by an id.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Notice {
+    Lead(u64),
+    /// A copy that is not like its original.
+    Difference(String),
+    Hole(String),
+    Loss(String),
 }
 
 pub struct Copier<'a> {
@@ -108,6 +124,7 @@ impl<'a> Copier<'a> {
     pub fn run(&mut self, on_call: OnCall<'_>) -> CopyReport {
         if self.findings_since.elapsed() >= FINDINGS_INTERVAL {
             self.findings.corrupt.clear();
+            self.findings.told.clear();
             (self.findings.has_warned_of_age, self.findings_since) = (false, Stopwatch::start());
         }
         self.findings.unreadable.clear();
@@ -143,14 +160,13 @@ impl<'a> Copier<'a> {
             // An earlier process may have been killed before it read its last copy back.
             None => self.findings.unverified = last_copied(&destination.objects),
         }
-        let transfer = Transfer { on_call, has_new_backup: false };
+        let transfer = Transfer { on_call, new: BTreeSet::new() };
         let mut run =
             Run { source, destination, settings: self.settings, transfer, findings: &mut self.findings, report };
         // The report has the reason for an early end.
         run.execute().ok();
-        let mut known = backups(&run.destination.objects);
-        known.retain(|id| !run.report.deleted.contains(id));
-        (self.known, run.report.newest) = (Some(known), self::newest(&run.destination.objects));
+        run.report_destination();
+        self.known = Some(backups(&run.destination.objects));
         Ok(())
     }
 }

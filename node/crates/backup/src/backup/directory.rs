@@ -88,6 +88,14 @@ impl DirectoryTarget {
         }
     }
 
+    /// The SHA-256 that `meta.json` has for a backup, in hex. The layout of plugins stores none.
+    pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
+        let dir = self.path_of(id).ok().filter(|_| !self.blobs.contains_key(id))?;
+        let mut text = Vec::new();
+        files::named::open(&dir.join(META_FILE)).ok()?.take(META_BYTES_MAX).read_to_end(&mut text).ok()?;
+        Some(MetaFile::read(&text)?.sha256)
+    }
+
     fn path_of(&self, id: &str) -> Result<PathBuf, TargetError> {
         check_id(id)?;
         if id.ends_with(PART_SUFFIX) {
@@ -335,6 +343,7 @@ mod tests {
         let stored = upload.finish([1; 32]).unwrap();
         assert_eq!(stored.bytes, 4);
         assert_eq!(target.list().unwrap(), [ListedObject { meta: meta("one"), bytes: 4, is_complete: true }]);
+        assert_eq!(["one", "two"].map(|id| target.recorded_hash(id)), [Some("01".repeat(32)), None]);
         assert!(target.begin(&meta("one")).is_err());
         let mut download = target.open("one").unwrap();
         assert_eq!([3, 3, 3].map(|max| download.read(max).unwrap()), [&b"tex"[..], b"t", b""]);

@@ -4,8 +4,6 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use kuorum_base::files;
-
 use crate::backup::directory::DirectoryTarget;
 use crate::backup::target::{ListedObject, Target, TargetError};
 
@@ -38,7 +36,7 @@ impl Place<'_> {
         identity(self).is_some_and(|one| identity(other) == Some(one))
     }
 
-    /// Keeps other copies out of a directory. A plugin needs no lock, since two copies store the same bytes under one name.
+    /// Keeps other copies out of a directory for one run. A plugin needs no lock, since two copies store the same bytes under one name.
     pub(super) fn lock(&self) -> Result<Option<File>, String> {
         let Self::Directory(dir) = self else { return Ok(None) };
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE));
@@ -107,6 +105,13 @@ impl<'a> Side<'a> {
         }
     }
 
+    /// Takes an object out of the listing.
+    pub(super) fn unset(&mut self, id: &str) {
+        if let Ok(position) = self.objects.binary_search_by(|listed| listed.meta.id.as_str().cmp(id)) {
+            self.objects.remove(position);
+        }
+    }
+
     /// Lists an object as one that can't be used.
     pub(super) fn set_incomplete(&mut self, object: &ListedObject) {
         self.set(ListedObject { is_complete: false, ..object.clone() });
@@ -120,11 +125,9 @@ impl<'a> Side<'a> {
             && directory.was_completed(id)
     }
 
-    /// The SHA-256 that a directory has stored beside a backup. The listing has checked the checksum of that file.
+    /// The SHA-256 that a directory has stored beside a backup.
     pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
         let Storage::Directory(directory) = &self.storage else { return None };
-        let file = directory.file(id).ok().filter(|file| file.parent().is_some_and(|dir| dir.ends_with(id)))?;
-        let text = files::named::read(&file.with_file_name("meta.json")).ok()?;
-        Some(serde_json::from_slice::<serde_json::Value>(&text).ok()?["sha256"].as_str()?.to_owned())
+        directory.recorded_hash(id)
     }
 }

@@ -10,12 +10,16 @@
 //!
 //! So a wrong clock costs a part of the retention at most, and a history without new backups does not age. Ages are taken from
 //! both listings together. They only rise, so a backup that was deleted is not copied again.
+//!
+//! Anything is deleted only in a history that the source has just advanced. That shows that the source is alive, and that it is
+//! neither the second place nor the destination under another name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_policy::backup_id::BackupId;
-use kuorum_state::policy::backup::{ExistingBackup, deletable};
+use kuorum_state::policy::backup::{ExistingBackup, chain, deletable, tip};
 
+use crate::backup::origin::BackupOrigin;
 use crate::backup::restore::{complete_backups, markers};
 use crate::backup::tail::pieces::{Piece, PieceId};
 use crate::backup::target::{ListedObject, find};
@@ -29,6 +33,8 @@ const UNFINISHED_MS_MIN: u64 = 86_400_000;
 pub(super) struct Situation<'a> {
     pub(super) source: &'a [ListedObject],
     pub(super) destination: &'a [ListedObject],
+    /// The objects that the source has handed out in this run, and of which the destination had no trace.
+    pub(super) new: &'a BTreeSet<String>,
     pub(super) keep_ms: Option<u64>,
     /// The wall clock. It can only put off a deletion.
     pub(super) clock_ms: u64,
@@ -46,6 +52,21 @@ pub(super) struct CopyPlan {
     pub(super) expired: Vec<String>,
     /// The destination's pieces that a backup there covers.
     pub(super) covered: Vec<String>,
+    /// The newest chain of each history in which backups expire. It must be sound before they are deleted.
+    pub(super) staying: Vec<String>,
+    /// The number of expired backups that wait for a newer one from the source.
+    pub(super) held: usize,
+    pub(super) leads: Vec<Lead>,
+}
+
+/// A history in which the destination is ahead of the source.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Lead {
+    /// The destination's newest backup.
+    pub(super) newest: ExistingBackup,
+    pub(super) source_revision: i64,
+    /// The source's backups from before the destination's oldest one, except its bases. They have probably expired there.
+    pub(super) left_out: BTreeSet<String>,
 }
 
 pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
@@ -53,12 +74,14 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     let both = merged(source, destination);
     let (all, present) = (complete_backups(&both, None), complete_backups(destination, None));
     let unwanted = situation.keep_ms.map_or_else(BTreeSet::new, |keep_ms| unwanted(&all, keep_ms, situation.clock_ms));
+    let leads: Vec<Lead> = by_history(&all).filter_map(|history| lead(situation, &history)).collect();
+    let is_wanted = |id: &str| !unwanted.contains(id) && leads.iter().all(|lead| !lead.left_out.contains(id));
     let mut plan = CopyPlan::default();
     // The backups that the destination can restore, now and after the copy.
     let mut reached: BTreeSet<&str> = BTreeSet::new();
     let restorable: Vec<&ExistingBackup> = present.iter().filter(|backup| extends(&mut reached, backup)).collect();
     let mut expected = restorable.clone();
-    for backup in all.iter().filter(|backup| !unwanted.contains(&backup.id)) {
+    for backup in all.iter().filter(|backup| is_wanted(&backup.id)) {
         let is_new = !reached.contains(backup.id.as_str()) && extends(&mut reached, backup);
         expected.extend(is_new.then_some(backup));
         let Some(object) = find(source, &backup.id).filter(|_| !has(destination, &backup.id)) else { continue };
@@ -68,20 +91,21 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
             plan.orphans.push(object.clone());
         }
     }
-    let is_due = |(marker, base): &(&str, &str)| {
-        reached.contains(base) && !unwanted.contains(*base) && !has(destination, marker)
-    };
+    let is_due = |(marker, base): &(&str, &str)| reached.contains(base) && is_wanted(base) && !has(destination, marker);
     let mut due: Vec<(&str, &str)> = markers(source).filter(is_due).collect();
     plan.copy = with_markers(std::mem::take(&mut plan.copy), &mut due, source);
     let (ends, expected_ends) = (ends(&restorable), ends(&expected));
     let is_needed = |piece: Piece| expected_ends.get(&piece.history).is_some_and(|end| !piece.is_covered_by(end));
     let missing = source.iter().filter(|object| !has(destination, &object.meta.id));
     plan.pieces = missing.filter(|object| Piece::of(object).is_some_and(is_needed)).cloned().collect();
+    let advanced: BTreeSet<u64> =
+        by_history(&all).filter(|history| is_advanced(situation, history)).map(|history| history[0].history).collect();
     let is_covered = |piece: &Piece| ends.get(&piece.history).is_some_and(|end| piece.is_covered_by(end));
-    plan.covered = destination.iter().filter_map(Piece::of).filter(is_covered).map(|piece| piece.id).collect();
-    plan.expired = expired(destination, &present, &unwanted);
-    plan.expired.extend(abandoned(situation, &all));
-    plan
+    let pieces = destination.iter().filter_map(Piece::of).filter(|piece| advanced.contains(&piece.history));
+    plan.covered = pieces.filter(is_covered).map(|piece| piece.id).collect();
+    expire(&mut plan, situation, &all, &unwanted, &advanced);
+    plan.expired.extend(abandoned(situation, &all, &advanced));
+    CopyPlan { leads, ..plan }
 }
 
 /// Whether a listing has this object, and it is complete.
@@ -90,7 +114,7 @@ pub(super) fn has(objects: &[ListedObject], id: &str) -> bool {
 }
 
 /// The complete objects of both listings, sorted by id.
-fn merged(source: &[ListedObject], destination: &[ListedObject]) -> Vec<ListedObject> {
+pub(super) fn merged(source: &[ListedObject], destination: &[ListedObject]) -> Vec<ListedObject> {
     let complete = source.iter().chain(destination).filter(|object| object.is_complete);
     let by_id: BTreeMap<&str, &ListedObject> = complete.map(|object| (object.meta.id.as_str(), object)).collect();
     by_id.into_values().cloned().collect()
@@ -122,7 +146,7 @@ fn ends<'a>(backups: &[&'a ExistingBackup]) -> BTreeMap<u64, &'a ExistingBackup>
     sorted.into_iter().map(|backup| (backup.history, backup)).collect()
 }
 
-fn by_history(backups: &[ExistingBackup]) -> impl Iterator<Item = Vec<ExistingBackup>> {
+pub(super) fn by_history(backups: &[ExistingBackup]) -> impl Iterator<Item = Vec<ExistingBackup>> {
     let mut histories: BTreeMap<u64, Vec<ExistingBackup>> = BTreeMap::new();
     backups.iter().for_each(|backup| histories.entry(backup.history).or_default().push(backup.clone()));
     histories.into_values()
@@ -148,27 +172,89 @@ fn old(history: &[ExistingBackup], keep_ms: u64, clock_ms: u64) -> Vec<String> {
     old
 }
 
-/// The unwanted backups that the destination can spare by itself, whatever the source has. Their markers come first.
-fn expired(destination: &[ListedObject], present: &[ExistingBackup], unwanted: &BTreeSet<String>) -> Vec<String> {
-    let requested: Vec<String> = unwanted.iter().cloned().collect();
-    let backups: Vec<String> = by_history(present).flat_map(|history| deletable(&history, &requested)).collect();
+/// Whether the source has a backup of this history, or the remains of one.
+pub(super) fn is_of_source(source: &[ListedObject], history: &[ExistingBackup]) -> bool {
+    history.iter().any(|backup| find(source, &backup.id).is_some())
+}
+
+/// Whether the source has handed out a backup that is newer than all that the destination had of this history.
+fn is_advanced(situation: &Situation<'_>, history: &[ExistingBackup]) -> bool {
+    let is_new = |backup: &ExistingBackup| situation.new.contains(&backup.id);
+    let known = history.iter().filter(|backup| is_new(backup) || find(situation.destination, &backup.id).is_some());
+    known.max_by_key(|backup| backup.order()).is_some_and(is_new)
+}
+
+/// `None` unless the destination has a backup of this history that is later and newer than all of the source's.
+fn lead(situation: &Situation<'_>, history: &[ExistingBackup]) -> Option<Lead> {
+    let in_source = history.iter().filter(|backup| find(situation.source, &backup.id).is_some());
+    let present = history.iter().filter(|backup| has(situation.destination, &backup.id));
+    let last = in_source.max_by_key(|backup| backup.order())?;
+    let newest = present.max_by_key(|backup| backup.order())?;
+    // The last increment of an expired chain may reach further than the full backup after it.
+    if newest.order() <= last.order() || newest.id < last.id {
+        return None;
+    }
+    // A damaged copy counts, so that it is replaced.
+    let oldest = history.iter().find(|backup| find(situation.destination, &backup.id).is_some())?;
+    let (mut needed, mut left_out) = (BTreeSet::new(), BTreeSet::new());
+    for backup in history.iter().rev() {
+        if backup.id >= oldest.id || needed.contains(&backup.id) {
+            needed.extend(&backup.base);
+        } else {
+            left_out.insert(backup.id.clone());
+        }
+    }
+    Some(Lead { newest: newest.clone(), source_revision: last.revision, left_out })
+}
+
+/// Plans to delete the unwanted backups that the destination can spare by itself, whatever the source has. Markers go first.
+fn expire(
+    plan: &mut CopyPlan,
+    situation: &Situation<'_>,
+    all: &[ExistingBackup],
+    unwanted: &BTreeSet<String>,
+    advanced: &BTreeSet<u64>,
+) {
+    let (requested, mut backups) = (Vec::from_iter(unwanted.iter().cloned()), Vec::new());
+    let present = complete_backups(situation.destination, None);
+    for history in by_history(all).filter(|history| is_of_source(situation.source, history)) {
+        // Only the markers at the destination count, so its own listing describes the backups.
+        let is_own = |backup: &&ExistingBackup| history.binary_search_by(|own| own.id.cmp(&backup.id)).is_ok();
+        let own: Vec<ExistingBackup> = present.iter().filter(is_own).cloned().collect();
+        let expired = deletable(&own, &requested);
+        if !advanced.contains(&history[0].history) {
+            plan.held += expired.len();
+        } else if !expired.is_empty() {
+            // The last increment of the chain before may reach further than the newest full backup. A restore then takes it.
+            let ends = tip(&own).into_iter().chain(own.iter().max_by_key(|backup| backup.order()));
+            let staying = ends.filter_map(|end| chain(&own, &end.id)).flatten();
+            plan.staying.extend(staying.map(|backup| backup.id.clone()).collect::<BTreeSet<_>>());
+            backups.extend(expired);
+        }
+    }
     let going: BTreeSet<&str> = backups.iter().map(String::as_str).collect();
-    let of_those = markers(destination).filter(|(_, base)| going.contains(base));
-    let markers: Vec<String> = of_those.map(|(marker, _)| marker.to_owned()).collect();
-    [markers, backups].concat()
+    let of_those = markers(situation.destination).filter(|(_, base)| going.contains(base));
+    plan.expired.extend(of_those.map(|(marker, _)| marker.to_owned()));
+    plan.expired.extend(backups);
 }
 
 /// The remains of old uploads, which no rerun would complete.
-fn abandoned(situation: &Situation<'_>, all: &[ExistingBackup]) -> Vec<String> {
+fn abandoned(situation: &Situation<'_>, all: &[ExistingBackup], advanced: &BTreeSet<u64>) -> Vec<String> {
     let Some((keep_ms, newest)) = situation.keep_ms.zip(all.last()) else { return Vec::new() };
     let old_ms = newest.taken_ms.min(situation.clock_ms).saturating_sub(keep_ms.max(UNFINISHED_MS_MIN));
     let bases: BTreeSet<&str> = all.iter().filter_map(|backup| backup.base.as_deref()).collect();
-    let is_old = |id: &str| {
+    // Remains may not name their history. Then they could belong to any that has not ended well before them.
+    let others = all.iter().filter(|backup| !advanced.contains(&backup.history));
+    let doubtful_ms = others.map(|backup| backup.taken_ms.saturating_add(UNFINISHED_MS_MIN)).max().unwrap_or(0);
+    let is_due = |object: &&ListedObject| {
+        let id = &object.meta.id;
         let taken_ms = BackupId::parse(id).map(|name| name.taken_ms).or_else(|| Some(PieceId::parse(id)?.taken_ms));
-        taken_ms.is_some_and(|taken_ms| taken_ms < old_ms)
+        let Some(taken_ms) = taken_ms.filter(|taken_ms| *taken_ms < old_ms) else { return false };
+        BackupOrigin::of(&object.meta).map_or(taken_ms > doubtful_ms, |origin| advanced.contains(&origin.history))
     };
-    let ids = situation.destination.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.as_str());
-    ids.filter(|id| is_old(id) && !bases.contains(id) && !has(situation.source, id)).map(str::to_owned).collect()
+    let remains = situation.destination.iter().filter(|object| !object.is_complete).filter(is_due);
+    let ids = remains.map(|object| object.meta.id.as_str());
+    ids.filter(|id| !bases.contains(id) && !has(situation.source, id)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -6,14 +6,19 @@ use kuorum_base::clock::unix_ms;
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 
 use super::place::Side;
-use super::plan::{self, CopyPlan, Situation, has};
+use super::plan::{self, CopyPlan, Lead, Situation, has};
+use super::reach::{Hole, Loss, Reach};
 use super::transfer::{READING, READING_BACK, Transfer, TransferError};
-use super::{CopiedBackup, CopyReport, CopySettings, Findings};
+use super::{CopiedBackup, CopyReport, CopySettings, Findings, Notice};
+use crate::backup::gap::describe_end;
+use crate::backup::inventory::Inventory;
 use crate::backup::tail::pieces::PieceId;
 use crate::backup::target::{ListedObject, TargetError, find};
 
 /// The objects that a destination may refuse before a run stops writing. One refusal may be about that object alone.
 const REFUSALS_MAX: usize = 3;
+/// The pieces that are removed with a look-up for each. For more, one listing is cheaper.
+const LOOK_UPS_MAX: usize = 3;
 
 /// Ends a run early. The report has the reason, unless the copy was told to stop.
 pub(super) struct Ended;
@@ -40,20 +45,41 @@ impl Run<'_, '_> {
         self.leave_out_corrupt();
         self.settle_doubts()?;
         self.copy_all()?;
+        self.settle_holes()?;
         let plan = self.plan();
+        self.report.held = plan.held;
+        self.report_leads(&plan.leads)?;
         self.report_orphans(&plan.orphans)?;
-        // A backup that only the source has shows that the source is alive, and is not the destination under another name.
-        if !self.transfer.has_new_backup {
-            self.report.held = plan.expired.iter().filter(|id| is_backup(id)).count();
+        if !self.are_sound(&plan.staying)? {
+            self.report.held += plan.expired.iter().filter(|id| is_backup(id)).count();
+            self.report.warnings.push("nothing is deleted, since the chain that is to stay may be corrupt".to_owned());
             return Ok(());
         }
         self.delete_expired(&plan.expired)?;
         self.remove_pieces(&plan.covered)
     }
 
+    /// Reports how far a restore of the destination gets, and the chains there that no run can mend.
+    pub(super) fn report_destination(&mut self) {
+        let is_damaged = |id: &str| self.findings.bad_copies.contains(id) || self.destination.is_damaged(id);
+        let inventory = Inventory::new(&self.destination.objects, None, &is_damaged);
+        let reach = Reach::new(&self.source.objects, &self.destination.objects);
+        self.report.newest = reach.newest(&inventory);
+        for Loss { id, text, dependents, is_own } in reach.losses(&inventory) {
+            let is_told = self.findings.corrupt.contains(&id) || self.findings.unreadable.contains(&id);
+            if !is_told && self.findings.told.insert(Notice::Loss(id)) {
+                let messages = if is_own { &mut self.report.faults } else { &mut self.report.warnings };
+                messages.push(format!(
+                    "{text} at the destination, and the source does not have it: bring it back, or delete what is \
+                     left of it and the backups that need it ({dependents})"
+                ));
+            }
+        }
+    }
+
     fn plan(&self) -> CopyPlan {
-        let (source, destination) = (&self.source.objects[..], &self.destination.objects[..]);
-        plan::plan(&Situation { source, destination, keep_ms: self.settings.keep_ms, clock_ms: unix_ms() })
+        let (source, destination, new) = (&self.source.objects[..], &self.destination.objects[..], &self.transfer.new);
+        plan::plan(&Situation { source, destination, new, keep_ms: self.settings.keep_ms, clock_ms: unix_ms() })
     }
 
     /// Leaves out the source's objects that are known to be corrupt, and reports those that have lost a part.
@@ -83,29 +109,66 @@ impl Run<'_, '_> {
             (is_doubtful && is_ours(&copy.meta.id)).then(|| (original.clone(), copy.clone()))
         };
         let pairs: Vec<(ListedObject, ListedObject)> = self.destination.objects.iter().filter_map(doubtful).collect();
-        pairs.iter().try_for_each(|(original, copy)| self.compare(original, copy))?;
+        pairs.iter().try_for_each(|(original, copy)| self.compare(original, copy).map(drop))?;
         self.findings.unverified = None;
         Ok(())
     }
 
-    fn compare(&mut self, original: &ListedObject, copy: &ListedObject) -> Result<(), Ended> {
+    /// Returns the SHA-256 of a copy. A corrupt one has none, and is listed as incomplete from then on.
+    fn read_back(&mut self, copy: &ListedObject) -> Result<Option<[u8; 32]>, Ended> {
         let id = &copy.meta.id;
-        let hash = match self.transfer.read(&mut self.destination, copy, READING_BACK) {
-            Ok(hash) => hash,
+        match self.transfer.read(&mut self.destination, copy, READING_BACK) {
+            Ok(hash) => Ok(Some(hash)),
             Err(TransferError::Corrupt(reason)) => {
-                self.report.warnings.push(format!("the copy of {id} is corrupt, and is made again: {reason}"));
+                let remedy = if has(&self.source.objects, id) { ", and is made again" } else { "" };
+                self.report.warnings.push(format!("the copy of {id} is corrupt{remedy}: {reason}"));
                 self.destination.set_incomplete(copy);
                 self.findings.bad_copies.insert(id.clone());
-                return Ok(());
+                Ok(None)
             }
-            Err(error) => return Err(self.end(&format!("the copy of {id} can't be read"), error)),
-        };
+            Err(error) => Err(self.end(&format!("the copy of {id} can't be read"), error)),
+        }
+    }
+
+    /// Returns whether a copy is sound and equals its original.
+    fn compare(&mut self, original: &ListedObject, copy: &ListedObject) -> Result<bool, Ended> {
+        let Some(hash) = self.read_back(copy)? else { return Ok(false) };
         match self.transfer.read(&mut self.source, original, READING) {
-            Ok(expected) if expected == hash && is_alike(original, copy) => {}
-            Ok(_) => self.fault(id, "differs from its copy, which stays: verify both, and delete the bad one"),
+            Ok(expected) if expected == hash && is_alike(original, copy) => return Ok(true),
+            Ok(_) => {
+                self.findings.told.insert(Notice::Difference(copy.meta.id.clone()));
+                self.fault(&copy.meta.id, "differs from its copy, which stays: verify both, and delete the bad one");
+            }
             Err(error) => self.source_failed(original, error)?,
         }
-        Ok(())
+        Ok(false)
+    }
+
+    /// Reads back the copies that this run has not made, and replaces the corrupt ones. Returns whether all are sound then.
+    fn are_sound(&mut self, ids: &[String]) -> Result<bool, Ended> {
+        self.findings.sound.retain(|id| has(&self.destination.objects, id));
+        let fresh: BTreeSet<String> = self.report.copied.iter().map(|backup| backup.id.clone()).collect();
+        let mut are_sound = true;
+        for id in ids.iter().filter(|id| !fresh.contains(*id)) {
+            let copy = find(&self.destination.objects, id).filter(|_| !self.findings.sound.contains(id));
+            let Some(copy) = copy.cloned() else { continue };
+            if self.findings.told.contains(&Notice::Difference(id.clone())) {
+                return Ok(false);
+            }
+            // Without a secret key or a stored hash, only the original shows a changed byte.
+            let needs_original = copy.is_encrypted() && self.destination.recorded_hash(id).is_none();
+            let original = find(&self.source.objects, id).filter(|original| original.is_complete).cloned();
+            let is_sound = match &original {
+                Some(original) if needs_original => self.compare(original, &copy)?,
+                _ => self.read_back(&copy)?.is_some(),
+            };
+            self.findings.sound.extend(is_sound.then(|| id.clone()));
+            are_sound &= match original.filter(|_| self.findings.bad_copies.contains(id)) {
+                Some(original) => matches!(self.copy_one(&original)?, Outcome::Copied),
+                None => is_sound,
+            };
+        }
+        Ok(are_sound)
     }
 
     fn copy_all(&mut self) -> Result<(), Ended> {
@@ -177,6 +240,7 @@ impl Run<'_, '_> {
     fn source_failed(&mut self, object: &ListedObject, error: TransferError) -> Result<(), Ended> {
         let id = &object.meta.id;
         self.source.set_incomplete(object);
+        self.transfer.new.remove(id);
         let listed = self.list_source()?;
         self.source.objects.retain(|object| find(&listed, &object.meta.id).is_some());
         match error {
@@ -187,6 +251,60 @@ impl Run<'_, '_> {
                 self.report.failures.push(format!("{id} can't be read from the source: {reason}"));
                 self.findings.unreadable.insert(id.clone());
             }
+        }
+        Ok(())
+    }
+
+    /// Reports the holes in the tails. A second listing must agree: it may have the piece, or a backup that covers it.
+    fn settle_holes(&mut self) -> Result<(), Ended> {
+        let suspected: BTreeSet<String> = self.untold_holes().into_iter().map(|hole| hole.end.id).collect();
+        if suspected.is_empty() {
+            return Ok(());
+        }
+        self.source.objects = self.list_source()?;
+        self.leave_out_corrupt();
+        // A second attempt would repeat the failures.
+        if self.report.failures.is_empty() {
+            self.copy_all()?;
+        }
+        let holes = self.untold_holes().into_iter().filter(|hole| suspected.contains(&hole.end.id));
+        for Hole { end, revision, is_in_source } in holes {
+            let messages = if is_in_source { &mut self.report.faults } else { &mut self.report.warnings };
+            messages.push(format!(
+                "the tail has a hole after {}, so its writes up to revision {revision} can't be restored until a \
+                 backup covers them: a running member takes one within a minute",
+                describe_end(&end)
+            ));
+            self.findings.told.insert(Notice::Hole(end.id));
+        }
+        Ok(())
+    }
+
+    fn untold_holes(&self) -> Vec<Hole> {
+        if !self.settings.copies_tail {
+            return Vec::new();
+        }
+        let is_damaged = |id: &str| self.findings.corrupt.contains(id) || self.source.is_damaged(id);
+        let mut holes = Reach::new(&self.source.objects, &self.destination.objects).holes(&is_damaged);
+        holes.retain(|hole| !self.findings.told.contains(&Notice::Hole(hole.end.id.clone())));
+        holes
+    }
+
+    /// Warns of a destination that is ahead. Another copy may have been faster, so a second listing must agree.
+    fn report_leads(&mut self, leads: &[Lead]) -> Result<(), Ended> {
+        for Lead { newest, source_revision, left_out } in leads {
+            let notice = Notice::Lead(newest.history);
+            if self.findings.told.contains(&notice) || find(&self.list_source()?, &newest.id).is_some() {
+                continue;
+            }
+            self.findings.told.insert(notice);
+            self.report.warnings.push(format!(
+                "the destination is ahead of the source, with revision {} against {source_revision}: are the two \
+                 swapped? Nothing of that history is deleted, and backups from before the destination's oldest are \
+                 left out ({})",
+                newest.revision,
+                left_out.len()
+            ));
         }
         Ok(())
     }
@@ -209,12 +327,14 @@ impl Run<'_, '_> {
 
     /// Deletes objects in the given order. If the destination retains one, as with Object Lock, its bases stay too.
     fn delete_expired(&mut self, ids: &[String]) -> Result<(), Ended> {
-        let (mut retained, mut removed, mut refusal) = (BTreeSet::new(), BTreeSet::new(), None);
+        let (mut retained, mut refusal) = (BTreeSet::new(), None);
         for id in ids {
             if !retained.contains(id) {
                 let Err(error) = self.remove(id)? else {
-                    self.report.deleted.extend(is_backup(id).then(|| id.clone()));
-                    removed.insert(id);
+                    if is_backup(id) {
+                        self.report.deleted.push(id.clone());
+                        self.findings.sound.clear();
+                    }
                     continue;
                 };
                 let text = format!("{id} has expired, and can't be deleted: {error}");
@@ -225,13 +345,16 @@ impl Run<'_, '_> {
             }
             retained.extend(find(&self.destination.objects, id).and_then(|object| object.meta.base.clone()));
         }
-        self.destination.objects.retain(|object| !removed.contains(&object.meta.id));
         self.report.warnings.extend(refusal);
         Ok(())
     }
 
     /// Removes pieces, the oldest first. If one is locked, the later ones are too.
     fn remove_pieces(&mut self, ids: &[String]) -> Result<(), Ended> {
+        if ids.len() > LOOK_UPS_MAX.max(self.report.pages as usize) {
+            self.transfer.announce(READING_BACK).map_err(|_| Ended)?;
+            self.destination.target().expect_removals();
+        }
         for id in ids {
             if let Err(error) = self.remove(id)? {
                 self.report.warnings.push(format!("a backup covers {id}, but it can't be removed: {error}"));
@@ -244,7 +367,7 @@ impl Run<'_, '_> {
 
     fn remove(&mut self, id: &str) -> Result<Result<(), TargetError>, Ended> {
         self.transfer.announce("deleting at the destination").map_err(|_| Ended)?;
-        Ok(self.destination.target().remove(id))
+        Ok(self.destination.target().remove(id).inspect(|()| self.destination.unset(id)))
     }
 
     fn list_source(&mut self) -> Result<Vec<ListedObject>, Ended> {

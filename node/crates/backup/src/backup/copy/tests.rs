@@ -25,6 +25,10 @@ enum Quirk {
 struct Memory {
     objects: BTreeMap<String, (ObjectMeta, Vec<u8>)>,
     quirk: Quirk,
+    /// The objects that appear after the next listing.
+    late: Vec<ObjectMeta>,
+    announced_removals: usize,
+    downloads: usize,
 }
 
 struct MemoryUpload<'a>(&'a mut Memory, ObjectMeta, Vec<u8>);
@@ -50,10 +54,13 @@ impl Target for Memory {
             bytes: bytes.len() as u64,
             is_complete: true,
         };
-        Ok(self.objects.values().map(listed).collect())
+        let objects = self.objects.values().map(listed).collect();
+        std::mem::take(&mut self.late).into_iter().for_each(|meta| self.add(meta));
+        Ok(objects)
     }
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+        self.downloads += 1;
         if self.quirk == Quirk::Vanishing {
             self.objects.remove(id);
         }
@@ -66,6 +73,10 @@ impl Target for Memory {
         }
         self.objects.remove(id);
         Ok(())
+    }
+
+    fn expect_removals(&mut self) {
+        self.announced_removals += 1;
     }
 }
 
@@ -100,6 +111,7 @@ impl Memory {
             let kind = if letter == 'f' { BackupKind::Full } else { BackupKind::Increment };
             let id = name(number * 10, number.cast_signed(), kind);
             let mut meta = object(&id, last.as_deref().filter(|_| letter == 'i')).meta;
+            meta.revision = number.cast_signed();
             (meta.raft_index, meta.format) = (number * 10, "a+h1".to_owned());
             memory.add(meta);
             last = Some(id);
@@ -110,6 +122,17 @@ impl Memory {
     fn add(&mut self, meta: ObjectMeta) {
         let bytes = [meta.id.as_bytes(), &Sha256::digest(&meta.id)].concat();
         self.objects.insert(meta.id.clone(), (meta, bytes));
+    }
+
+    fn without(mut self, revisions: &[i64]) -> Self {
+        self.objects.retain(|id, _| BackupId::parse(id).is_none_or(|name| !revisions.contains(&name.revision.0)));
+        self
+    }
+
+    /// Adds the pieces between these entries.
+    fn with_pieces(mut self, ends: &[u64]) -> Self {
+        ends.windows(2).for_each(|pair| self.add(piece(pair[0], pair[1]).meta));
+        self
     }
 
     fn with_quirk(self, quirk: Quirk) -> Self {
@@ -217,4 +240,119 @@ fn pieces_are_copied_until_a_backup_covers_them() {
     assert_eq!(check(&mut source, &mut destination, None).copied_pieces, 2);
     let report = check(&mut Memory::with("fi"), &mut destination, None);
     assert_eq!((report.removed_pieces, destination.objects.len()), (1, 3));
+}
+
+#[test]
+fn the_removal_of_many_pieces_is_announced() {
+    for (ends, announced) in [(&[10, 11, 12][..], 0), (&[10, 11, 12, 13, 14], 1)] {
+        let mut destination = Memory::with("f").with_pieces(ends);
+        let report = check(&mut Memory::with("fi"), &mut destination, None);
+        assert_eq!((report.removed_pieces, destination.announced_removals), (ends.len() - 1, announced));
+    }
+}
+
+#[test]
+fn swapped_arguments_delete_nothing_and_bring_back_only_what_is_needed() {
+    let mut primary = Memory::with("fifififififi").without(&[1, 2, 3, 6]).with_pieces(&[10, 15]);
+    let report = check(&mut Memory::with("fifififi"), &mut primary, None);
+    assert_eq!(primary.revisions(), [3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
+    assert!(report.warnings[1].contains("revision 12 against 8: are the two swapped?"), "{report:?}");
+    let mut primary = primary.without(&[8]);
+    let report = check(&mut Memory::with("fifififi"), &mut primary, Some(1));
+    assert_eq!((report.copied.len(), report.deleted.len(), report.removed_pieces), (1, 0, 0), "{report:?}");
+}
+
+#[test]
+fn a_faster_copy_is_not_taken_for_swapped_arguments() {
+    let (mut source, mut destination) = (Memory::with("f"), Memory::with("fi"));
+    source.late.push(destination.objects.values().last().unwrap().0.clone());
+    assert_eq!(check(&mut source, &mut destination, None).warnings.len(), 1, "only that of the age");
+}
+
+#[test]
+fn a_history_that_the_source_lacks_is_left_alone() {
+    let (mut source, mut destination) = (Memory::default(), Memory::with("ffffffff"));
+    let mut meta = object(&name(5, 77, BackupKind::Full), None).meta;
+    meta.format = "a+h2".to_owned();
+    source.add(meta);
+    let report = check(&mut source, &mut destination, Some(1));
+    assert_eq!((destination.objects.len(), report.held, report.newest.unwrap().revision), (9, 0, 77));
+}
+
+#[test]
+fn a_hole_in_the_tail_is_reported_once_and_ends_the_newest_copy() {
+    let missing = Memory::with("f").with_pieces(&[10, 12]).with_pieces(&[14, 16]);
+    let mut corrupt = Memory::with("f").with_pieces(&[10, 12, 14, 16]);
+    corrupt.bytes_of(2)[0] ^= 1;
+    for mut source in [missing, corrupt] {
+        let (mut destination, settings) = (Memory::default(), CopySettings { keep_ms: None, copies_tail: true });
+        let mut copier = Copier::new(Place::Plugin(&mut source), Place::Plugin(&mut destination), settings);
+        let [first, second] = [(); 2].map(|()| copier.run(&|_| true));
+        assert!(first.faults.last().unwrap().starts_with("the tail has a hole after revision 12"), "{first:?}");
+        assert_eq!((first.newest.unwrap().revision, second.newest.unwrap().revision, second.faults.len()), (12, 12, 0));
+    }
+}
+
+#[test]
+fn a_hole_that_a_backup_covers_meanwhile_is_no_fault() {
+    let mut source = Memory::with("f").with_pieces(&[20, 25]);
+    source.late.push(Memory::with("fi").objects.into_values().last().unwrap().0);
+    let report = check(&mut source, &mut Memory::default(), None);
+    assert_eq!((report.faults.len(), report.copied.len(), report.newest.unwrap().revision), (0, 2, 25), "{report:?}");
+}
+
+#[test]
+fn a_broken_chain_that_the_source_no_longer_has_is_reported() {
+    let mut source = Memory::with("fiifi").without(&[1, 2, 3]);
+    let faults = check(&mut source, &mut Memory::with("fiifi").without(&[1]), None).faults;
+    assert!(matches!(&faults[..], [only] if only.contains("r1-full is missing at the destination")), "{faults:?}");
+}
+
+#[test]
+fn a_corrupt_base_that_is_deleted_is_copied_again() {
+    let (mut source, mut destination) = (Memory::with("fii"), Memory::with("fii").without(&[1]));
+    assert_eq!(check(&mut source, &mut destination, None).faults, [""; 0]);
+    assert_eq!(destination.contents(), source.contents());
+}
+
+#[test]
+fn older_chains_go_only_when_the_newest_is_sound() {
+    let mut rotten = Memory::with("fifififi");
+    rotten.bytes_of(6)[0] ^= 1;
+    let (source, mut destination) = (Memory::with("fifififii"), rotten.clone());
+    let report = check(&mut source.clone().without(&[7]), &mut destination, Some(1));
+    assert_eq!((report.deleted.len(), report.held, report.newest.unwrap().revision), (0, 4, 6), "{report:?}");
+    assert!(report.faults[0].contains("r7-full is damaged at the destination"), "{report:?}");
+    assert_eq!(check(&mut source.clone(), &mut rotten, Some(1)).deleted.len(), 4);
+    assert_eq!(rotten.contents(), source.contents()[4..]);
+}
+
+#[test]
+fn an_encrypted_copy_in_a_plugin_is_compared_with_its_original_before_a_deletion() {
+    let encrypted = |kinds| {
+        let mut memory = Memory::with(kinds);
+        let (meta, bytes) = memory.objects.values_mut().nth(6).unwrap();
+        meta.format += ".age";
+        *bytes = include_bytes!("../../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup").to_vec();
+        memory
+    };
+    let (mut source, mut sound, mut rotten) = (encrypted("fifififii"), encrypted("fifififi"), encrypted("fifififi"));
+    *rotten.bytes_of(6).last_mut().unwrap() ^= 1;
+    let report = check(&mut source, &mut rotten, Some(1));
+    assert!(report.deleted.is_empty() && report.faults[0].contains("r7-full differs from its copy"), "{report:?}");
+    assert_eq!(check(&mut source, &mut sound, Some(1)).deleted.len(), 4);
+}
+
+#[test]
+fn a_destination_that_refuses_deletions_is_not_read_back_again_and_again() {
+    let downloads = |runs| {
+        let (mut source, mut destination) =
+            (Memory::with("fifififii"), Memory::with("fifififi").with_quirk(Quirk::Locked));
+        source.late.push(Memory::with("fifififiii").objects.into_values().last().unwrap().0);
+        let settings = CopySettings { keep_ms: Some(60_000), copies_tail: true };
+        let mut copier = Copier::new(Place::Plugin(&mut source), Place::Plugin(&mut destination), settings);
+        (0..runs).for_each(|_| assert_eq!(copier.run(&|_| true).copied.len(), 1));
+        destination.downloads
+    };
+    assert_eq!(downloads(2) - downloads(1), 2, "the last two increments");
 }

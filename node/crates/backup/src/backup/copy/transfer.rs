@@ -1,7 +1,8 @@
 //! Moves the bytes of one object from the source to the destination, and reads them back.
 
+use std::collections::BTreeSet;
+
 use kuorum_base::progress::Progress;
-use kuorum_policy::backup_id::BackupId;
 
 use super::check::ContentCheck;
 use super::place::Side;
@@ -30,8 +31,8 @@ pub(super) enum TransferError {
 
 pub(super) struct Transfer<'a> {
     pub(super) on_call: OnCall<'a>,
-    /// Whether the source has handed out a backup or a marker that the destination lacks.
-    pub(super) has_new_backup: bool,
+    /// The objects that the source has handed out, and of which the destination had no trace.
+    pub(super) new: BTreeSet<String>,
 }
 
 impl Transfer<'_> {
@@ -56,7 +57,8 @@ impl Transfer<'_> {
         object: &ListedObject,
     ) -> Result<[u8; 32], TransferError> {
         let id = &object.meta.id;
-        if find(&destination.objects, id).is_some() {
+        let is_new = find(&destination.objects, id).is_none();
+        if !is_new {
             // A damaged copy may be the best that is left, so it makes way only for a sound one.
             self.read(source, object, READING)?;
             self.announce(WRITING)?;
@@ -65,7 +67,7 @@ impl Transfer<'_> {
         self.announce(READING)?;
         let check = ContentCheck::new(object, source.recorded_hash(id));
         let mut download = source.target().open(id).map_err(unreadable)?;
-        self.has_new_backup |= BackupId::parse(id).is_some();
+        self.new.extend(is_new.then(|| id.clone()));
         self.announce(WRITING)?;
         let meta = ObjectMeta { size_hint_bytes: object.bytes, ..object.meta.clone() };
         let mut upload = destination.target().begin(&meta).map_err(refused)?;

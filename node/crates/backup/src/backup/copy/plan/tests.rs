@@ -26,9 +26,19 @@ fn sorted(mut objects: Vec<ListedObject>) -> Vec<ListedObject> {
     objects
 }
 
+/// The plan after a run in which the source has handed out `new`.
+fn check_after(
+    new: &[ListedObject],
+    source: &[ListedObject],
+    destination: &[ListedObject],
+    keep_minutes: Option<u64>,
+) -> CopyPlan {
+    let (new, keep_ms) = (&ids(new).into_iter().collect(), keep_minutes.map(|minutes| minutes * MINUTE_MS));
+    plan(&Situation { source, destination, new, keep_ms, clock_ms: u64::MAX })
+}
+
 fn check(source: &[ListedObject], destination: &[ListedObject], keep_minutes: Option<u64>) -> CopyPlan {
-    let keep_ms = keep_minutes.map(|minutes| minutes * MINUTE_MS);
-    plan(&Situation { source, destination, keep_ms, clock_ms: u64::MAX })
+    check_after(source, source, destination, keep_minutes)
 }
 
 fn ids(objects: &[ListedObject]) -> Vec<String> {
@@ -43,7 +53,8 @@ fn a_clock_that_jumps_costs_a_quarter_of_the_retention_at_most() {
     };
     assert_eq!([180, 190, 1_000_000, 5].map(expired), [0, 1, 2, 0]);
     let objects = fulls(&[10, 20, 30, 40, 50, 60, 70]);
-    let situation = Situation { source: &objects, destination: &objects, keep_ms: Some(MINUTE_MS), clock_ms: 0 };
+    let new = &ids(&objects).into_iter().collect();
+    let situation = Situation { source: &objects, destination: &objects, new, keep_ms: Some(MINUTE_MS), clock_ms: 0 };
     assert_eq!(plan(&situation), CopyPlan::default(), "the backups are dated in the future");
 }
 
@@ -79,8 +90,43 @@ fn only_old_remains_that_nothing_needs_are_removed() {
     let objects = fulls(&[10, 20, 30, 9_000, 9_001]);
     let increment = backup(1, 9_002, 9, Some(&objects[2].meta.id));
     let destination = sorted(objects.iter().map(unfinished).chain([increment]).collect());
-    assert_eq!(check(&objects[1..2], &destination, Some(60)).expired, ids(&objects[..1]));
-    assert_eq!(check(&objects[1..2], &destination, None).expired, ids(&[]));
+    let source = [objects[1].clone(), backup(1, 9_003, 10, None)];
+    assert_eq!(check(&source, &destination, Some(60)).expired, ids(&objects[..1]));
+    assert_eq!(check(&source, &destination, None).expired, ids(&[]));
+    assert_eq!(check_after(&[], &source, &destination, Some(60)).expired, ids(&[]));
+}
+
+#[test]
+fn remains_stay_if_they_may_belong_to_another_history() {
+    let remains = |history, minute, is_named: bool| {
+        let mut object = ListedObject { is_complete: false, ..backup(history, minute, 1, None) };
+        object.meta.format.retain(|_| is_named);
+        object
+    };
+    let source = [backup(1, 9_000, 10, None)];
+    let destination = [remains(2, 10, true), remains(2, 20, false), backup(2, 30, 5, None), remains(1, 5_000, false)];
+    assert_eq!(check(&source, &destination, Some(60)).expired, ids(&destination[3..]));
+}
+
+#[test]
+fn only_a_newer_backup_of_the_same_history_allows_a_deletion() {
+    let own = fulls(&[10, 20, 30, 40, 50, 60, 70, 80]);
+    let (other, destination) = ([backup(2, 90, 1, None)], sorted([&own[..], &[piece(1, 2)]].concat()));
+    let source = [&own[..], &other].concat();
+    for new in [&other[..], &own[..1], &own[6..7]] {
+        let plan = check_after(new, &source, &destination, Some(1));
+        assert_eq!((plan.expired.len(), plan.covered.len(), plan.held), (0, 0, 3), "{new:?}");
+    }
+    let plan = check_after(&own[7..], &source, &destination, Some(1));
+    assert_eq!((plan.expired.len(), plan.covered.len(), plan.staying), (3, 1, ids(&own[7..])));
+    assert_eq!(check(&other, &destination, Some(1)), CopyPlan { copy: other.to_vec(), ..CopyPlan::default() });
+}
+
+#[test]
+fn the_chain_that_a_restore_takes_is_read_back_with_that_of_the_newest_full_backup() {
+    let mut objects = fulls(&[10, 20, 30, 40, 50, 60, 70]);
+    objects.push(backup(1, 71, 8, Some(&objects[5].meta.id)));
+    assert_eq!(check(&objects, &objects, Some(1)).staying, ids(&objects[5..]));
 }
 
 /// A cluster that backs up, and has bad days.
@@ -148,7 +194,14 @@ fn no_run_of_bad_days_breaks_a_chain_or_makes_a_copy_go_in_circles() {
                 assert!(object.meta.base.as_ref().is_none_or(|base| has(&destination, base)), "seed {seed}");
                 destination = sorted([destination, vec![object.clone()]].concat());
             }
-            let (before, precious) = (check(&source.objects, &destination, keep), precious(&destination));
+            let before = check_after(&copy[..count], &source.objects, &destination, keep);
+            let precious = precious(&destination);
+            let is_advanced = |id: &String| {
+                let of = |id: &str| find(&destination, id).unwrap().meta.clone();
+                let backup = of(id).base.map_or_else(|| of(id), |base| of(&base));
+                copy[..count].iter().any(|new| new.meta.format == backup.format)
+            };
+            assert!(before.expired.iter().all(is_advanced), "seed {seed}: {before:?}");
             assert!(keep.is_some() || before.expired.is_empty(), "seed {seed}");
             assert!(precious.iter().all(|id| !before.expired.contains(id)), "seed {seed}: {before:?}");
             destination.retain(|object| !before.expired.contains(&object.meta.id));

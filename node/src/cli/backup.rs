@@ -4,6 +4,7 @@ mod copy;
 mod member;
 mod show;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,8 @@ use crate::client::scratch_dir::ScratchDir;
 
 /// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;
+const COPY_REMEDY: &str =
+    "if these are copies and the source still has that backup, delete it here and run `kuorum backup copy` again";
 
 #[derive(Subcommand, Debug)]
 pub(super) enum BackupCommand {
@@ -155,12 +158,18 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             let mut target = LocalTarget::open(&dir, &plugin)?;
             let inventory = target.list()?;
             let cluster = Some(newest(&inventory).map_err(anyhow::Error::msg)?.history);
-            target.fetch(RestoreRequest { cluster, ..NEWEST_BACKUP }, &copies.0, CopyForm::Compressed(&keys))?;
-            verify_all(&copies.0, &verify, output.format)?;
+            let request = RestoreRequest { cluster, ..NEWEST_BACKUP };
+            // The download decrypts, so it is the first to find a corrupt encrypted backup.
+            target.fetch(request, &copies.0, CopyForm::Compressed(&keys)).map_err(|error| {
+                let text = format!("{error:#}");
+                let is_corrupt = text.contains("corrupt") || text.contains("decryption error");
+                if is_corrupt { anyhow!("{text}; {COPY_REMEDY}") } else { error }
+            })?;
+            verify_all(&copies.0, &dir, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
             local_target::refuse_flags(&dir, &plugin)?;
-            verify_all(&dir, &verify, output.format)?;
+            verify_all(&dir, &dir, &verify, output.format)?;
         }
         BackupCommand::Copy(arguments) => copy::execute(*arguments)?,
         BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
@@ -177,21 +186,30 @@ fn newest(inventory: &Inventory) -> Result<&ExistingBackup, String> {
     Ok(chain[chain.len() - 1])
 }
 
-/// Checks every backup in a directory, and restores the newest.
-fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> Result<()> {
+/// Checks every backup in a directory, and restores the newest. `name` is the place that the user has named.
+fn verify_all(dir: &Path, name: &Path, flags: &VerifyFlags, format: BackupFormat) -> Result<()> {
     let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
     let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-    let newest = newest(&inventory).map_err(|error| anyhow!("{}: {error}", dir.display()));
+    let newest = newest(&inventory).map_err(|error| anyhow!("{}: {error}", name.display()));
     let verified = newest.and_then(|newest| verify_one(dir, &newest.id, keys, &flags.work_dir(), format));
     if faults.is_empty() {
         return verified;
     }
-    let more = match faults.len().saturating_sub(FAULTS_SHOWN) {
-        0 => String::new(),
-        more => format!("; and {more} more"),
-    };
-    bail!("{}: {}{more}", dir.display(), faults[..faults.len().min(FAULTS_SHOWN)].join("; "))
+    bail!("{}: {}", name.display(), faults_text(faults))
+}
+
+/// The faults on one line, with the remedy. Each increment repeats the fault of its base, which is named once.
+fn faults_text(mut faults: Vec<String>) -> String {
+    let mut seen = BTreeSet::new();
+    faults.retain(|fault| seen.insert(fault.clone()));
+    // A backup for which the key is lacking is sound, and must not be deleted.
+    let lacks_key = faults.iter().any(|fault| fault.contains("--identity") || fault.contains("none of the keys"));
+    let more = faults.len().saturating_sub(FAULTS_SHOWN);
+    faults.truncate(FAULTS_SHOWN);
+    faults.extend((more > 0).then(|| format!("and {more} more")));
+    faults.extend((!lacks_key).then(|| COPY_REMEDY.to_owned()));
+    faults.join("; ")
 }
 
 /// Verifies a backup by restoring it into a temporary directory.
@@ -202,4 +220,21 @@ fn verify_one(dir: &Path, id: &str, keys: DecryptionKeys, work_dir: &Path, forma
     };
     show::verified(id, &snapshot::restore_and_remove(open, work_dir)?, format);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_is_named_once_and_a_lacking_key_gets_no_advice_to_delete() {
+        let text = |faults: &[&str]| faults_text(faults.iter().map(ToString::to_string).collect());
+        assert_eq!(
+            text(&["a is missing", "b is damaged", "a is missing"]),
+            format!("a is missing; b is damaged; {COPY_REMEDY}")
+        );
+        for fault in ["it is encrypted: name the file with the secret key by --identity", "none of the keys opens it"] {
+            assert_eq!(text(&[fault]), fault);
+        }
+    }
 }

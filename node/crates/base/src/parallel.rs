@@ -86,6 +86,19 @@ impl Threads {
         results.into_iter().map(|(_, result)| result).collect()
     }
 
+    /// Calls `aside` on another thread, and `main` on this one. Returns both results.
+    pub fn join<A: Send, M>(self, name: &str, aside: impl FnOnce() -> A + Send, main: impl FnOnce() -> M) -> (A, M) {
+        // A lock, since a failed spawn does not give its closure back.
+        let aside = &Mutex::new(Some(aside));
+        let aside = move || aside.lock().take().expect("only one thread calls it")();
+        thread::scope(|scope| {
+            let spawn = || thread::Builder::new().name(name.into()).spawn_scoped(scope, aside).ok();
+            let Some(handle) = (self != Self::ONE).then(spawn).flatten() else { return (aside(), main()) };
+            let result = main();
+            (handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), result)
+        })
+    }
+
     /// Calls `produce` on another thread, some megabytes ahead of `consume`. The consumer gets the same items in the same order,
     /// up to the end or the first error. It may stop early, and never learns of an error beyond that point.
     pub fn read_ahead<T: Weighed + Send, E: Send, R>(
@@ -160,6 +173,14 @@ mod tests {
         assert_eq!(doubled, Ok((0..200).step_by(2).collect()));
         let failed = Threads::up_to(3).map("test", &items, |item| if *item < 40 { Ok(()) } else { Err(*item) });
         assert_eq!(failed, Err(40));
+    }
+
+    #[test]
+    fn two_calls_are_joined() {
+        let both_started = Barrier::new(2);
+        let leads = || both_started.wait().is_leader();
+        let (one, other) = Threads::up_to(2).join("test", leads, leads);
+        assert!(one != other && Threads::ONE.join("test", || 1, || 2) == (1, 2));
     }
 
     #[test]

@@ -283,7 +283,11 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     if wanted.point != RestorePoint::Newest {
         bail!("{}: a point in time can be chosen only from a directory of backups", context());
     }
-    RestoreSource::open(&from.file, from.skip_hash_check, &keys).with_context(context).map(source)
+    let opened = match from.skip_hash_check {
+        true => RestoreSource::open(&from.file, true, &keys),
+        false => RestoreSource::open_for_restore(&from.file, &keys),
+    };
+    opened.with_context(context).map(source)
 }
 
 pub(crate) fn is_backups(source: &Path) -> bool {

@@ -207,12 +207,14 @@ impl SortedHistory {
         };
         let imported = threads.read_ahead("restore-merge", move || records.next(), write)?;
         drop((self.versions, sorted_changes));
-        let hash =
-            KvHash { hash: hasher.finish()?, compact_revision: compacted.0, hash_revision: revision.0, revision };
-        let (store, writer, _) = imported.open_indexed(indexer)?;
-        if digest_of(&store, threads)? != self.totals.digest {
-            return Err(RestoreError::Mismatch);
-        }
+        let verify = || {
+            let (store, writer, _) = imported.open_indexed(indexer)?;
+            let is_equal = digest_of(&store, threads)? == self.totals.digest;
+            if is_equal { Ok((store, writer)) } else { Err(RestoreError::Mismatch) }
+        };
+        let (hash, verified) = threads.join("restore-hash", || hasher.finish(), verify);
+        let (store, writer) = verified?;
+        let hash = KvHash { hash: hash?, compact_revision: compacted.0, hash_revision: revision.0, revision };
         Ok(VerifiedStore { store, writer, hash })
     }
 }

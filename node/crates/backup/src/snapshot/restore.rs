@@ -45,8 +45,17 @@ pub struct RestoreSource {
     history: Option<HistorySorter>,
     replay_fn: Option<ReplayFn>,
     skips_policy: bool,
+    /// True if the restore has yet to verify the file's SHA-256.
+    is_hash_pending: bool,
     /// True if etcd has run on the data, although the file may not show it.
     pub(super) is_policy_stale: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HashCheck {
+    Skipped,
+    Now,
+    InRestore,
 }
 
 /// A file whose history is in the new store.
@@ -120,15 +129,33 @@ impl RestoreSource {
     /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching hash, unless
     /// `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
     pub fn open(path: &Path, skip_hash_check: bool, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
+        Self::open_with(path, if skip_hash_check { HashCheck::Skipped } else { HashCheck::Now }, keys)
+    }
+
+    /// Like [`Self::open`] with a hash check, but [`Self::restore`] may make that check, while it reads the history.
+    pub fn open_for_restore(path: &Path, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
+        Self::open_with(path, HashCheck::InRestore, keys)
+    }
+
+    fn open_with(path: &Path, check: HashCheck, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         if path.is_dir() {
             return Ok(EtcdDataDir::open(&path.join(SNAP_DIR), &path.join(WAL_DIR), 0)?.into_source());
         }
         let file = files::named::open(path).map_err(RestoreError::Open)?;
         let reader = match Plaintext::open(file, keys).map_err(RestoreError::Open)? {
+            Plaintext::Unencrypted(file) if check == HashCheck::InRestore => {
+                let reader = BoltReader::open(file)?;
+                let has_hash = reader.has_hash();
+                return match Self::new(reader) {
+                    Ok(source) if has_hash => Ok(Self { is_hash_pending: true, ..source }),
+                    // A wrong or missing hash explains any other fault.
+                    Ok(_) | Err(_) => Self::open_with(path, HashCheck::Now, keys),
+                };
+            }
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
             content @ (Plaintext::Decrypted { .. } | Plaintext::Compressed(_)) => BoltReader::of(content)?,
         };
-        if !skip_hash_check && !reader.check_hash()? {
+        if check != HashCheck::Skipped && !reader.check_hash()? {
             return Err(RestoreError::NoHash);
         }
         Self::new(reader)
@@ -146,7 +173,14 @@ impl RestoreSource {
 
     pub(super) fn of(buckets: Buckets, history: Option<HistorySorter>) -> Result<Self, RestoreError> {
         buckets.check_version()?;
-        Ok(Self { buckets, history, replay_fn: None, skips_policy: false, is_policy_stale: false })
+        Ok(Self {
+            buckets,
+            history,
+            replay_fn: None,
+            skips_policy: false,
+            is_hash_pending: false,
+            is_policy_stale: false,
+        })
     }
 
     /// Whether the file has plugins or a quota.
@@ -182,6 +216,13 @@ impl RestoreSource {
         // A copy of a running etcd must leave the machine to that etcd.
         let threads = if matches!(self.buckets, Buckets::File(_)) { Threads::of_cores() } else { Threads::ONE };
         let history = match &self.buckets {
+            Buckets::File(reader) if self.is_hash_pending => {
+                let check = || reader.compare_hash(Threads::ONE, &mut |_| {});
+                let (checked, history) =
+                    threads.join("restore-hash", check, || HistorySorter::of_file(reader, dir, threads));
+                checked?;
+                history?
+            }
             Buckets::File(reader) => HistorySorter::of_file(reader, dir, threads)?,
             Buckets::Copied(_) => self.history.take().unwrap_or_else(|| HistorySorter::new(dir)),
         };

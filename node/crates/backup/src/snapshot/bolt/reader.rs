@@ -86,11 +86,20 @@ impl BoltReader {
     /// # Errors
     /// Returns `File` if the hash does not match.
     pub(crate) fn check_hash(&self) -> Result<bool, BoltReadError> {
-        if self.file_bytes % SECTOR_BYTES != HASH_BYTES as u64 {
+        if !self.has_hash() {
             return Ok(false);
         }
-        let end = self.file_bytes - HASH_BYTES as u64;
-        let (mut hash, mut progress) = (Sha256::new(), Progress::new("checking the hash", end));
+        let mut progress = Progress::new("checking the hash", self.file_bytes);
+        self.compare_hash(Threads::of_cores(), &mut |bytes| progress.add(bytes)).map(|()| true)
+    }
+
+    pub(crate) fn has_hash(&self) -> bool {
+        self.file_bytes % SECTOR_BYTES == HASH_BYTES as u64
+    }
+
+    /// Verifies the trailing hash of a file that has one. `on_read` gets the size of each chunk.
+    pub(crate) fn compare_hash(&self, threads: Threads, on_read: &mut dyn FnMut(u64)) -> Result<(), BoltReadError> {
+        let (mut hash, end) = (Sha256::new(), self.file_bytes - HASH_BYTES as u64);
         let mut offsets = (0..end).step_by(HASH_CHUNK_BYTES);
         let read_chunk = |offset: u64| {
             let mut chunk =
@@ -98,17 +107,17 @@ impl BoltReader {
             read_at(&self.content, &mut chunk, offset).map(|()| chunk)
         };
         let read = || offsets.next().map(read_chunk).transpose();
-        Threads::of_cores().read_ahead("restore-read", read, |next| -> Result<(), BoltReadError> {
+        threads.read_ahead("restore-read", read, |next| -> Result<(), BoltReadError> {
             while let Some(chunk) = next()? {
                 hash.update(&chunk);
-                progress.add(chunk.len() as u64);
+                on_read(chunk.len() as u64);
             }
             Ok(())
         })?;
         let mut expected = [0; HASH_BYTES];
         read_at(&self.content, &mut expected, end)?;
         match hash.finalize()[..] == expected {
-            true => Ok(true),
+            true => Ok(()),
             false => Err(BoltReadError::file("is corrupt: it does not match the SHA-256 at its end")),
         }
     }

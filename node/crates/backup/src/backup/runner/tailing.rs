@@ -21,7 +21,7 @@ const REMOVE_RETRY_MS: u64 = 300_000;
 
 #[derive(Default)]
 pub(super) struct Tailing {
-    /// As of the beginning of the cached listing.
+    /// The claims when the cached listing began.
     claims: Option<Claims>,
     missing_end: MissingEnd,
     /// The digest of the listed target's settings.

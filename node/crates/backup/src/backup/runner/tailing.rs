@@ -60,15 +60,15 @@ impl BackupRunner {
     /// Tells the `tail` thread and the operators where the backups end. Call it after each listing and each backup.
     pub(super) fn publish_tail(&mut self) {
         let Self { deps, listing, tailing, state, record, .. } = self;
-        let start = listing.newest.as_ref().and_then(|newest| listing.object(&newest.id)).map(LogPoint::at_end_of);
+        let base = upkeep::base(&listing.backups);
+        let start = base.and_then(|base| listing.object(&base.id)).map(LogPoint::at_end_of);
         let tail = start.map(|start| listing.pieces.after(listing.history, start));
         let listed_ms = listing.listed_ms.unwrap_or(0);
         let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.history, listed_ms));
         let hole = broken.map(|tail| tail.end.index);
         // A lost backup takes the base of the tail with it, and is reported by itself.
         if let Some(tail) = broken.filter(|_| hole != tailing.hole && state.loss().is_none()) {
-            let newest = listing.newest.as_ref().map_or(0, |newest| newest.revision);
-            let revision = tail.pieces.last().map_or(newest, |last| last.revision);
+            let revision = tail.pieces.last().map_or(base.map_or(0, |base| base.revision), |last| last.revision);
             metrics::get().backups().tail_failures.increment(1);
             error!("the target has lost a piece of the backup tail", "after-revision" = revision);
             deps.handle.tail.report_loss(format!("the target has lost the piece after revision {revision}"));

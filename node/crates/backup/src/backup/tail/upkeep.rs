@@ -35,6 +35,14 @@ impl MissingEnd {
     }
 }
 
+/// The backup that a restore continues with pieces. `backups` are those of one history.
+///
+/// It may be the last increment of the previous chain. During a long full backup, the pieces before its end may have been removed.
+pub(in crate::backup) fn base(backups: &[ExistingBackup]) -> Option<&ExistingBackup> {
+    let restorable = Restorable::of(backups);
+    backups.iter().filter(|backup| restorable.has(&backup.id)).max_by_key(|backup| backup.order())
+}
+
 /// The ids of the pieces that no restore needs. `backups` are those of one history.
 ///
 /// A piece goes once an increment or a verified full backup has its entries, and was taken before `before_ms`. The delay is for
@@ -85,6 +93,18 @@ mod tests {
         assert_eq!(count(&[first.clone(), full.clone()], 9), 0);
         assert_eq!(count(&[first, ExistingBackup { is_verified: true, ..full }], 9), 3);
         assert_eq!(count(&chain.map(|backup| ExistingBackup { history: 2, ..backup }), 9), 0);
+    }
+
+    #[test]
+    fn pieces_that_go_during_a_full_backup_leave_no_hole() {
+        let first = backup(0, None, 1);
+        let mut backups = vec![first.clone(), backup(2, Some(&first), 5)];
+        let mut objects = vec![piece(1, 3), piece(3, 5), piece(5, 7)];
+        let ids = removable(&Pieces::of(&objects), &backups, 9);
+        objects.retain(|object| !ids.contains(&object.meta.id));
+        backups.insert(1, backup(1, None, 3));
+        let start = LogPoint { index: base(&backups).unwrap().index, checksum: None };
+        assert_eq!((objects.len(), Pieces::of(&objects).after(1, start).end.index), (1, 7));
     }
 
     #[test]

@@ -156,8 +156,9 @@ async fn count_requests(backups: u64) {
     let known = format!("--plugin-credentials={}", file.display());
     let flags = [known.as_str(), "--backup-interval=1s", "--backup-tail-interval=200ms"];
     let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
+    let clock = Deadline::after(Duration::ZERO);
     activate(&cluster, &["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"]);
-    let (before, clock) = (mock.asked().len(), Deadline::after(Duration::ZERO));
+    let before = mock.asked().len();
     let count = |is_so: &dyn Fn(&Asked) -> bool| mock.asked()[before..].iter().filter(|it| is_so(it)).count() as u64;
     let uploads = |kind: &str| count(&|it| it.method == "PUT" && it.target.contains(kind));
     while uploads("-increment%40") < 6 || uploads("-tail-") == 0 {
@@ -166,17 +167,20 @@ async fn count_requests(backups: u64) {
         tokio::time::sleep(crate::POLL).await;
     }
     assert!(!cluster.members[0].log().contains("there is a gap"), "writes right after the first backup are in none");
-    // One page is listed before each increment, and every 5 s. Eleven pages are listed every 55 s.
     let pages = count(&|it| it.target.split('&').any(|part| part == "prefix="));
-    let pages_max = match backups < 1_000 {
-        true => uploads("-increment%40") + clock.elapsed().as_secs() / 5 + 2,
-        false => clock.elapsed().as_secs() / 50 * 11,
+    // The member lists one page every 5 s and before each increment, of which one may be under way. It lists eleven every 55 s.
+    let (listing_pages, listings_max) = match backups < 1_000 {
+        true => (1, clock.elapsed().as_secs() / 5 + uploads("-increment%40") + 1),
+        false => (11, clock.elapsed().as_secs() / 55),
     };
+    // Each listing may find old pieces, also that of `backup now`. The plugin lists once more to remove them.
+    let removals_max = if count(&|it| it.method == "DELETE") > 0 { listings_max + 1 } else { listings_max };
+    let (pages_max, member) = ((listings_max + removals_max) * listing_pages, &cluster.members[0]);
     assert!(
         pages <= pages_max,
-        "{pages} pages of listings in {:?}: {}",
+        "{pages} pages beside {backups} backups in {:?}: {}",
         clock.elapsed(),
-        cluster.members[0].log_tail()
+        member.log_tail()
     );
     let (asked, mut first) = (mock.asked(), BTreeMap::new());
     for asked in &asked {

@@ -28,10 +28,8 @@ use self::run::{Run, is_backup};
 pub use self::transfer::OnCall;
 use self::transfer::{READING, READING_BACK, Transfer};
 use super::tail::pieces::PieceId;
-use super::target::ListedObject;
+use super::target::{ListedObject, PAGE_OBJECTS};
 
-/// The objects in one page of an object store's listing.
-const PAGE_OBJECTS: usize = 1_000;
 /// How long a finding is good for. Then a corrupt backup is read and reported again.
 const FINDINGS_INTERVAL: Duration = Duration::from_hours(1);
 /// The age of a source's newest backup that is worth a warning: the default interval of full backups, and two hours.

@@ -12,6 +12,12 @@ pub(crate) const ID_BYTES_MAX: usize = 128;
 /// never listed without its increments, and mistaken for unused. An entry takes about 300 bytes.
 pub(super) const LISTED_MAX: usize = 250_000;
 
+/// The objects in one page of an object store's listing, which costs one request.
+pub(super) const PAGE_OBJECTS: usize = 1_000;
+
+/// The minimum age at which the remains of an upload are removed, whoever began it.
+pub(super) const UNFINISHED_MS_MIN: u64 = 86_400_000;
+
 /// Storage for backups.
 pub trait Target: Send {
     /// Begins a backup. It counts as complete only after [`Upload::finish`].

@@ -22,12 +22,10 @@ use kuorum_state::policy::backup::{ExistingBackup, chain, deletable, tip};
 use crate::backup::origin::BackupOrigin;
 use crate::backup::restore::{complete_backups, markers};
 use crate::backup::tail::pieces::{Piece, PieceId};
-use crate::backup::target::{ListedObject, find};
+use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN, find};
 
 /// A pause between two backups counts as at most one part in this many of the retention.
 const PAUSE_DIVISOR: u64 = 4;
-/// The minimum age at which the remains of an upload are removed.
-const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
 /// Both listings are sorted by id, and have each id once.
 pub(super) struct Situation<'a> {

@@ -12,11 +12,9 @@ use kuorum_wal::Index;
 
 use crate::backup::state::BackupState;
 use crate::backup::tail::pieces::Pieces;
-use crate::backup::target::{ListedObject, Target, find};
+use crate::backup::target::{ListedObject, PAGE_OBJECTS, Target, find};
 use crate::backup::writer::BackupError;
 
-/// The objects that S3 lists with one request.
-const PAGE_OBJECTS: usize = 1_000;
 /// Bounds on the listing interval for each page; within them it is the backup interval. Listing takes at most
 /// 1/`LIST_TIME_DIVISOR` of the time.
 const LIST_INTERVAL_MS_MIN: u64 = 5_000;

@@ -12,12 +12,10 @@ use kuorum_state::policy::backup::BackupPlan;
 use super::BackupRunner;
 use crate::backup::catalog::{self, Deletions, Rule};
 use crate::backup::restore;
-use crate::backup::target::{ListedObject, Target, TargetError};
+use crate::backup::target::{ListedObject, Target, TargetError, UNFINISHED_MS_MIN};
 
 /// The backoff after a target refused to delete an old backup.
 const DELETE_RETRY_MS: u64 = 3_600_000;
-/// The minimum age at which an incomplete backup is removed, whichever member began it.
-const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
 impl BackupRunner {
     /// The rule in force. `None` while a plugin that may be a schedule is being prepared.

@@ -188,7 +188,7 @@ impl Turn {
 
     /// Whether this member uploads a piece now. `age_ms` is the age of the oldest write that no backup has.
     pub(super) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<PieceOrder> {
-        let anchor = self.anchor.filter(|anchor| !anchor.is_crowded && now_ms >= self.next_ms)?;
+        let order = self.last_order().filter(|_| now_ms >= self.next_ms)?;
         let (own, peers) = (self.standing(), self.peers.as_ref()?);
         let rank = peers.iter().filter(|peer| **peer > own).count() as u64;
         let waited_ms = age_ms.min(now_ms.saturating_sub(self.grew_ms));
@@ -198,8 +198,7 @@ impl Turn {
         // The term is chosen before the upload. So a slow upload that ends after a takeover does not undo it.
         let term = if self.term > self.known_term { self.term } else { self.known_term + 1 };
         self.next_ms = now_ms.saturating_add(self.interval_ms);
-        let after = self.end(anchor);
-        Some(PieceOrder { anchor, after, follows_own: after == self.own, term })
+        Some(PieceOrder { term, ..order })
     }
 
     /// The piece that a member uploads when it stops, whoever's turn it is.

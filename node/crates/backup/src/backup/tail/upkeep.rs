@@ -4,14 +4,12 @@ use kuorum_state::policy::backup::{ExistingBackup, tip};
 
 use super::pieces::{PieceId, Pieces};
 use crate::backup::catalog::Restorable;
-use crate::backup::target::ListedObject;
+use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
 
 /// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and restores.
 pub(in crate::backup) const TAIL_PIECES_MAX: usize = 1_000;
 /// With this many pieces in the target no more are uploaded, since they would push backups out of the listing.
 pub(in crate::backup) const PIECES_MAX: usize = 10_000;
-/// The age at which an interrupted upload is removed, whichever member began it.
-const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
 /// How long another member's piece may be absent from a listing. NFS caches a directory for up to a minute.
 const LISTING_LAG_MS_MAX: u64 = 60_000;

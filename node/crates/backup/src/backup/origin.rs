@@ -22,8 +22,10 @@ use kuorum_state::policy::backup::ExistingBackup;
 use super::encrypted;
 use super::target::ObjectMeta;
 
-/// The most members that an origin names. A format has at most 256 characters.
-const MEMBERS_MAX: usize = 9;
+/// The most members that an origin names, with and without a descent. Some targets put the format and the base into a file name.
+/// With these bounds that stays within 255 bytes, up to a revision of twelve digits.
+const FULL_MEMBERS_MAX: usize = 8;
+const INCREMENT_MEMBERS_MAX: usize = 5;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct BackupOrigin {
@@ -79,6 +81,14 @@ impl BackupOrigin {
             });
         Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect(), descent })
     }
+
+    /// The members that fit into a format. The checksum chooses among more, so that a few backups name them all.
+    fn named_members(&self) -> impl Iterator<Item = &u32> {
+        let (count, max) =
+            (self.members.len(), if self.descent.is_some() { FULL_MEMBERS_MAX } else { INCREMENT_MEMBERS_MAX });
+        let first = if count > max { self.tail.unwrap_or(0) as usize % count } else { 0 };
+        self.members.iter().cycle().skip(first).take(count.min(max))
+    }
 }
 
 /// The values in a format that have this prefix.
@@ -91,7 +101,7 @@ impl fmt::Display for BackupOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "+h{:x}", self.history)?;
         self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
-        self.members.iter().take(MEMBERS_MAX).try_for_each(|member| write!(f, "+m{member:x}"))?;
+        self.named_members().try_for_each(|member| write!(f, "+m{member:x}"))?;
         let Some(Descent { founder, beginning, began_ms }) = self.descent else { return Ok(()) };
         write!(f, "+f{founder:x}+{}{began_ms:x}", beginning.prefix())
     }
@@ -167,6 +177,25 @@ mod tests {
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
         assert_eq!(of("etcd-snapshot.age".to_owned()), None);
+    }
+
+    #[test]
+    fn a_backup_of_nine_members_fits_into_a_file_name() {
+        let (revision, members) = (999_999_999_999, Vec::from_iter(u32::MAX - 8..=u32::MAX));
+        let (full, increment) = (name(1, revision, BackupKind::Full), name(2, revision, BackupKind::Increment));
+        let origin =
+            |tail, descent| BackupOrigin { history: u64::MAX, tail: Some(tail), members: members.clone(), descent };
+        let descent = Descent { founder: u32::MAX, beginning: Beginning::Founded, began_ms: 1 << 41 };
+        for (id, format, base) in [
+            (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(descent))), ""),
+            (&increment, format!("{}{}", super::super::increment::FORMAT, origin(u32::MAX, None)), &increment),
+        ] {
+            // The SDK names a blob in this way.
+            let file = format!("{id}@{revision}@{revision}@{:x}@{}.age@{base}", u64::MAX, format.replace('+', "%2b"));
+            assert!(file.len() <= 255, "{file}");
+        }
+        let named = |tail| Vec::from_iter(origin(tail, None).named_members().copied());
+        assert_eq!([named(0), named(4)], [&members[..5], &members[4..]]);
     }
 
     #[test]

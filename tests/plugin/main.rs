@@ -31,7 +31,7 @@
 //! | `streams` | long-lived streams whose user loses permission |
 //! | `builtin` | the plugins and the SDK that the binary carries |
 //! | `scripts`, `languages` | policy scripts; the same plugins in Rust, JavaScript, Go and Python |
-//! | `cookbook` | its recipes and the templates: over 400 days, and with slips |
+//! | `cookbook` | its recipes and the templates: over up to 400 days, and with slips |
 //! | `failing`, `notices` | the trial, and policies that fail; webhooks and Alertmanager |
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |

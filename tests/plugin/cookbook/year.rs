@@ -1,4 +1,4 @@
-//! Recipes and templates over 400 simulated days, with outages, manual backups and both changes of the clock.
+//! Recipes and templates over up to 400 simulated days, with outages, manual backups and both changes of the clock.
 //!
 //! Times are minutes since Thursday, 2026-01-01T00:00:00Z. The calendar here is independent of the host's.
 
@@ -17,8 +17,9 @@ const DAY: u64 = 24 * HOUR;
 const DAYS: u64 = 400;
 const BERLIN_SUMMER: Range<u64> = 87 * DAY + HOUR..297 * DAY + HOUR;
 const MONTH_STARTS: [u64; 13] = [31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365, 396];
-/// The phases repeat at this interval.
-const CYCLE: u64 = 100 * DAY;
+/// The phases repeat at this interval. A policy that ignores the calendar is simulated for one cycle.
+const CYCLE_DAYS: u64 = 100;
+const CYCLE: u64 = CYCLE_DAYS * DAY;
 const CLUSTER_DOWN: Range<u64> = 50 * DAY + 6 * HOUR..53 * DAY + 6 * HOUR;
 const TARGET_DOWN: Range<u64> = 70 * DAY + 6 * HOUR..72 * DAY + 6 * HOUR;
 const WATCHER_STALLED: Range<u64> = 10 * DAY..11 * DAY;
@@ -40,7 +41,7 @@ fn is_down(at: u64) -> bool {
     [CLUSTER_DOWN, TARGET_DOWN].iter().any(|outage| outage.contains(&(at % CYCLE)))
 }
 
-fn simulate(bench: &Workbench, file: &str, words: &[&str]) -> Value {
+fn simulate(bench: &Workbench, file: &str, days: u64, words: &[&str]) -> Value {
     let phase = |Range { start, end }, setting: &str| {
         format!("[[phase]]\nfrom = '{start}m'\nfor = '{}m'\nevery = '{CYCLE}m'\n{setting}\n", end - start)
     };
@@ -50,16 +51,16 @@ fn simulate(bench: &Workbench, file: &str, words: &[&str]) -> Value {
     load += &phase(WATCHER_STALLED, "watcher_stalled = true");
     load += &phase(BURST, "writes_per_second = 100");
     load.extend(manual_backups().map(|at| phase(at..at + 1, "manual_backup = 'full'")));
-    bench.simulate(file, &load, &[&["--for=400d"], words].concat()).json()
+    bench.simulate(file, &load, &[&[format!("--for={days}d").as_str()], words].concat()).json()
 }
 
-fn of_recipe(bench: &Workbench, name: &str) -> Value {
-    simulate(bench, &bench.save("recipe.js", recipe(name)), &[])
+fn of_recipe(bench: &Workbench, name: &str, days: u64) -> Value {
+    simulate(bench, &bench.save("recipe.js", recipe(name)), days, &[])
 }
 
-fn of_template(bench: &Workbench, kind: &str, words: &[&str]) -> Value {
+fn of_template(bench: &Workbench, kind: &str, days: u64, words: &[&str]) -> Value {
     plugin(&["new", "policy", "--lang=js", "--kind", kind, "--path", &bench.path(kind), "--output=json"]).json();
-    simulate(bench, &format!("{}/policy.js", bench.path(kind)), words)
+    simulate(bench, &format!("{}/policy.js", bench.path(kind)), days, words)
 }
 
 fn minute(time_ms: &Value) -> u64 {
@@ -91,24 +92,24 @@ fn keeps_history(report: &Value, kept: u64) {
 #[ignore = "slow"]
 fn compaction_keeps_its_promises() {
     let bench = Workbench::new();
-    keeps_history(&of_recipe(&bench, "keep-week"), 7 * DAY);
+    keeps_history(&of_recipe(&bench, "keep-week", CYCLE_DAYS), 7 * DAY);
 
-    let report = of_recipe(&bench, "off-hours");
+    let report = of_recipe(&bench, "off-hours", DAYS);
     keeps_history(&report, DAY);
     let local = times(&report, "compaction").into_iter().map(in_berlin);
     let on_weekdays = BTreeSet::from_iter(local.filter(|at| (at / DAY + 3) % 7 < 5).map(|at| at % DAY / HOUR));
     assert_eq!(on_weekdays, (0..8).chain(18..24).collect());
 
-    let report = of_recipe(&bench, "spare-watchers");
+    let report = of_recipe(&bench, "spare-watchers", CYCLE_DAYS);
     keeps_history(&report, HOUR);
-    assert_eq!(["watcher-cancelled", "notice", "notice-ended"].map(|what| times(&report, what).len()), [0, 4, 4]);
+    assert_eq!(["watcher-cancelled", "notice", "notice-ended"].map(|what| times(&report, what).len()), [0, 1, 1]);
 
-    let report = of_recipe(&bench, "defragment");
+    let report = of_recipe(&bench, "defragment", DAYS);
     keeps_history(&report, DAY);
     let days = BTreeSet::from_iter(times(&report, "defragmentation").iter().map(|at| at / DAY));
     assert!(in_each_cycle(BURST.end).all(|end| days.contains(&(end / DAY + 1))) && days.len() < 16, "{days:?}");
 
-    let report = of_template(&bench, "compaction", &["--writes-per-second=100"]);
+    let report = of_template(&bench, "compaction", CYCLE_DAYS, &["--writes-per-second=100"]);
     let kept = |sample: &Value| sample["revision"].as_i64().unwrap() - sample["compact_revision"].as_i64().unwrap();
     assert!(report["series"].as_array().unwrap().iter().skip(1).map(kept).all(|kept| (10_000..20_000).contains(&kept)));
 }
@@ -164,18 +165,18 @@ fn keeps_backups(report: &Value, [daily, weekly, monthly]: [usize; 3]) {
 #[ignore = "slow"]
 fn schedules_keep_their_promises() {
     let bench = Workbench::new();
-    let report = of_template(&bench, "backup-schedule", &[]);
+    let report = of_template(&bench, "backup-schedule", DAYS, &[]);
     backs_up_at_two(&report, |at| at);
     keeps_backups(&report, [7, 0, 0]);
 
-    let report = of_recipe(&bench, "nightly");
+    let report = of_recipe(&bench, "nightly", DAYS);
     backs_up_at_two(&report, in_berlin);
     keeps_backups(&report, [7, 4, 12]);
 
     let config = r#"--config-json={"full_schedule": "daily at 02:00 in Europe/Berlin"}"#;
-    backs_up_at_two(&simulate(&bench, "builtin:backup-retention", &[config]), in_berlin);
+    backs_up_at_two(&simulate(&bench, "builtin:backup-retention", DAYS, &[config]), in_berlin);
 
-    let report = of_recipe(&bench, "hourly");
+    let report = of_recipe(&bench, "hourly", DAYS);
     backs_up_at_two(&report, in_berlin);
     let all = [lives(&report, true), lives(&report, false)].concat();
     let hours = BTreeSet::from_iter(all.iter().map(|life| life.start / HOUR));

@@ -169,10 +169,12 @@ async fn count_requests(backups: u64) {
     assert!(!cluster.members[0].log().contains("there is a gap"), "writes right after the first backup are in none");
     let pages = count(&|it| it.target.split('&').any(|part| part == "prefix="));
     // The member lists one page every 5 s and before each increment, of which one may be under way. It lists eleven every 55 s.
-    let (listing_pages, listings_max) = match backups < 1_000 {
+    let (listing_pages, scheduled_max) = match backups < 1_000 {
         true => (1, clock.elapsed().as_secs() / 5 + uploads("-increment%40") + 1),
         false => (11, clock.elapsed().as_secs() / 55),
     };
+    // `plugin activate` asks for a listing. A busy member serves that after `backup now`.
+    let listings_max = scheduled_max + 1;
     // Each listing may find old pieces, also that of `backup now`. The plugin lists once more to remove them.
     let removals_max = if count(&|it| it.method == "DELETE") > 0 { listings_max + 1 } else { listings_max };
     let (pages_max, member) = ((listings_max + removals_max) * listing_pages, &cluster.members[0]);

@@ -1,10 +1,11 @@
 //! Tests members that talk over loopback, and other clients of the peer URL.
 
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Mutex;
 
 use kuorum_state::cluster::{ClusterId, Member, MemberChange};
+use socket2::{Domain, Socket, Type};
 
 use super::*;
 
@@ -101,6 +102,8 @@ impl TestPeer {
         let identity = MemberIdentity { cluster_id: ClusterId(cluster), member_id: MemberId(id) };
         let recorder = Arc::clone(&handler);
         let peers = Peers::new(identity, LocalMember::for_tests(data_dir, vec![url.clone()]), members.clone(), handler);
+        // The server keeps this order too. A member that called earlier would be a guest, and be dialled at its claimed URL.
+        peers.sync_members().unwrap();
         std::thread::spawn({
             let peers = peers.clone();
             // The thread ends with the test process.
@@ -139,6 +142,21 @@ impl TestPeer {
     }
 }
 
+impl Drop for TestPeer {
+    /// Its links would otherwise go on dialling ports that later tests may get.
+    fn drop(&mut self) {
+        self.peers.stop();
+    }
+}
+
+/// A port that refuses connections. No other test gets it while the socket is open.
+fn closed_port() -> (Socket, String) {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    let url = format!("http://{}", socket.local_addr().unwrap().as_socket().unwrap());
+    (socket, url)
+}
+
 fn listener() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -149,12 +167,7 @@ fn listener() -> (TcpListener, String) {
 fn pair(clusters: [u64; 2], data_dir: u64) -> [TestPeer; 2] {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
     let members = Members::new(vec![member(1, &first_url, 0), member(2, &second_url, 7)]);
-    let ends =
-        [TestPeer::new(clusters[0], 1, 6, first, &members), TestPeer::new(clusters[1], 2, data_dir, second, &members)];
-    for end in &ends {
-        end.peers.sync_members().unwrap();
-    }
-    ends
+    [TestPeer::new(clusters[0], 1, 6, first, &members), TestPeer::new(clusters[1], 2, data_dir, second, &members)]
 }
 
 #[test]
@@ -195,15 +208,11 @@ fn a_member_that_comes_back_is_found_again() {
 #[test]
 fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
-    let (_, old_url) = listener();
+    let (_old, old_url) = closed_port();
     // The second was down when the first moved.
     let [now, before] =
         [&first_url, &old_url].map(|url| Members::new(vec![member(1, url, 0), member(2, &second_url, 7)]));
-    let ends = [TestPeer::new(5, 1, 6, first, &now), TestPeer::new(5, 2, 7, second, &before)];
-    for end in &ends {
-        end.peers.sync_members().unwrap();
-    }
-    let [first, second] = ends;
+    let (first, second) = (TestPeer::new(5, 1, 6, first, &now), TestPeer::new(5, 2, 7, second, &before));
     while !first.has_seen("2 Message back") {
         second.send(1, "back");
         std::thread::sleep(Duration::from_millis(10));
@@ -230,12 +239,8 @@ fn members_that_swapped_addresses_find_each_other() {
     let (listeners, urls): (Vec<_>, Vec<_>) = (0..7).map(|_| listener()).unzip();
     let members = Members::new((1..).zip(&urls).map(|(id, url)| member(id, url, 0)).collect());
     // Each member has the address of the previous one.
-    let ends: Vec<TestPeer> = (2..=7)
-        .chain([1])
-        .zip(listeners)
-        .map(|(id, listener)| TestPeer::new(5, id, 6, listener, &members))
-        .inspect(|end| end.peers.sync_members().unwrap())
-        .collect();
+    let ends: Vec<TestPeer> =
+        (2..=7).chain([1]).zip(listeners).map(|(id, listener)| TestPeer::new(5, id, 6, listener, &members)).collect();
     for (from, other) in ends.iter().flat_map(|from| ends.iter().map(move |other| (from, other))) {
         let [id, other_id] = [from, other].map(|end| end.peers.0.identity.member_id);
         while id != other_id && !other.has_seen(&format!("{id} Message here")) {
@@ -364,10 +369,9 @@ fn non_members_and_members_with_another_directory_are_refused_with_a_reason() {
 fn a_guest_is_dialled_at_its_claimed_url() {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
     let known = Members::new(vec![member(1, &first_url, 0), member(2, &second_url, 0)]);
-    let first = TestPeer::new(5, 1, 6, first, &known);
     let second = TestPeer::new(5, 2, 7, second, &Members::new(Vec::new()));
     assert!(!second.send(1, "nobody has called yet"));
-    first.peers.sync_members().unwrap();
+    let first = TestPeer::new(5, 1, 6, first, &known);
     first.send(2, "welcome");
     second.wait_for("1 Message welcome");
     second.send(1, "thanks");
@@ -475,12 +479,9 @@ fn garbage_ends_its_own_connection_and_no_other() {
 #[test]
 fn a_request_that_can_not_be_sent_is_given_back() {
     let (listener, url) = listener();
-    let (gone, gone_url) = (TcpListener::bind("127.0.0.1:0").unwrap(), String::new());
-    let gone_url = gone_url + "http://" + &gone.local_addr().unwrap().to_string();
-    drop(gone);
+    let (_gone, gone_url) = closed_port();
     let members = Members::new(vec![member(1, &url, 0), member(2, &gone_url, 7)]);
     let end = TestPeer::new(5, 1, 6, listener, &members);
-    end.peers.sync_members().unwrap();
     let sent = end.peers.send(MemberId(2), PeerStream::Requests, false, FrameKind::Forward, |_| ());
     assert!(!sent, "there is no connection");
     assert!(end.send(2, "raft may lose this"));
@@ -515,10 +516,10 @@ fn pair_with_blocked_port(data_dirs: [u64; 2]) -> ([TestPeer; 2], TcpListener) {
     let members = Members::new(vec![member(1, &first_url, 6), member(2, &blocked_url, 7)]);
     let first = TestPeer::new(5, 1, data_dirs[0], first, &members);
     let second = TestPeer::advertising(blocked_url, [5, 2, data_dirs[1]], second, &members);
-    [&first, &second].iter().for_each(|end| end.peers.sync_members().unwrap());
     ([first, second], blocked)
 }
 
+#[track_caller]
 fn wait_until(is_so: impl Fn() -> bool) {
     let waited = kuorum_base::clock::Stopwatch::start();
     while !is_so() {
@@ -596,6 +597,5 @@ fn an_offer_is_declined_beside_a_direct_connection_and_without_the_tls_of_the_pe
     let members = Members::new(vec![member(1, &first_url, 6), member(2, &secure_url, 7)]);
     let ends =
         [TestPeer::new(5, 1, 6, first, &members), TestPeer::advertising(secure_url, [5, 2, 7], second, &members)];
-    ends.iter().for_each(|end| end.peers.sync_members().unwrap());
     assert!(is_declined(&ends[1]));
 }

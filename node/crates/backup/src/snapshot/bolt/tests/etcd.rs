@@ -119,14 +119,15 @@ struct Oracle {
 }
 
 impl Oracle {
-    fn find() -> Option<Self> {
+    fn find() -> Self {
         let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/oracle");
         let binaries = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
+        assert!(binaries.join("etcd").exists(), "there is no etcd in {}: run `make oracle`", binaries.display());
         // Both listeners stay open until both ports are known, or the ports could be equal.
         let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [client_url, peer_url] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
         let directory = tempfile::tempdir().unwrap();
-        binaries.join("etcd").exists().then_some(Self { binaries, directory, client_url, peer_url })
+        Self { binaries, directory, client_url, peer_url }
     }
 
     fn path(&self, name: &str) -> String {
@@ -190,7 +191,7 @@ fn open(path: &str) -> Result<BoltReader, BoltReadError> {
 #[test]
 #[ignore = "needs etcd"]
 fn etcd_runs_on_our_file_and_we_read_its_own() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let snapshot = oracle.path("snapshot");
     let mut file = HashingWriter::new(File::create(&snapshot).unwrap());
     file.write_all(&written(&buckets())).unwrap();

@@ -419,6 +419,8 @@ async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
     let before = live(&member, "before", 1).await;
     put(&member, "behind").await;
     now(&member, &["--full"]);
+    // The previous chain reaches the full backup's own revision too.
+    let after = live(&member, "after", 1).await;
     member.kill();
     let listed = target.list();
     let ids = listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap());
@@ -427,8 +429,7 @@ async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[9_000] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let revision = (before + 1).to_string();
-    let said = target.restore(&member, &["--revision", &revision]).stderr;
+    let said = target.restore(&member, &["--revision", &after.to_string()]).stderr;
     assert!(said.contains(full) && said.contains(&format!("add --revision {before}")), "{said}");
     assert_eq!(target.value(&["--revision", &before.to_string()]).await, "before");
 }

@@ -53,20 +53,20 @@ async fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
     put(&cluster, 0, "key", "1").await.unwrap();
     let endpoint = cluster.members[0].endpoint();
     kuorum(&["backup", "now", "--full", "--endpoints", &endpoint]);
-    cluster.members[0].kill();
-    cluster.start().await;
-    put(&cluster, 0, "key", "2").await.unwrap();
-    // The plugin needs a while until it is ready.
-    let deadline = Deadline::after(ASKED_WITHIN);
-    let taken = loop {
-        let taken = kuorum_tests::plugin_command::backup(&["now", "-o", "json", "--endpoints", &endpoint]);
-        if taken.code == 0 {
-            break taken.json();
-        }
-        assert!(taken.err.contains("is not ready on this member") && !deadline.has_passed(), "{taken:?}");
-        tokio::time::sleep(POLL).await;
+    let restart_without_compiled_code = async |cluster: &mut Cluster| {
+        cluster.members[0].kill();
+        std::fs::remove_dir_all(cluster.members[0].data_dir().join("member/plugins")).unwrap();
+        cluster.start().await;
     };
+    restart_without_compiled_code(&mut cluster).await;
+    put(&cluster, 0, "key", "2").await.unwrap();
+    let taken = kuorum(&["backup", "now", "-o", "json", "--endpoints", &endpoint]).json();
     assert!(taken["id"].as_str().unwrap().ends_with("-increment"), "{taken}");
+
+    restart_without_compiled_code(&mut cluster).await;
+    let listed = kuorum(&["backup", "list", "-o", "json", "--endpoints", &endpoint]).json();
+    let says_why = listed["trouble"].as_str().is_some_and(|trouble| trouble.contains("has not listed its target yet"));
+    assert!(says_why || listed["backups"][0].is_object(), "{listed}");
 }
 
 #[tokio::test]

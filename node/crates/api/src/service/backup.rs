@@ -21,6 +21,9 @@ use super::{Node, Result, plugin_health};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long `take` waits for the target plugin after a start. The member may have to compile it, and other plugins before it.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(120);
+const PREPARATION_POLL: Duration = Duration::from_millis(20);
 /// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a listing.
 const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
 const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,6 +53,8 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
         // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has.
         node.consensus.read_barrier().await?;
     }
+    // After the timeout, the backup thread refuses the request and says why.
+    tokio::time::timeout(PREPARATION_TIMEOUT, target_prepared(&node)).await.ok();
     let (done, outcome) = oneshot::channel();
     // The caller may have gone.
     let done = Box::new(move |taken| drop(done.send(taken)));
@@ -64,10 +69,18 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     Ok(BackupTakeResponse { backup: Some(backup), location, released, is_history_accepted: consent.new_history })
 }
 
+async fn target_prepared(node: &Node) {
+    while node.loaded_plugins.is_preparing_backup_target() {
+        tokio::time::sleep(PREPARATION_POLL).await;
+    }
+}
+
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
     refresh(&node, LIST_TIMEOUT).await;
     let status = node.backups.status();
     let target = target(&node);
+    let unlisted = (target.is_some() && !status.has_listed)
+        .then(|| "this member has not listed its target yet, so backups may be missing here: try again".to_owned());
     // A list may have 50,000 backups.
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
@@ -77,7 +90,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
         let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
         BackupListResponse {
             backups: status.backups.iter().map(listed).collect(),
-            trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
+            trouble: status.problem.or(status.loss.clone()).or(unlisted).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
             under_way_bytes: status.progress_bytes.unwrap_or(0),
@@ -92,10 +105,14 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
 
 /// Has the target listed anew. After the timeout, the previous listing stays.
 pub(super) async fn refresh(node: &Node, timeout: Duration) {
-    let (listed, is_listed) = oneshot::channel();
-    // The caller may have gone.
-    node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
-    tokio::time::timeout(timeout, is_listed).await.ok();
+    let refreshed = async {
+        target_prepared(node).await;
+        let (listed, is_listed) = oneshot::channel();
+        // The caller may have gone.
+        node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
+        is_listed.await
+    };
+    tokio::time::timeout(timeout, refreshed).await.ok();
 }
 
 /// Sums up the backups that this member can restore. `None` if it takes no backups.

@@ -81,6 +81,8 @@ pub struct BackupHandle {
 pub struct BackupStatus {
     /// The complete backups, the oldest first.
     pub backups: Vec<ExistingBackup>,
+    /// False until the first listing since the start. Until then `backups` is empty, whatever the target has.
+    pub has_listed: bool,
     /// The ids of those that are encrypted.
     pub encrypted: Arc<BTreeSet<String>>,
     /// The pieces after the newest one, as of the last listing.
@@ -187,6 +189,7 @@ impl BackupHandle {
         self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
         let (backups, mut status) = (backups.to_vec(), self.status.lock());
         (status.backups, status.encrypted) = (backups, Arc::new(encrypted));
+        status.has_listed = true;
     }
 
     pub(super) fn set_listed_tail(&self, tail: Option<BackupTail>) {

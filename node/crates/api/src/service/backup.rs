@@ -17,13 +17,12 @@ use tokio::sync::oneshot;
 
 use super::caller::Caller;
 use super::thread_pool::PEER_CLIENT;
-use super::{Node, Result, plugin_health};
+use super::{Node, Result, plugin_health, writes};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long `take` waits for the target plugin after a start. The member may have to compile it, and other plugins before it.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(120);
-const PREPARATION_POLL: Duration = Duration::from_millis(20);
 /// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a listing.
 const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
 const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,10 +68,9 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     Ok(BackupTakeResponse { backup: Some(backup), location, released, is_history_accepted: consent.new_history })
 }
 
+/// Waits until the backup target is prepared, or the node stops.
 async fn target_prepared(node: &Node) {
-    while node.loaded_plugins.is_preparing_backup_target() {
-        tokio::time::sleep(PREPARATION_POLL).await;
-    }
+    while node.loaded_plugins.is_preparing_backup_target() && writes::wait_for_plugins(node).await.is_ok() {}
 }
 
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {

@@ -445,7 +445,7 @@ impl AdmissionCheck<'_> {
 }
 
 /// Waits until the plugins change, at most for [`READY_POLL`].
-async fn wait_for_plugins(node: &Node) -> Result<()> {
+pub(super) async fn wait_for_plugins(node: &Node) -> Result<()> {
     let mut changes = node.plugins_changed.clone();
     changes.mark_unchanged();
     match tokio::time::timeout(READY_POLL, changes.changed()).await {

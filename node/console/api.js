@@ -11,7 +11,7 @@ const TIMEOUT_MS = 15_000;
 const RETRY_MS = 2_000;
 /** The secret of `kuorum console`. It is useless once that command has ended, and must survive a reload of its tab. */
 const SESSION = 'kuorum-session';
-const CODE = { unknown: 2, denied: 7, unavailable: 14, unauthenticated: 16 };
+const CODE = { unknown: 2, notFound: 5, denied: 7, unimplemented: 12, unavailable: 14, unauthenticated: 16 };
 
 let token = '';
 let isStalled = false;
@@ -24,6 +24,9 @@ export class CallError extends Error {
     /** The request may have been carried out, and may work when it is repeated. */
     this.isUnavailable = code === CODE.unavailable;
     this.isDenied = code === CODE.denied;
+    /** The member's build is older than the page, as behind a load balancer or `kuorum console`. */
+    this.isUnknownCall = code === CODE.unimplemented || (code === CODE.notFound && message === 'the console has no such call');
+    this.isCompacted = message === 'etcdserver: mvcc: required revision has been compacted';
     this.isStale = message === 'etcdserver: revision of auth store is old';
     this.needsLogin = code === CODE.unauthenticated || this.isStale;
   }

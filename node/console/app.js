@@ -19,6 +19,7 @@ import { Overview, headline, otherMembers } from './views/overview.js';
 import { Policies, Policy } from './views/policies.js';
 import { Search } from './views/search.js';
 import { Space } from './views/space.js';
+import { Undo } from './views/undo.js';
 import { Upload } from './views/upload.js';
 
 /** @typedef {import('./ui.js').ViewProps} ViewProps */
@@ -38,6 +39,7 @@ const VIEWS = new Map(
     ['space', [Space, 'Keys', ['prefix']]],
     ['search', [Search, 'Keys', ['prefix']]],
     ['changes', [Changes, 'Keys', ['prefix']]],
+    ['undo', [Undo, 'Keys', ['prefix']]],
     ['leases', [Leases, 'Keys', ['id', 'page']]],
     ['key', [Key, 'Keys', ['key']]],
     ['edit', [Edit, 'Keys', ['key', 'prefix']]],

@@ -22,6 +22,15 @@ export interface Children { children?: Child[]; next?: Base64; keys?: Int64; byt
 export interface Match { key: Base64; mod_revision: Int64; excerpt?: Base64 }
 export interface Search { matches?: Match[]; next?: Base64; searched_keys?: Int64; keys?: Int64 }
 export interface History { events?: Event[]; next_revision?: Int64; compact_revision?: Int64 }
+export interface Moment {
+  revision?: Int64; at_ms?: Int64; uncertain_revision?: Int64; compact_revision?: Int64; oldest_ms?: Int64; now_ms?: Int64;
+}
+export interface LogEntry {
+  first_revision: Int64; last_revision: Int64; first_ms?: Int64; created?: Int64; changed?: Int64; deleted?: Int64; common_prefix?: Base64;
+}
+export interface Log { entries?: LogEntry[]; next_revision?: Int64; compact_revision?: Int64 }
+export interface KeyDifference { key: Base64; kind?: 'CREATED' | 'CHANGED' | 'DELETED'; is_leased?: boolean }
+export interface Diff { keys?: KeyDifference[]; next?: Base64; created?: Int64; changed?: Int64; deleted?: Int64; leased?: Int64 }
 
 export interface Identity {
   auth_enabled?: boolean; user?: string; is_root?: boolean; member?: string; readable?: { key: Base64; range_end: Base64 }[];
@@ -113,6 +122,9 @@ export interface Responses {
   'Keys/Children': Children;
   'Keys/Search': Search;
   'Keys/History': History;
+  'Keys/Moment': Moment;
+  'Keys/Log': Log;
+  'Keys/Diff': Diff;
   'Monitor/Status': Status;
   'Monitor/Top': Top;
   'Monitor/Refusals': Refusals;

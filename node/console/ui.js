@@ -93,9 +93,8 @@ export const Facts = ({ facts }) =>
 export const Tabs = ({ label, tabs, kind = 'tabs' }) =>
   html`<nav class=${kind} aria-label=${label}>${tabs.map(([name, url, isOpen]) => html`<a href=${url} aria-current=${isOpen ? 'page' : null}>${name}</a>`)}</nav>`;
 
-/** A link to a key, or to a prefix in `view`. @param {{ name: string, isPrefix?: boolean, view?: string, from?: number }} props */
-export function KeyLink({ name, isPrefix, view = 'keys', from = 0 }) {
-  const url = isPrefix ? href(view, { prefix: name }) : href('key', { key: name });
+/** A link to a key, to a prefix in `view`, or to `url`. @param {{ name: string, isPrefix?: boolean, view?: string, from?: number, url?: string }} props */
+export function KeyLink({ name, isPrefix, view = 'keys', from = 0, url = isPrefix ? href(view, { prefix: name }) : href('key', { key: name }) }) {
   // The parent may end inside a character, or be the key itself.
   const start = from < name.length && name[from - 1] === '/' ? from : 0;
   const text = show(name.slice(start)).replace(/ $/, '\\x20');

@@ -2,6 +2,7 @@
 
 import { call, useAction, useCall, useLoad } from '../api.js';
 import { visible } from '../bytes.js';
+import { Command, sourceFlags } from '../command.js';
 import { count, number, plural, size, time } from '../format.js';
 import { href, replace } from '../route.js';
 import { Badge, Card, Empty, Failure, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
@@ -88,7 +89,7 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
     marks.set(place, { isFull: marks.get(place)?.isFull || !base, isVerified: marks.get(place)?.isVerified || verified });
   }
   const gap = gaps.find(([from, to]) => from < moment.atMs && moment.atMs < to);
-  let result = html`<${Command} target=${target} moment=${moment} isCluster=${isCluster} />`;
+  let result = html`<${RestoreCommand} target=${target} moment=${moment} isCluster=${isCluster} />`;
   if (gap) result = html`<${Notice} tone="critical" title="This moment lies in a gap.">Nothing between ${time(gap[0])} and ${time(gap[1])} can be restored.<//>`;
   if (moment.atMs < first || moment.atMs > last) {
     result = html`<${Notice} tone="critical" title="No backup covers this moment.">Choose one from ${time(first)} to ${time(last)}.<//>`;
@@ -113,27 +114,12 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
   <//>`;
 }
 
-/** A word for a POSIX shell. @param {string} word */
-const quoted = (word) => (/^[\w./:=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-
 /** @param {{ target: NonNullable<Listing['target']>, moment: Moment, isCluster: boolean }} props */
-function Command({ target: { directory = '', plugin, is_encrypted }, moment: { atMs, revision }, isCluster }) {
-  const source = useLoad(async (signal) => {
-    if (!plugin) return [directory];
-    const { source: from = '', config = '{}', outside: { http = [], files = [] } = {} } = (await call('Plugins/Inspect', { name: plugin }, { signal })).plugin.current ?? {};
-    const credentials = http.flatMap((it) => (it.credentials ? ['--credentials', `${it.name}=${it.credentials}`] : []));
-    return [
-      ...[from.startsWith('builtin:') ? from : `${plugin}.wasm`, '--config-json', config.replace(/\n\s*/g, '')],
-      ...http.flatMap((it) => ['--http', `${it.name}=${it.url}`]),
-      ...(credentials.length > 0 ? [...credentials, '--credentials-file', 'CREDENTIALS_FILE'] : []),
-      ...files.flatMap((it) => ['--files', `${it.name}=PATH`]),
-    ];
-  }, [directory, plugin]);
-  return whenLoaded(source, (from) => {
+function RestoreCommand({ target, moment: { atMs, revision }, isCluster }) {
+  return whenLoaded(useLoad((signal) => sourceFlags(target, signal), [target]), (source) => {
     const point = revision ? ['--revision', revision] : ['--time', new Date(atMs).toISOString()];
-    const words = ['kuorum', 'snapshot', 'restore', '--from', ...from, ...point, ...(is_encrypted ? ['--identity', 'KEY_FILE'] : []), '--data-dir', 'restored.etcd'];
-    return html`<pre class="value command" tabindex="0" aria-label="Restore command">${visible(words.map(quoted).join(' '))}</pre>
-      <p class="muted">It writes a new data directory, and leaves this cluster as it is. ${(plugin || is_encrypted) && 'Replace the words in capitals. '}
+    return html`<${Command} label="Restore command" words=${['kuorum', 'snapshot', 'restore', ...source, ...point, '--data-dir', 'restored.etcd']} />
+      <p class="muted">It writes a new data directory, and leaves this cluster as it is. ${(target.plugin || target.is_encrypted) && 'Replace the words in capitals. '}
         ${isCluster && 'To restore several members, give each the same moment and its own cluster flags, as "Backup and restore" in the manual shows.'}</p>`;
   });
 }

@@ -14,7 +14,7 @@ import { mayWrite } from './edit.js';
 const POLL_MS = 3_000;
 const PAGE_ROWS = 200;
 const NESTED_ROWS = 50;
-const VIEWS = [['keys', 'Tree'], ['space', 'Space'], ['search', 'Search'], ['changes', 'Live changes'], ['leases', 'Leases']];
+const VIEWS = [['keys', 'Tree'], ['space', 'Space'], ['search', 'Search'], ['changes', 'Live changes'], ['undo', 'Undo'], ['leases', 'Leases']];
 
 /** @param {{ view: string, prefix: string, children?: import('../ui.js').View }} props the children are buttons */
 export const KeysFrame = ({ view, prefix, children }) => html`

@@ -154,6 +154,8 @@ impl Replay {
     }
 
     fn commit(&mut self) -> Result<(), StorageError> {
+        // On a full disk a commit waits for space, and here nothing would free any.
+        self.store.check_commit_space(0)?;
         self.applier.commit(self.applied)?;
         disk_reserve::check(&self.dir, 1).map_err(|source| StorageError::Io { path: self.dir.clone(), source })
     }

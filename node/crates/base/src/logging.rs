@@ -19,7 +19,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
@@ -100,6 +100,7 @@ pub struct LogConfig {
 /// Info until [`init`] sets it, as in etcd.
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
 static LOGGER: OnceLock<Logger> = OnceLock::new();
+static IS_PLAIN: AtomicBool = AtomicBool::new(false);
 
 struct Logger {
     format: LogFormat,
@@ -163,6 +164,12 @@ pub fn init(config: &LogConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// From now on, writes only warnings and errors, as plain lines on stderr. For a command that runs a server's code.
+pub fn use_plain_lines() {
+    IS_PLAIN.store(true, Ordering::Relaxed);
+    set_level(Level::Warn);
+}
+
 /// Sets the lowest level that is written.
 pub fn set_level(level: Level) {
     LEVEL.store(level as u8, Ordering::Relaxed);
@@ -177,6 +184,9 @@ pub fn is_enabled(level: Level) -> bool {
 /// Writes one line. The macros call it after [`is_enabled`].
 #[cold]
 pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) {
+    if IS_PLAIN.load(Ordering::Relaxed) {
+        return drop(io::stderr().write_all(&line::plain(message, fields)));
+    }
     let line = build(level, caller, message, fields);
     match LOGGER.get() {
         Some(logger) => logger.writer.add(level, line),

@@ -134,6 +134,18 @@ pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &LogEvent<'_>) 
     out.push(b'\n');
 }
 
+/// A line for the user of a command, with a newline.
+pub(super) fn plain(message: &str, fields: &[Field<'_>]) -> Vec<u8> {
+    let mut out = format!("warning: {}", escaped(message)).into_bytes();
+    for (index, field) in fields.iter().enumerate() {
+        let separator = if index == 0 { " (" } else { ", " };
+        push_display(&mut out, format_args!("{separator}{}: ", field.name.trim_matches('"')));
+        field.value.write_json(&mut out);
+    }
+    out.extend_from_slice(if fields.is_empty() { b"\n" } else { b")\n" });
+    out
+}
+
 fn build_json(out: &mut Vec<u8>, event: &LogEvent<'_>) {
     push_display(out, format_args!(r#"{{"level":"{}","ts":"{}","caller":"#, event.level.as_str(), timestamp(event.at)));
     push_string(out, format_args!("{}:{}", short_path(event.caller.file), event.caller.line));
@@ -239,6 +251,13 @@ mod tests {
         let mut out = Vec::new();
         build(&mut out, format, &LogEvent { level: Level::Info, at, caller, message, fields });
         String::from_utf8(out).expect("UTF-8")
+    }
+
+    #[test]
+    fn a_plain_line_has_no_time_and_no_caller() {
+        let fields = [Field::new("path", &"a\nb"), Field::new("\"count\"", &7u64)];
+        assert_eq!(plain("keys are left", &fields), b"warning: keys are left (path: \"a\\nb\", count: 7)\n");
+        assert_eq!(plain("keys are left", &[]), b"warning: keys are left\n");
     }
 
     #[test]

@@ -26,8 +26,9 @@ use kuorum_base::clock::date;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
-use kuorum_store::mvcc::{LastApplied, MvccOptions};
-use kuorum_store::storage;
+use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
+use kuorum_store::storage::{self, Storage, StorageError};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
 use crate::dir::{self, DOWNLOAD, Marker, MemberDir, STORE_TEMPORARY, current};
@@ -38,6 +39,8 @@ use crate::takeover_layout;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
+/// The value cache of a store that is only scanned, and so reads hardly any value twice.
+const SCAN_CACHE_BYTES: u64 = 4 << 20;
 /// The first bytes of a component.
 const COMPONENT_MAGIC: &[u8; 4] = b"\0asm";
 /// The name of the restore's marker while it is written.
@@ -188,6 +191,18 @@ pub fn store_alone(config: &Config, source: RestoreInput<'_>, dir: &Path) -> Res
     make_store(config, source, &InitialRaftState::of_new_cluster(config), dir)
 }
 
+/// Opens the store that [`store_alone`] has left in `dir`, for scans.
+pub fn open_alone(config: &Config, dir: &Path) -> Result<Store, StorageError> {
+    let floor = CompactionFloor::new();
+    let storage = Storage::open(&dir.join(STORE_TEMPORARY), floor.filters())?;
+    let options = MvccOptions { value_cache_bytes: SCAN_CACHE_BYTES, ..mvcc_options(config, dir) };
+    Ok(mvcc::open(storage, floor, options)?.0)
+}
+
+fn mvcc_options(config: &Config, member_dir: &Path) -> MvccOptions {
+    MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max)
+}
+
 /// Refuses to take a member that has served for a restore that was cut short. A careless copy may have left the marker.
 pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
     let has_served = || dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
@@ -290,7 +305,8 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     opened.with_context(context).map(source)
 }
 
-pub(crate) fn is_backups(source: &Path) -> bool {
+/// Whether the source of a restore is a directory of backups, and not the data directory of an etcd.
+pub fn is_backups(source: &Path) -> bool {
     source.is_dir() && !source.join("member").exists()
 }
 
@@ -352,7 +368,7 @@ pub fn make_store(
     let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
     let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
     let temporary = member_dir.join(STORE_TEMPORARY);
-    let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
+    let options = mvcc_options(config, member_dir);
     let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
     restored.with_context(|| source.name.display().to_string())
 }

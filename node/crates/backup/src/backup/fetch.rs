@@ -54,8 +54,18 @@ pub fn fetch(
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_of(&objects, request.cluster);
     let chain = chain_to(&inventory, request)?;
-    copy(target, &objects, &chain, to).map_err(|failure| failure.to_string())?;
+    fetch_chosen(target, &objects, &chain, to)?;
     Ok(chain.iter().map(|backup| backup.id.clone()).collect())
+}
+
+/// Like [`fetch`], for a chain that the caller has chosen. `objects` is the target's listing.
+pub fn fetch_chosen(
+    target: &mut dyn Target,
+    objects: &[ListedObject],
+    chain: &[&ExistingBackup],
+    to: (&Path, CopyForm<'_>),
+) -> Result<(), String> {
+    copy(target, objects, chain, to).map_err(|failure| failure.to_string())
 }
 
 /// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk. `objects`

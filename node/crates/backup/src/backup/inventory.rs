@@ -182,7 +182,7 @@ impl Inventory {
     ///
     /// # Errors
     /// A message that says why there is no such chain, and what can be restored.
-    pub(crate) fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
+    pub fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
         let (position, wanted, chain): (fn(&ExistingBackup) -> i64, i64, _) = match point {
             RestorePoint::Newest => {
                 self.check_no_overlap()?;
@@ -226,6 +226,13 @@ impl Inventory {
             let (reason, nearest) = (reason.unwrap_or_default(), nearest.join(", or "));
             format!("no backup reaches that moment{reason}: the nearest that can be restored is {nearest}")
         })
+    }
+
+    /// The first restorable full backup after a revision. Its MVCC history has that revision, unless it was compacted. `None` also
+    /// if several histories had the revision.
+    pub fn full_after(&self, revision: i64) -> Option<&ExistingBackup> {
+        self.check_timeline(revision).ok()?;
+        self.fulls().into_iter().rfind(|full| full.revision > revision)
     }
 
     fn tail_of(&self, history: u64) -> Option<&RestorableTail> {
@@ -505,6 +512,18 @@ mod tests {
         let gaps: Vec<String> = inventory(&objects).gaps().iter().map(BackupGap::to_string).collect();
         let between = "revision 250 at 1970-01-01T00:25:00Z and revision 300 at 1970-01-01T00:30:00Z";
         assert_eq!(gaps, [format!("no moment between {between} can be restored")]);
+    }
+
+    #[test]
+    fn the_full_backup_after_a_revision_is_the_nearest_of_the_only_history() {
+        let mut objects = objects();
+        let after = |objects: &[ListedObject], revision| inventory(objects).full_after(revision).map(|it| it.revision);
+        assert_eq!(
+            [50, 100, 299, 300].map(|revision| after(&objects, revision)),
+            [Some(100), Some(300), Some(300), None]
+        );
+        objects.push(of(2, &name(50, 500, BackupKind::Full), None));
+        assert_eq!([50, 450].map(|revision| after(&objects, revision)), [None, Some(500)]);
     }
 
     #[test]

@@ -142,11 +142,22 @@ pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetEr
 pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let inventory = inventory(dir, request.cluster).map_err(unreadable)?;
     let chain = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
+    open_chosen(dir, (&inventory, &chain), request.point, keys)
+}
+
+/// Like [`open`], for a chain that the caller has chosen from an inventory. `dir` has at least that chain.
+///
+/// # Errors
+/// Says which backup is unusable.
+pub fn open_chosen(
+    dir: &Path,
+    (inventory, chain): (&Inventory, &[&ExistingBackup]),
+    point: RestorePoint,
+    keys: DecryptionKeys,
+) -> Result<RestoreSource, RestoreError> {
     let last = chain[chain.len() - 1];
-    let is_partial =
-        request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
-    let source =
-        open_chain(DirectoryTarget::for_reading(dir).map_err(unreadable)?, &chain, (request.point, is_partial), keys);
+    let is_partial = point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
+    let source = open_chain(DirectoryTarget::for_reading(dir).map_err(unreadable)?, chain, (point, is_partial), keys);
     source.map_err(|error| match error.is_corruption() {
         true => RestoreError::Backups(format!("backup {}: {error}; {}", chain[0].id, inventory.hint_before(chain[0]))),
         false => error,

@@ -16,7 +16,7 @@ use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm;
 use kuorum_state::apply;
 use kuorum_state::auth::Auth;
-use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Members, VERSIONS_KEY};
+use kuorum_state::cluster::{self, ClusterId, MemberId, MemberIdentity, Members, VERSIONS_KEY};
 use kuorum_state::lease::{LeaseId, StoredLease};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{self, InitialState, LastApplied, MvccOptions, Store};
@@ -26,6 +26,7 @@ use kuorum_wal::Index;
 use super::bolt::BoltReader;
 use super::buckets::{Buckets, Compactions, key_bucket};
 use super::error::RestoreError;
+use super::etcd;
 use super::etcd_dir::EtcdDataDir;
 use super::history::{HistorySorter, HistoryTotals, StorePlan, VerifiedStore};
 use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
@@ -186,6 +187,18 @@ impl RestoreSource {
     /// Whether the file has plugins or a quota.
     pub fn has_policy(&self) -> Result<bool, RestoreError> {
         self.buckets.has_policy()
+    }
+
+    /// The members that the file names.
+    pub fn member_ids(&self) -> Result<Vec<MemberId>, RestoreError> {
+        let records = self.buckets.records(etcd::MEMBERS)?;
+        Ok(records.iter().filter_map(|(key, _)| etcd::parse_member_key(key)).collect())
+    }
+
+    /// The file's compacted revision, before any replay. -1 where nothing was compacted.
+    pub fn compacted(&self) -> Result<Revision, RestoreError> {
+        let Compactions { scheduled, finished } = self.buckets.compactions()?;
+        Ok(scheduled.max(finished))
     }
 
     /// Leaves out the plugins and the quota.

@@ -15,9 +15,11 @@
 //! Nothing here awaits, reads a clock or draws a random number.
 
 pub mod batch_view;
+pub mod change_log;
 pub mod compaction;
 mod conversion;
 mod current;
+pub mod difference;
 mod export;
 pub mod filter;
 pub mod hash;

@@ -1,5 +1,5 @@
-//! The clock thread. Ten times a second it expires leases, proposes what is due, and checks for stuck commits. It never
-//! waits for a disk.
+//! The clock thread. Ten times a second it expires leases, proposes what is due, dates new revisions, and checks for stuck
+//! commits. It never waits for a disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use kuorum_state::lease::Leases;
 use kuorum_state::policy::compaction::CompactionSchedule;
 use kuorum_state::policy::plan::{ChangeRate, ScheduleFallback};
 use kuorum_state::policy::plugins::PluginRegistry;
-use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
+use kuorum_state::policy::timeline::{MarkScheduler, Observation, Replication, Timeline};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, Store};
-use kuorum_wal::Index;
+use kuorum_wal::{Index, Term};
 
 /// The tick interval. A lease expires at most this late, which is a twentieth of the shortest TTL.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,7 +80,9 @@ pub fn start(parts: TimerParts) -> std::io::Result<JoinHandle<()>> {
         let (commit, marker, rates) = (CommitWatchdog::default(), MarkScheduler::default(), RateSampler::new());
         let (disk_responds, last_tick_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
         let apply_lag = ApplyLag { since_ms: last_tick_ms, ..ApplyLag::default() };
-        ClockThread { parts, commit, disk_responds, marker, rates, compacting: None, last_tick_ms, apply_lag }.run();
+        let (compacting, followed_term) = (None, None);
+        ClockThread { parts, commit, disk_responds, marker, rates, compacting, last_tick_ms, apply_lag, followed_term }
+            .run();
     })
 }
 
@@ -95,6 +97,8 @@ struct ClockThread {
     compacting: Option<(Revision, u64)>,
     last_tick_ms: u64,
     apply_lag: ApplyLag,
+    /// The term at the last tick, if it had a leader and the process has not been suspended since.
+    followed_term: Option<Term>,
 }
 
 /// Tracks apply lag through one committed entry that may not be applied yet. Lease renewals wait for that entry.
@@ -137,6 +141,7 @@ enum CommitProgress {
 
 impl ClockThread {
     fn run(mut self) {
+        self.mark_locally();
         while self.wait_for_tick() {
             let now_ms = now_ms(self.parts.started);
             if self.renewals_get_through(now_ms) {
@@ -148,6 +153,7 @@ impl ClockThread {
             }
             self.compact(now_ms);
             self.update_cluster_version(now_ms);
+            self.mark_locally();
             let current = self.parts.store.get().revision();
             let timeline = self.parts.registry.timeline();
             mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, (now_ms, unix_ms));
@@ -168,7 +174,7 @@ impl ClockThread {
         if waited_ms > SUSPENDED_MS {
             warn!("this process was suspended; leases are extended by that time", "for-ms" = waited_ms);
             self.parts.leases.extend(waited_ms);
-            self.apply_lag.since_ms = now_ms;
+            (self.apply_lag.since_ms, self.followed_term) = (now_ms, None);
             self.commit.since_ms = (self.commit.since_ms + waited_ms).min(now_ms);
         }
         true
@@ -184,6 +190,22 @@ impl ClockThread {
             self.parts.leases.extend(extend_ms);
         }
         gets_through
+    }
+
+    /// Tells the timeline which revision this member has now, and whether it may have got it late.
+    fn mark_locally(&mut self) {
+        let status = self.parts.consensus.status();
+        let followed_term = std::mem::replace(&mut self.followed_term, status.leader.map(|_| status.term));
+        let is_steady = followed_term.is_some() && followed_term == self.followed_term && !self.apply_lag.is_late;
+        let replication = match (is_steady, status.is_settled) {
+            (true, true) => Replication::Leading,
+            (true, false) => Replication::Following,
+            (false, _) => Replication::Interrupted,
+        };
+        let store = self.parts.store.get();
+        let (compacted, revision) = (store.compacted(), store.revision());
+        let (unix_ms, monotonic_ms) = (unix_ms(), now_ms(self.parts.started));
+        self.parts.registry.timeline().observe(Observation { revision, compacted, unix_ms, monotonic_ms, replication });
     }
 
     fn compact(&mut self, now_ms: u64) {
@@ -393,7 +415,6 @@ mod tests {
     use kuorum_state::admission::space::FreeSpace;
     use kuorum_state::cluster::MemberId;
     use kuorum_state::lease::LeaseId;
-    use kuorum_wal::{Index, Term};
 
     use super::*;
 

@@ -13,6 +13,11 @@
 //! Times are those of the leaders' clocks. If a leader's clock lags behind that of the leader before, marks after its
 //! time are dropped. History is then kept for longer than asked for. If a leader's clock was behind the true time,
 //! history is kept for that much shorter. Nothing can detect that.
+//!
+//! People who look for the moment before a mistake need finer times. For them, each member adds local marks, see `local`.
+
+mod local;
+mod moment;
 
 use std::sync::Arc;
 
@@ -20,6 +25,10 @@ use kuorum_proto::kuorum::v1::{Timeline as TimelineRecord, TimelineMark};
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
 use prost::Message as _;
+
+use self::local::LocalMarks;
+pub use self::local::{Observation, Replication};
+pub use self::moment::{Present, ResolvedTime, RevisionTimes};
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while there is no mark.
 pub(crate) const RECORD_KEY: &[u8] = b"timeline";
@@ -29,37 +38,52 @@ const MARKS_MAX: usize = 1_024;
 /// few minutes of history.
 pub const MARK_INTERVAL_MS: u64 = 10_000;
 
-/// The marks as of the last applied entry. Cheap to clone. Only apply changes them.
-// A lock, because the planning job reads while apply writes. It is held for a copy of the marks.
+/// The marks as of the last applied entry, which only apply changes, and this member's local marks. Cheap to clone.
+// Locks, because jobs and handlers read while apply and the clock thread write. They are held for a copy or a lookup.
 #[derive(Clone, Default)]
-pub struct Timeline(Arc<RwLock<Marks>>);
+pub struct Timeline {
+    replicated: Arc<RwLock<Marks>>,
+    local: Arc<RwLock<LocalMarks>>,
+}
 
 impl Timeline {
     /// Adds a mark. Returns the new record if anything changed.
     pub(crate) fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
-        let mut marks = self.0.write();
+        let mut marks = self.replicated.write();
         marks.add(mark, current, compacted).then(|| TimelineRecord { marks: marks.0.clone() }.encode_to_vec())
     }
 
     /// Adds a mark without making a record, for a timeline that is not stored.
     pub fn add_unstored(&self, mark: TimelineMark, current: Revision, compacted: Revision) {
-        self.0.write().add(mark, current, compacted);
+        self.replicated.write().add(mark, current, compacted);
     }
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
     pub(crate) fn recover(&self, record: &[u8]) -> bool {
         let Ok(record) = TimelineRecord::decode(record) else { return false };
-        *self.0.write() = Marks(record.marks);
+        *self.replicated.write() = Marks(record.marks);
+        // An installed snapshot brings revisions that were written a while ago.
+        self.local.write().interrupt();
         true
     }
 
-    /// All marks, ascending in revision and time.
+    /// Adds a local mark if the revision has advanced. Call it at every tick.
+    pub fn observe(&self, now: Observation) {
+        self.local.write().observe(now);
+    }
+
+    /// Calls `read` with both kinds of marks. It holds their locks, so it must be short.
+    pub fn with_times<T>(&self, present: Present, read: impl FnOnce(&RevisionTimes<'_>) -> T) -> T {
+        read(&RevisionTimes { replicated: &self.replicated.read().0, local: &self.local.read(), present })
+    }
+
+    /// All replicated marks, ascending in revision and time.
     pub fn marks(&self) -> Vec<TimelineMark> {
-        self.0.read().0.clone()
+        self.replicated.read().0.clone()
     }
 
     fn newest(&self) -> Option<TimelineMark> {
-        self.0.read().0.last().copied()
+        self.replicated.read().0.last().copied()
     }
 }
 

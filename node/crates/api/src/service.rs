@@ -29,7 +29,7 @@ pub mod errors;
 pub(crate) mod full_disk;
 pub mod health;
 pub mod jwt;
-pub(crate) mod keys;
+pub mod keys;
 pub mod kv;
 mod large_range;
 mod large_writes;

@@ -118,6 +118,9 @@ methods! {
     (KeysChildren, "/kuorum.v1.Keys/Children", Unary, Anyone),
     (KeysSearch, "/kuorum.v1.Keys/Search", Unary, Anyone),
     (KeysHistory, "/kuorum.v1.Keys/History", Unary, Anyone),
+    (KeysMoment, "/kuorum.v1.Keys/Moment", Unary, Authenticated),
+    (KeysLog, "/kuorum.v1.Keys/Log", Unary, Anyone),
+    (KeysDiff, "/kuorum.v1.Keys/Diff", Unary, Anyone),
     (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Root),
     (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
     (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
@@ -158,7 +161,10 @@ impl Method {
     /// Whether the method returns stored data, which a member with corrupt data must not serve.
     pub fn reads_keys(self) -> bool {
         matches!(self, Self::Range | Self::RangeStream | Self::Txn | Self::Watch | Self::Snapshot)
-            || matches!(self, Self::KeysChildren | Self::KeysSearch | Self::KeysHistory)
+            || matches!(
+                self,
+                Self::KeysChildren | Self::KeysSearch | Self::KeysHistory | Self::KeysLog | Self::KeysDiff
+            )
     }
 
     /// The service's full name.

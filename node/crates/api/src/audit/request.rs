@@ -86,7 +86,9 @@ impl RequestSummary {
             request.scan(&nested, &mut queue, &mut left);
         }
         request.is_truncated |= is_truncated;
-        if matches!(method, Method::KeysChildren | Method::KeysSearch) && request.ranges.is_empty() {
+        let has_prefix =
+            matches!(method, Method::KeysChildren | Method::KeysSearch | Method::KeysLog | Method::KeysDiff);
+        if has_prefix && request.ranges.is_empty() {
             // The empty prefix is not encoded.
             request.ranges.push(RequestedKeys { key: Vec::new(), end: prefix_end(&[]) });
         }
@@ -293,6 +295,9 @@ mod tests {
         };
         assert_eq!(["", "b", "b/x", "c"].map(|prefix| read(prefix).covers(b"b/")), [true, true, true, false]);
         assert_eq!(serde_json::to_string(&read("b")).unwrap(), r#"[{"prefix":"b"}]"#);
+        for method in [Method::KeysLog, Method::KeysDiff] {
+            assert!(RequestSummary::read(method, &[], false).covers(b"b/"), "the empty prefix");
+        }
     }
 
     #[test]

@@ -64,7 +64,7 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The calls that the page makes. It can make no other, so a fault in it can't change members or users.
-const METHODS: [Method; 24] = [
+const METHODS: [Method; 27] = [
     Method::Authenticate,
     Method::Range,
     Method::Txn,
@@ -74,6 +74,9 @@ const METHODS: [Method; 24] = [
     Method::KeysChildren,
     Method::KeysSearch,
     Method::KeysHistory,
+    Method::KeysMoment,
+    Method::KeysLog,
+    Method::KeysDiff,
     Method::MonitorStatus,
     Method::MonitorTop,
     Method::MonitorRefusals,

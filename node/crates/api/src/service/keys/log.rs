@@ -1,0 +1,114 @@
+//! `Keys/Log`: when the keys below a prefix were written.
+//!
+//! A change of a key that the caller may not read is dropped first, so it affects no count, burst or common prefix.
+//! A page has whole revisions only.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kuorum_proto::kuorum::v1::{LogEntry, LogRequest, LogResponse};
+use kuorum_state::policy::timeline::{Present, Timeline};
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::change_log::{ChangeLogPosition, KeyChange};
+use kuorum_store::mvcc::key_ranges::KeyRanges;
+use kuorum_store::mvcc::query::BadRevision;
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+
+use super::bursts::{LogPage, shorten_prefix};
+use super::moment::present;
+use super::steps::{self, ScanProgress, SteppedScan};
+use super::{limit_of, visible_below};
+use crate::service::caller::Caller;
+use crate::service::{Node, Result, refusal_of};
+
+pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogRequest) -> Result<LogResponse> {
+    node.consensus.read_barrier().await?;
+    let (permit, visible) = visible_below(&node, &caller, &request.prefix, &[]).await?;
+    let present = present(&node);
+    if request.revision > present.revision.0 {
+        return Err(BadRevision::Future { current: present.revision }.into());
+    }
+    let newest = if request.revision > 0 { Revision(request.revision) } else { present.revision };
+    let scan = LogScan {
+        page: LogPage::new(limit_of(request.limit)),
+        request,
+        visible,
+        timeline: node.plugins.timeline().clone(),
+        present,
+        newest,
+        position: ChangeLogPosition { next: Some(ChangeId::end_of(newest)), compacted: Revision(0) },
+        revision: None,
+    };
+    let LogScan { page, position, .. } = steps::run(&node, &caller, scan).await?;
+    let (entries, cut) = node.pools.medium.run(caller.peer, || page.finish()).await?;
+    let next_revision = cut.or(position.next.map(|next| next.main.0)).unwrap_or(0);
+    permit.confirm(&node).map(|()| LogResponse {
+        entries,
+        next_revision,
+        compact_revision: position.compacted.0.max(0),
+    })
+}
+
+struct LogScan {
+    request: LogRequest,
+    visible: KeyRanges,
+    timeline: Timeline,
+    present: Present,
+    /// The revision at which this call began.
+    newest: Revision,
+    position: ChangeLogPosition,
+    /// The visible changes of the revision that is being read.
+    revision: Option<LogEntry>,
+    page: LogPage,
+}
+
+impl SteppedScan for LogScan {
+    fn step(&mut self, store: &Store) -> Result<ScanProgress> {
+        let Some(from) = self.position.next else { return Ok(ScanProgress::Done) };
+        let after = Revision(self.request.after_revision);
+        let position =
+            store.visit_changes_back(from, after, &mut |revision, key, change| self.add(revision, key, change));
+        self.position = position.map_err(|error| refusal_of(error.into()))?;
+        // A compaction between two steps may have taken the rest of the revision.
+        self.revision.take_if(|entry| entry.last_revision <= self.position.compacted.0);
+        let next = self.position.next.map(|next| next.main);
+        self.finish_revision_unless(next);
+        Ok(match next {
+            Some(_) if self.page.is_full() => ScanProgress::Done,
+            Some(next) if next == self.newest => ScanProgress::Unresumable,
+            Some(_) => ScanProgress::Resumable,
+            None => ScanProgress::Done,
+        })
+    }
+}
+
+impl LogScan {
+    fn add(&mut self, revision: Revision, key: &[u8], change: KeyChange) {
+        if !key.starts_with(&self.request.prefix) || !self.visible.contains(key) {
+            return;
+        }
+        self.finish_revision_unless(Some(revision));
+        let entry = self.revision.get_or_insert_with(|| LogEntry {
+            first_revision: revision.0,
+            last_revision: revision.0,
+            common_prefix: Bytes::copy_from_slice(key),
+            ..LogEntry::default()
+        });
+        shorten_prefix(entry, key);
+        match change {
+            KeyChange::Created => entry.created += 1,
+            KeyChange::Changed => entry.changed += 1,
+            KeyChange::Deleted => entry.deleted += 1,
+        }
+    }
+
+    /// Adds the revision that is being read to the page, unless the next change belongs to it.
+    fn finish_revision_unless(&mut self, next: Option<Revision>) {
+        let Some(entry) = self.revision.take_if(|entry| Some(Revision(entry.last_revision)) != next) else { return };
+        if self.request.deletes_only && entry.deleted == 0 {
+            return;
+        }
+        let at_ms = self.timeline.with_times(self.present, |times| times.time_of(Revision(entry.last_revision)));
+        self.page.push(LogEntry { first_ms: at_ms.unwrap_or(0), last_ms: at_ms.unwrap_or(0), ..entry });
+    }
+}

@@ -1,0 +1,47 @@
+//! `Keys/Moment`: the revision of a time, or the time of a revision.
+
+use std::sync::Arc;
+
+use kuorum_base::clock::unix_ms;
+use kuorum_proto::kuorum::v1::{MomentRequest, MomentResponse};
+use kuorum_state::policy::timeline::{Present, ResolvedTime};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::query::BadRevision;
+use kuorum_store::mvcc::revision::Revision;
+
+use crate::service::caller::Caller;
+use crate::service::{Node, Result};
+
+pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentRequest) -> Result<MomentResponse> {
+    if request.revision < 0 || (request.revision > 0 && request.at_ms > 0) {
+        return Err(Refusal::Invalid("a moment is either a time or a positive revision; set only one".to_owned()));
+    }
+    node.consensus.read_barrier().await?;
+    let compacted = node.store.get().compacted();
+    let present = present(&node);
+    if request.revision > present.revision.0 {
+        return Err(BadRevision::Future { current: present.revision }.into());
+    }
+    Ok(node.plugins.timeline().with_times(present, |times| {
+        let ResolvedTime { revision, uncertain } = match request {
+            MomentRequest { revision: 0, at_ms: 0 } => times.resolve(present.unix_ms),
+            MomentRequest { revision: 0, at_ms } => times.resolve(at_ms),
+            MomentRequest { revision, .. } => ResolvedTime { revision: Some(Revision(revision)), uncertain: None },
+        };
+        MomentResponse {
+            revision: revision.unwrap_or_default().0,
+            at_ms: revision.and_then(|revision| times.time_of(revision)).unwrap_or(0),
+            uncertain_revision: uncertain.unwrap_or_default().0,
+            compact_revision: compacted.0.max(0),
+            oldest_ms: times.first_time_from(compacted),
+            current_revision: present.revision.0,
+            now_ms: present.unix_ms,
+        }
+    }))
+}
+
+/// Call it after a read barrier.
+pub(super) fn present(node: &Node) -> Present {
+    let revision = node.store.get().revision();
+    Present { revision, unix_ms: unix_ms() }
+}

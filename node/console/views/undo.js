@@ -3,7 +3,7 @@
 import { asCallError, call, isProxied, useCall, useLoad } from '../api.js';
 import { fromWire, parse, show } from '../bytes.js';
 import { Command, endpointFlags, prefixFlags, sourceFlags } from '../command.js';
-import { count, number, plural, time } from '../format.js';
+import { count, duration, number, plural, time } from '../format.js';
 import { go, href, replace } from '../route.js';
 import { Badge, Card, Empty, KeyLink, Notice, Table, bind, html, submit, whenLoaded } from '../ui.js';
 import { useLayoutEffect, useState } from '../vendor/hooks.js';
@@ -23,6 +23,8 @@ const KEYS_MAX = 200;
 const BURSTS_MAX = 50;
 /** Calls for one page of the log. Each reads for a quarter of a second. */
 const LOG_CALLS_MAX = 20;
+/** The member's rules for bursts, from service/keys/bursts.rs. */
+const BURST = { pauseSecondsMax: 15, steadySeconds: 30, spikeFactor: 4, undatedRevisionsPerSecond: 10 };
 const KINDS = /** @type {const} */ (['deleted', 'changed', 'created']);
 const TONES = { deleted: 'critical', changed: 'warning', created: 'ok' };
 /** The storage prefixes of Kubernetes and of OpenShift, and the name in a namespace's key. */
@@ -80,11 +82,43 @@ async function loadLog(request, from, signal) {
   const page = { entries: /** @type {LogEntry[]} */ ([]), next: from, compacted: /** @type {string | undefined} */ (undefined) };
   for (let calls = 0; calls < LOG_CALLS_MAX && page.entries.length < BURSTS_MAX; calls++) {
     const part = await call('Keys/Log', { ...request, revision: page.next, limit: BURSTS_MAX - page.entries.length }, { signal });
-    page.entries.push(...(part.entries ?? []));
+    appendBursts(page.entries, part.entries ?? []);
     [page.next, page.compacted] = [part.next_revision, part.compact_revision];
     if (!page.next) break;
   }
+  // The member sorts by the last write, and the page shows the time of the first.
+  page.entries.sort((a, b) => number(b.first_revision) - number(a.first_revision));
   return page;
+}
+
+/**
+ * Joins the bursts that the end of a call has cut. The revision before the newer half would restore only half of the keys.
+ * @param {LogEntry[]} entries @param {LogEntry[]} further
+ */
+function appendBursts(entries, further) {
+  for (const hasDeletes of [true, false]) {
+    const isOfKind = (/** @type {LogEntry} */ entry) => Boolean(entry.deleted) === hasDeletes;
+    const [newer, older] = [entries.findLast(isOfKind), further.find(isOfKind)];
+    if (!newer || !older || !isOneBurst(newer, older)) continue;
+    const [one, other] = [newer.common_prefix, older.common_prefix].map(fromWire);
+    const differsAt = [...one].findIndex((byte, at) => byte !== other[at]);
+    newer.common_prefix = btoa(differsAt < 0 ? one : one.slice(0, differsAt));
+    [newer.first_revision, newer.first_ms] = [older.first_revision, older.first_ms];
+    for (const kind of KINDS.filter((it) => older[it])) newer[kind] = String(number(newer[kind]) + number(older[kind]));
+    further.splice(further.indexOf(older), 1);
+  }
+  entries.push(...further);
+}
+
+/** Whether two entries are near each other, and neither is a spike in the other's steady traffic. @param {LogEntry} newer @param {LogEntry} older */
+function isOneBurst(newer, older) {
+  /** The seconds from the first write of one entry to the last of another. @param {LogEntry} from @param {LogEntry} to */
+  const between = (from, to) => Math.abs(from.first_ms && to.last_ms ? (number(from.first_ms) - number(to.last_ms)) / 1000
+    : (number(from.first_revision) - number(to.last_revision)) / BURST.undatedRevisionsPerSecond);
+  const rate = (/** @type {LogEntry} */ entry) => KINDS.reduce((sum, kind) => sum + number(entry[kind]), 0) / (between(entry, entry) + 1);
+  /** @param {LogEntry} spike @param {LogEntry} steady */
+  const isSpikeIn = (spike, steady) => between(steady, steady) >= BURST.steadySeconds && rate(spike) >= BURST.spikeFactor * (rate(steady) + 1);
+  return between(newer, older) <= BURST.pauseSecondsMax && !isSpikeIn(newer, older) && !isSpikeIn(older, newer);
 }
 
 /** @param {{ params: Params }} props */
@@ -98,6 +132,7 @@ function Log({ params }) {
       ${entries.length > 0 ? html`<ul class="bursts">${entries.map((entry) => html`<${Burst} entry=${entry} params=${params} />`)}</ul>`
         : html`<${Empty}>No ${only ? 'delete' : 'write'} was found${next && ` after revision ${count(next)}`}.<//>`}
       ${!next && compacted && html`<p class="muted">Older writes, if any, went with the compaction at revision ${count(compacted)}.</p>`}
+      ${next && entries.length > 0 && html`<p class="muted">The log continues, so the oldest bursts may have begun earlier.</p>`}
       ${next && html`<a class="button" href=${href('undo', { ...params, from: next })}>Older writes</a>`}`)}
     ${from && html`<a class="button" href=${href('undo', { ...params, from: '' })}>Newest writes</a>`}
   <//>`;
@@ -108,13 +143,14 @@ const Counts = ({ counts }) => KINDS.map((kind) => number(counts[kind]) > 0 && h
 
 /** Links to the revision before a burst: for the whole prefix, and for the part that the burst wrote. @param {{ entry: LogEntry, params: Params }} props */
 function Burst({ entry, params }) {
-  const { first_revision: first, last_revision: last, first_ms: firstMs } = entry;
+  const { first_revision: first, last_revision: last, first_ms: firstMs, last_ms: lastMs } = entry;
+  const spanMs = firstMs ? number(lastMs) - number(firstMs) : 0;
   const before = { ...params, time: '', revision: String(BigInt(first) - 1n) };
   const common = fromWire(entry.common_prefix);
   return html`<li aria-current=${before.revision === params.revision}>
     <a class="burst" href=${href('undo', before)}>
       <span>${firstMs ? time(firstMs) : 'Time unknown'}</span> <span><${Counts} counts=${entry} /></span>
-      <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}</small>
+      <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}${spanMs >= 1000 && `, over ${duration(spanMs)}`}</small>
     </a>
     ${common !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${common} url=${href('undo', { ...before, prefix: common })} /></small>`}
   </li>`;
@@ -127,7 +163,7 @@ function Chosen({ choice, params, identity }) {
     if (number(choice.at_ms) > number(moment.now_ms)) return html`<${Notice} tone="warning" title="This time lies in the future.">It is now ${time(moment.now_ms)}.<//>`;
     if (number(moment.revision) < number(moment.compact_revision)) return html`<${Compacted} ...${props} />`;
     if (moment.revision) return html`<${Differences} key=${moment.revision} ...${props} />`;
-    return html`<${Notice} tone="warning" title="No revision is known for this time."><${Oldest} moment=${moment} params=${params} /> The log also has writes of unknown time.<//>`;
+    return html`<${Notice} tone="warning" title="No revision is known for this time."><${Oldest} moment=${moment} params=${params} /> You can also choose a write in the log.<//>`;
   });
 }
 

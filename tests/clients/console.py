@@ -100,6 +100,17 @@ class ConsoleTest(unittest.TestCase):
         pairs = self.cluster.ask(2, "kv/range", key=wire(key)).get("kvs")
         return pairs and base64.b64decode(pairs[0].get("value", ""))
 
+    def delete(self, prefix):
+        """Returns the revision before the delete."""
+        answer = self.cluster.ask(1, "kv/deleterange", key=wire(prefix), range_end=wire(prefix + b"\xff"))
+        return int(answer["header"]["revision"]) - 1
+
+    def run_undo(self, more=""):
+        """Runs the command that the page shows, in a shell."""
+        command = f'kuorum() {{ "$KUORUM_BIN" "$@"; }}; {self.page.get_by_label("Undo command").inner_text()} {more}'
+        ran = subprocess.run(command, shell=True, env={**os.environ, "XDG_CACHE_HOME": str(self.home)}, capture_output=True, text=True)
+        self.assertEqual(ran.returncode, 0, command + ran.stdout + ran.stderr)
+
     def refusal(self, key, value, member=1):
         with self.assertRaises(urllib.error.HTTPError) as refused:
             self.put(key, value, member)
@@ -248,6 +259,119 @@ class Keys(ConsoleTest):
         self.click("button", "Resume")
         expect(self.main.get_by_role("row")).to_have_text([re.compile("Key"), re.compile("update/live/a"), re.compile("create/live/a")])
 
+    def test_undo_of_a_burst_in_the_log_brings_the_keys_back(self):
+        self.put("/undo/gone/a", b"\xff\x00")
+        self.put("/undo/gone/lock", "v", lease=self.cluster.ask(0, "lease/grant", TTL=600)["ID"])
+        self.put("/undo/edited", "old")
+        before = self.delete(b"/undo/gone/")
+        for key in ("/undo/edited", "/undo/new"):
+            self.put(key, "new")
+        self.open("keys", prefix="/undo/")
+        self.click("link", "Undo")
+        self.page.get_by_label("Only deletes").check()
+        expect(self.card("Writes").get_by_role("listitem")).to_have_text([re.compile("2 deleted.*in /undo/gone/")])
+        self.page.get_by_role("link", name="2 deleted").click()
+        self.page.reload()
+        expect(self.card(f"Since revision {before}").get_by_role("status").first).to_have_text("2 deleted 1 changed 1 created")
+        rows = ["changed/undo/edited leaves it", "deleted/undo/gone/a creates it", "deleted/undo/gone/lock lease: not restoredleaves it"]
+        expect(self.main.locator("tbody tr")).to_have_text([*rows, "created/undo/new leaves it"])
+        command = self.page.get_by_label("Undo command")
+        expect(command).to_have_text(f"kuorum keys restore --prefix /undo/ --revision {before} --endpoints={self.origin}")
+        self.page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+        self.click("button", "Copy")
+        expect(self.page.get_by_role("button", name="Copied")).to_be_visible()
+        self.assertEqual(self.page.evaluate("navigator.clipboard.readText()"), command.inner_text())
+
+        keys = ("/undo/gone/a", "/undo/gone/lock", "/undo/edited", "/undo/new")
+        self.run_undo("--yes")
+        self.assertEqual([self.get(key) for key in keys], [b"\xff\x00", None, b"new", b"new"])
+        self.page.get_by_label("Also overwrite changed keys").check()
+        self.page.get_by_label("Also delete created keys").check()
+        expect(command).to_contain_text("--overwrite --delete-new")
+        self.run_undo("--yes")
+        self.assertEqual([self.get(key) for key in keys], [b"\xff\x00", None, b"old", None])
+        self.click("button", "Refresh")
+        expect(self.main.locator("tbody tr")).to_have_text(rows[2:])
+        self.click("link", "/undo/gone/lock")
+        expect(self.card("Versions").get_by_role("listitem")).to_have_count(2)
+
+    def test_undo_names_any_prefix_to_a_shell(self):
+        texts = [f"/it's $HOME `id` \\x41 ü {MARKUP}", "--yes", "hex:61", "/line\n", "/\u202e", "/no\u00a0break"]
+        for prefix in (*(text.encode() for text in texts), b"\xff\x00"):
+            self.put(prefix + b"k", "v")
+            before = self.delete(prefix)
+            self.open("undo", prefix=prefix, revision=before)
+            expect(self.page.get_by_label("Undo command")).to_contain_text(f"--revision {before} ")
+            expect(self.main.locator("img, script")).to_have_count(0)
+            self.run_undo("--yes")
+            self.assertEqual(self.get(prefix + b"k"), b"v", prefix)
+        self.put("/registry/namespaces/shop", "v")
+        self.open("undo", revision=self.delete(b"/registry/"))
+        expect(self.page.get_by_label("Undo command")).to_contain_text("restore --all --revision")
+        expect(self.main).to_contain_text("use --namespace shop in place of --all")
+
+    def test_undo_of_a_compacted_time_reads_the_backups(self):
+        def back_up():
+            self.assertTrue(self.page.request.post(f"{self.origin}/console/api/Backups/Take", data={}).ok)
+
+        self.put("/lost/a", "v")
+        back_up()
+        # The field takes whole seconds.
+        second = int(time.time()) + 1
+        time.sleep(max(0, second + 0.1 - time.time()))
+        self.delete(b"/lost/")
+        self.cluster.ask(0, "kv/compaction", revision=self.put("/other", "v")["header"]["revision"])
+        back_up()
+        self.open("undo", prefix="/lost/")
+        moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        # A browser leaves out seconds that are zero.
+        self.page.get_by_label("Since, in UTC").fill(moment.removesuffix(":00"))
+        self.click("button", "Compare")
+        expect(self.main).to_contain_text("The history of this time is compacted.")
+        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--time {moment}Z --from {self.home}/backups ")
+        self.run_undo("--yes")
+        self.assertEqual(self.get("/lost/a"), b"v")
+
+    def test_undo_bounds_its_list_and_says_what_it_does_not_know(self):
+        before = self.put("/other", "v")["header"]["revision"]
+        for part in range(2):
+            self.cluster.ask(0, "kv/txn", success=[{"request_put": {"key": wire(f"/many/{part}/{n}")}} for n in range(110)])
+        for params, text in (
+            ({"revision": "-1"}, "This URL has no valid time or revision."),
+            ({"time": "2999-01-01T00:00:00Z"}, "This time lies in the future."),
+            ({"revision": before}, "These are the first 200 of 220 keys."),
+        ):
+            self.open("undo", prefix="/many/", **params)
+            expect(self.main).to_contain_text(text)
+        expect(self.main.locator("tbody tr")).to_have_count(200)
+
+        # The member's clock is at noon, and it has only coarse marks of the past.
+        moment = {"revision": before, "uncertain_revision": int(before) + 1, "now_ms": 1_800_014_400_000}
+        self.page.route("**/Keys/Moment", lambda route: route.fulfill(json=moment))
+        self.page.reload()
+        self.click("button", "1 h ago")
+        expect(self.page).to_have_url(re.compile(r"prefix=/many/&time=2027-01-15T11:0\d:\d\dZ$"))
+        expect(self.main).to_contain_text(f"Revisions up to {int(before) + 1} may have existed then too")
+        self.page.route("**/Keys/Moment", lambda route: route.fulfill(status=501, json={"code": 12, "message": "unknown method"}))
+        self.click("button", "Refresh")
+        expect(self.main).to_contain_text("This member runs an older build.")
+
+    def test_undo_joins_a_burst_that_spans_two_calls(self):
+        def burst(first, last, seconds, key):
+            times = {"first_ms": 1000 * seconds[0], "last_ms": 1000 * seconds[1]}
+            return {"first_revision": first, "last_revision": last, **times, "deleted": last - first + 1, "common_prefix": wire(key)}
+
+        # The last entry is steady traffic, in which the burst is a spike.
+        parts = {
+            None: {"entries": [burst(301, 400, (1001, 1002), "/cut/b")], "next_revision": 300},
+            300: {"entries": [burst(101, 300, (1000, 1001), "/cut/a")], "next_revision": 100},
+            100: {"entries": [burst(2, 100, (1, 999), "/queue/")]},
+        }
+        self.page.route("**/Keys/Log", lambda route: route.fulfill(json=parts[route.request.post_data_json.get("revision")]))
+        self.open("undo")
+        expect(self.card("Writes").get_by_role("listitem")).to_have_text([re.compile("300 deleted.*in /cut/$"), re.compile("99 deleted")])
+        expect(self.page.get_by_role("link", name="300 deleted")).to_have_attribute("href", "#/undo?revision=100")
+
     def test_a_secret_of_kubernetes_shows_its_name_and_hides_its_data(self):
         metadata = field(1, b"db") + field(3, b"shop") + field(11, field(1, b"app") + field(2, b"web"))
         kind = field(1, b"v1") + field(2, b"Secret")
@@ -287,10 +411,10 @@ class Keys(ConsoleTest):
         expect(self.dialog).to_contain_text("Somebody has created this key")
 
     def test_every_view_fits_a_phone_in_both_themes(self):
-        self.put("/long/" + "k" * 300, "v" * 300)
+        before = int(self.put("/long/" + "k" * 300, "v" * 300)["header"]["revision"]) - 1
         self.page.set_viewport_size({"width": 390, "height": 800})
-        for view in ("overview", "keys", "space", "search", "changes", "leases", "key", "edit", "activity", "policies", "upload", "backups"):
-            self.open(view, prefix="/long/", key="/long/" + "k" * 300, text="v")
+        for view in ("overview", "keys", "space", "search", "changes", "undo", "leases", "key", "edit", "activity", "policies", "upload", "backups"):
+            self.open(view, prefix="/long/", key="/long/" + "k" * 300, text="v", revision=before)
             expect(self.main.get_by_role("heading", level=1)).to_be_visible()
             expect(self.main.locator(".loading")).to_have_count(0)
             self.assertEqual(self.page.evaluate("document.documentElement.scrollWidth"), 390, view)
@@ -450,6 +574,11 @@ class Users(ConsoleTest):
             self.open(view, text="needle")
             expect(self.main).to_contain_text(text)
             expect(self.main).not_to_contain_text("hidden")
+        self.open("undo", revision=1)
+        expect(self.card("Since revision 1").get_by_role("status").first).to_have_text("2 created")
+        expect(self.card("Undo")).to_contain_text("You may not write these keys.")
+        expect(self.card("Writes")).to_contain_text("/teams/a/")
+        expect(self.main).not_to_contain_text("hidden")
         for view, params in (("keys", {"prefix": "/teams/hidden/"}), ("key", {"key": "/hidden"}), ("policies", {})):
             self.open(view, **params)
             expect(self.main).to_contain_text("Refused")
@@ -586,6 +715,8 @@ class Proxy(ConsoleTest):
         self.put("/meanwhile", "v")
         expect(self.main.get_by_role("row")).to_have_text([re.compile("Key"), re.compile("/meanwhile"), re.compile("/before")])
         expect(self.page.get_by_role("banner")).to_contain_text("via n1")
+        self.open("undo", revision=1)
+        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--endpoints=https://127.0.0.1:{self.cluster.ports[1]}")
         self.click("link", "Activity")
         expect(self.card("Busiest callers")).to_contain_text("CN=operator at 127.0.0.1")
         expect(self.main).to_contain_text("No report from n0.")

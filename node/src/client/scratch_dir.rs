@@ -3,29 +3,42 @@
 //! ```text
 //! kuorum-<16 hex digits>/lock     locked while the command runs; holds the directory's name and inode
 //! kuorum-<16 hex digits>/files/   the command's files
+//! kuorum-<16 hex digits>/label    only if the files are kept for a later command; a hash of what they are
 //! ```
 //!
 //! A signal ends a command without a drop, and its files may hold decrypted data. So each new directory removes the abandoned
-//! ones beside it.
+//! ones beside it. One that is kept counts as abandoned after [`KEPT_DAYS_MAX`].
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kuorum_base::files::removal;
+use kuorum_base::hex;
+use parking_lot::Mutex;
 use rustix::process::geteuid;
+use sha2::{Digest as _, Sha256};
 
 use super::say;
 
 const PREFIX: &str = "kuorum-";
 const LOCK: &str = "lock";
 const FILES: &str = "files";
+const LABEL: &str = "label";
+pub(crate) const KEPT_DAYS_MAX: u64 = 7;
+/// Another thread may still create files in a directory that is being removed.
+const REMOVAL_ATTEMPTS_MAX: usize = 20;
 /// More than any text of [`proof`].
 const PROOF_BYTES_MAX: u64 = 128;
 
-/// An empty temporary directory for compiled code or backups, and its lock. It is removed on drop.
+/// The roots of this process's directories that are to be removed.
+// A lock, because the thread that handles a signal removes the directories of other threads.
+static TEMPORARY: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// An empty temporary directory for compiled code, backups or keys, and its lock. It is removed on drop, unless it is kept.
 pub(crate) struct ScratchDir(pub(crate) PathBuf, Option<File>);
 
 impl ScratchDir {
@@ -41,18 +54,62 @@ impl ScratchDir {
         // Other users must not be able to put code there, because it would be run.
         let create =
             |path: &Path| DirBuilder::new().mode(0o700).create(path).with_context(|| path.display().to_string());
+        let mut temporary = TEMPORARY.lock();
         create(&root)?;
+        temporary.push(root.clone());
+        drop(temporary);
         // A file system without locks still serves. A killed command's files then stay.
         let scratch = Self(root.join(FILES), lock_new(&root).ok());
         create(&scratch.0)?;
         Ok(scratch)
     }
+
+    /// Locks the directory in `parent` that an earlier command has kept with this label. It stays kept.
+    pub(crate) fn kept(parent: &Path, label: &str) -> Option<Self> {
+        let has_label = |root: &PathBuf| fs::read_to_string(root.join(LABEL)).is_ok_and(|it| it == label_hash(label));
+        let is_owned = |root: &PathBuf| fs::symlink_metadata(root).is_ok_and(|found| is_private(&found));
+        let mut found = roots(parent).filter(is_owned).filter(has_label).filter(|root| is_kept(root));
+        found.find_map(|root| Some(Self(root.join(FILES), Some(lock_abandoned(&root)?))))
+    }
+
+    /// Lets the files outlast the command, however it ends. [`Self::kept`] finds them by the label.
+    pub(crate) fn keep(&mut self, label: &str) -> Result<()> {
+        let (path, mut temporary) = (self.root().join(LABEL), TEMPORARY.lock());
+        fs::write(&path, label_hash(label)).with_context(|| path.display().to_string())?;
+        temporary.retain(|root| root != self.root());
+        Ok(())
+    }
+
+    /// Has a kept directory removed on drop.
+    pub(crate) fn discard(&mut self) {
+        TEMPORARY.lock().push(self.root().to_owned());
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        self.0.parent().expect("the files are in a directory")
+    }
+}
+
+/// Ends the process while other threads still use their directories.
+pub(crate) fn remove_all_and_exit(code: i32) -> ! {
+    // The lock is held to the end, so that no directory is added.
+    let temporary = TEMPORARY.lock();
+    for root in temporary.iter() {
+        if !(0..REMOVAL_ATTEMPTS_MAX).any(|_| remove(root, None).is_ok()) {
+            say(&format!("note: {} can't be removed; delete it", root.display()));
+        }
+    }
+    std::process::exit(code)
 }
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // If this fails, the next command tries again.
-        remove(self.0.parent().expect("the files are in a directory"), self.1.take()).ok();
+        let root = self.root().to_owned();
+        if TEMPORARY.lock().contains(&root) {
+            // If this fails, the next command tries again.
+            remove(&root, self.1.take()).ok();
+            TEMPORARY.lock().retain(|other| *other != root);
+        }
     }
 }
 
@@ -72,11 +129,27 @@ fn proof(root: &Path) -> io::Result<String> {
     Ok(format!("Kuorum's temporary directory {name}, inode {}\n", fs::symlink_metadata(root)?.ino()))
 }
 
-fn remove_abandoned(parent: &Path) {
+fn label_hash(label: &str) -> String {
+    hex(&Sha256::digest(label))
+}
+
+/// Whether a directory has a label that has not expired.
+fn is_kept(root: &Path) -> bool {
+    let labeled = fs::metadata(root.join(LABEL)).and_then(|label| label.modified());
+    labeled.is_ok_and(|at| at.elapsed().unwrap_or_default() < Duration::from_secs(KEPT_DAYS_MAX * 86_400))
+}
+
+fn roots(parent: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())) {
-        let root = entry.path();
+    entries
+        .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+        .map(|entry| entry.path())
+}
+
+fn remove_abandoned(parent: &Path) {
+    for root in roots(parent).filter(|root| !is_kept(root)) {
         if let Some(lock) = lock_abandoned(&root)
+            && !is_kept(&root)
             && let Err(error) = remove(&root, Some(lock))
         {
             say(&format!("note: {} is left from an earlier command, and stays: {error}; delete it", root.display()));
@@ -87,8 +160,7 @@ fn remove_abandoned(parent: &Path) {
 /// Takes the lock of a directory that this user's [`ScratchDir`] has made, if its command has ended.
 fn lock_abandoned(root: &Path) -> Option<File> {
     let (found, path) = (fs::symlink_metadata(root).ok()?, root.join(LOCK));
-    let is_private = found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o022 == 0;
-    if !is_private || !fs::symlink_metadata(&path).ok()?.is_file() {
+    if !is_private(&found) || !fs::symlink_metadata(&path).ok()?.is_file() {
         return None;
     }
     // NFS locks only a file that is open for writing.
@@ -97,9 +169,14 @@ fn lock_abandoned(root: &Path) -> Option<File> {
     (text == proof(root).ok()? && lock.try_lock().is_ok()).then_some(lock)
 }
 
+fn is_private(dir: &fs::Metadata) -> bool {
+    dir.is_dir() && dir.uid() == geteuid().as_raw() && dir.mode() & 0o022 == 0
+}
+
 /// Removes the lock file last, so that an interrupted removal is repeated.
 fn remove(root: &Path, lock: Option<File>) -> io::Result<()> {
     let unless_missing = |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
+    fs::remove_file(root.join(LABEL)).or_else(unless_missing)?;
     removal::remove_dir_all(&root.join(FILES)).or_else(unless_missing)?;
     // NFS keeps a directory that has an open file.
     drop(lock);
@@ -118,6 +195,25 @@ mod tests {
         let scratch = std::mem::ManuallyDrop::new(scratch);
         scratch.1.as_ref().unwrap().unlock().unwrap();
         scratch.0.parent().unwrap().to_owned()
+    }
+
+    #[test]
+    fn a_kept_directory_is_found_by_its_label_until_it_is_discarded_or_expires() {
+        let home = tempfile::tempdir().unwrap();
+        let [first, second] = ["first", "second"].map(|label| {
+            let mut dir = ScratchDir::within(home.path()).unwrap();
+            dir.keep(label).unwrap();
+            assert!(ScratchDir::kept(home.path(), label).is_none(), "it is in use");
+            // A child of another test may hold the descriptor for a moment.
+            dir.1.as_ref().unwrap().unlock().unwrap();
+            dir.root().to_owned()
+        });
+        assert!(ScratchDir::kept(home.path(), "third").is_none());
+        File::options().write(true).open(second.join(LABEL)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        drop(ScratchDir::within(home.path()).unwrap());
+        assert!(first.exists() && !second.exists());
+        ScratchDir::kept(home.path(), "first").unwrap().discard();
+        assert!(!first.exists());
     }
 
     #[test]
